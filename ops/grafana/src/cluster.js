@@ -252,6 +252,13 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       },
       links: [TO_VOLUME],
     }),
+    graphPanel({
+      title: 'Volume locality',
+      description: 'Volumes with connected hosts, by whether their I/O is local. `ashlar volume show` has the reason.',
+      unit: 'short',
+      queries: { '{{state}}': clusterView('ashlar_cluster_volume_locality', 'state') },
+      span: 24,
+    }),
   ],
   Capacity: [
     graphPanel({

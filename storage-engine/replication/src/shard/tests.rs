@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::fake::{Behavior, Mirror, blocks, data, first_byte, replica, run, shard, write};
 use crate::layout::ByteRange;
 use crate::peer::{Location, PeerError};
+use crate::read_balance::ReadPolicy;
 use crate::shard::ShardError;
 
 const MS: Duration = Duration::from_millis(1);
@@ -427,6 +428,9 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
         }
         reads_at_depth(96, 50).await;
         assert_eq!(reads_at_depth(96, 3).await, [87, 99, 102]);
+        volume.set_read_policy(ReadPolicy::Local);
+        assert_eq!(reads_at_depth(96, 3).await[0], 0, "the host runs on this node");
+        volume.set_read_policy(ReadPolicy::Balanced);
         mirror.peers[0].delay.set(20 * MS);
         reads_at_depth(96, 50).await;
         assert_eq!(reads_at_depth(96, 50).await[0], 0, "the other node is as slow");

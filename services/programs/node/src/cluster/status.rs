@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_control::health::{Observation, VolumeHealth};
 use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::reconcile::rebalance::{Localities, LocalityStatus};
 use ashlar_control::state::{
     AbortCause, EventKind, Pool, PrimaryChangeCause, SchedulingState, SnapshotEvent, SnapshotState, State,
 };
@@ -21,6 +22,8 @@ pub struct ClusterStatus {
     pub volumes: BTreeMap<String, VolumeHealth>,
     /// The health of the records that are in the trash, or remain only for their snapshots.
     pub hidden_volumes: BTreeMap<String, VolumeHealth>,
+    /// The volumes with connected hosts, by locality. Unknown without a leader.
+    pub locality: Option<LocalityCount>,
     /// The snapshots of each volume that has any and whose primary is this node.
     pub snapshots: BTreeMap<String, SnapshotSummary>,
     /// The backups of each volume whose primary is this node, by volume and target.
@@ -61,6 +64,15 @@ pub struct BackupSummary {
     pub damaged: u64,
     /// Start of the last scheduled verification that has finished.
     pub verified_s: u64,
+}
+
+/// Counts of volumes by [`LocalityStatus`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LocalityCount {
+    pub local: u64,
+    pub pending: u64,
+    pub blocked: u64,
+    pub remote: u64,
 }
 
 /// Node counts by state. Each node is in exactly one state.
@@ -120,6 +132,7 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         nodes: nodes(observation),
         volumes,
         hidden_volumes,
+        locality: observation.has_leader().then(|| locality(observation)),
         snapshots: snapshots(state, local),
         backups: backups(state, local),
         standbys: standbys(state, local),
@@ -130,6 +143,21 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         trash_bytes: trash_bytes(state),
         credentials: credentials.collect(),
     }
+}
+
+fn locality(observation: &Observation) -> LocalityCount {
+    let localities = Localities::new(observation.view());
+    let mut count = LocalityCount::default();
+    for (id, volume) in &observation.state.volumes {
+        match localities.status(*id, volume) {
+            LocalityStatus::NoHost => {}
+            LocalityStatus::Local => count.local += 1,
+            LocalityStatus::Pending(_) => count.pending += 1,
+            LocalityStatus::Blocked(_) => count.blocked += 1,
+            LocalityStatus::Remote(_) => count.remote += 1,
+        }
+    }
+    count
 }
 
 fn trash_bytes(state: &State) -> BTreeMap<PoolId, u64> {

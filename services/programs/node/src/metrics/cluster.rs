@@ -6,7 +6,7 @@ use ashlar_control::health::VolumeHealth;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counter, gauge, gauges, infos};
-use crate::cluster::status::{BackupSummary, ClusterStatus, NodeCount, SnapshotSummary};
+use crate::cluster::status::{BackupSummary, ClusterStatus, LocalityCount, NodeCount, SnapshotSummary};
 
 const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
 const NODES: Descriptor = Descriptor::count("cluster_nodes", "Number of cluster nodes, by state.");
@@ -14,6 +14,10 @@ const VOLUMES: Descriptor =
     Descriptor::count("cluster_volumes", "Number of cluster volumes, by availability.");
 const DEGRADED: Descriptor =
     Descriptor::count("cluster_degraded_volumes", "Available volumes that are degraded or resyncing.");
+const LOCALITY: Descriptor = Descriptor::count(
+    "cluster_volume_locality",
+    "Volumes with connected hosts, by whether their I/O is local.",
+);
 const CLAIM: Descriptor = Descriptor::count("volume_claim", "Kubernetes claim of a volume.");
 const FAILOVERS: Descriptor =
     Descriptor::count("cluster_failovers", "Volume failovers caused by the loss of a primary.");
@@ -64,6 +68,10 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     )?;
     let healthy = status.volumes.values().filter(|health| **health == VolumeHealth::Healthy).count() as u64;
     gauge(encoder, &DEGRADED, available - healthy)?;
+    if let Some(LocalityCount { local, pending, blocked, remote }) = status.locality {
+        let volumes = [("local", local), ("pending", pending), ("blocked", blocked), ("remote", remote)];
+        gauges(encoder, &LOCALITY, volumes.map(by_state))?;
+    }
     let claims = status.claims.iter().map(|(id, claim)| {
         [("volume", id.clone()), ("pvc_namespace", claim.namespace.clone()), ("pvc_name", claim.name.clone())]
     });

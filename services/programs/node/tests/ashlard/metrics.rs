@@ -92,6 +92,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_cluster_nodes", vec![("state", "unreachable")], 1.0),
         ("ashlar_cluster_volumes", vec![("state", "unavailable")], 1.0),
         ("ashlar_cluster_degraded_volumes", vec![], 1.0),
+        ("ashlar_cluster_volume_locality", vec![("state", "local")], 4.0),
         ("ashlar_cluster_failovers_total", vec![], 3.0),
         ("ashlar_cluster_snapshot_aborts_total", vec![], 2.0),
         ("ashlar_credential_expiry_timestamp_seconds", vec![("credential", "csi")], 1_800_000_000.0),

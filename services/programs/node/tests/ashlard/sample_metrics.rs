@@ -11,7 +11,7 @@ use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::{DiskOperation, PrimaryEpoch};
-use ashlar_node::cluster::status::{BackupSummary, ClusterStatus, NodeCount, SnapshotSummary};
+use ashlar_node::cluster::status::{BackupSummary, ClusterStatus, LocalityCount, NodeCount, SnapshotSummary};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
@@ -184,6 +184,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         )]
         .into(),
         standbys: [(VOLUME.to_string(), 1_730_000_000)].into(),
+        locality: Some(LocalityCount { local: 4, blocked: 1, ..LocalityCount::default() }),
         failovers: 3,
         snapshot_aborts: 2,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),

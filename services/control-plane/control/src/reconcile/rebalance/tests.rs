@@ -1,5 +1,7 @@
 //! Tests of rebalancing together with the other reconcilers, on a model in which a copy takes one pass.
 
+mod locality;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

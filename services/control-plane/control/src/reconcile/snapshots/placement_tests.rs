@@ -6,11 +6,12 @@ use super::model::{HELD_BYTES, Model};
 use super::tests::{PACKED_BYTES, cluster, refusal, update};
 use crate::Command;
 use crate::apply::SnapshotError;
-use crate::command::UnwrittenSet;
-use crate::fixture::{SEGMENT_BYTES, id, set_scheduling};
+use crate::command::{PathChange, SnapshotChange, UnwrittenSet};
+use crate::fixture::{SEGMENT_BYTES, id, set_scheduling, view};
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{PlanError, Request};
-use crate::state::{Access, FailureDomain, Impairment, PathPolicy, SchedulingState};
+use crate::reconcile::rebalance::{Localities, LocalityObstacle, LocalityStatus};
+use crate::state::{Access, FailureDomain, Impairment, PathPolicy, PathState, SchedulingState};
 
 fn drain(model: &mut Model, node: u128) -> Result<(), PlanError> {
     model.execute(&Request::DrainNode { node: NodeId(id(node)), paths: PathPolicy::Force })
@@ -258,4 +259,34 @@ fn rebalancing_moves_families_together() {
         Vec::from_iter(model.state.pools.values().map(|pool| pool.provisioned_bytes)),
         [2 * family_bytes; 4]
     );
+}
+
+#[test]
+fn family_follows_its_hosts_only_after_a_flatten() {
+    let mut model = Model::thin(&[100, 100]);
+    let root = model.create(1, 2).expect("create volume");
+    let source = model.snapshot(root);
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    model.set_capacity(3, 100);
+    for volume in [root, clone] {
+        let host = "a".to_owned();
+        model.apply(Command::SetHosts { volume, hosts: [host.clone()].into() }).expect("allow host");
+        let change =
+            PathChange { volume, host, state: Some(PathState::Connected), origin: Some(NodeId(id(3))) };
+        for node in model.live_nodes.clone() {
+            model.apply(Command::ReportPaths { node, changes: vec![change.clone()] }).expect("report path");
+        }
+    }
+    let statuses = |model: &mut Model| {
+        for _ in 0..50 {
+            model.step();
+        }
+        let localities = Localities::new(view(&model.state, &model.live_nodes));
+        [root, clone].map(|volume| localities.status(volume, &model.state.volumes[&volume]))
+    };
+    let obstacles = [LocalityObstacle::HasClones, LocalityObstacle::SharesSource];
+    assert_eq!(statuses(&mut model), obstacles.map(LocalityStatus::Blocked));
+    assert_eq!(model.pools(clone), [1, 2].into());
+    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
+    assert_eq!(statuses(&mut model), [LocalityStatus::Local; 2]);
 }

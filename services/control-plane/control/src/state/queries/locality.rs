@@ -102,3 +102,40 @@ impl State {
         paths.any(|path| path.origin == Some(primary)).then_some(primary)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id, start};
+
+    /// Returns the origin that node 1 finds for `sources`, if the nodes have `portals`. Node 4 has no pool.
+    fn origin(portals: [&str; 4], sources: &[&str]) -> Option<u128> {
+        let mut state = cluster(0);
+        start(&mut state, 4, 4);
+        for (number, portal) in (1..).zip(portals) {
+            state.nodes.get_mut(&NodeId(id(number))).expect("node exists").addresses =
+                vec![portal.to_owned()];
+        }
+        let sources = sources.iter().map(|source| source.parse().expect("parse address")).collect();
+        Origins::new(&state, NodeId(id(1))).node_with(&sources).map(|node| node.0.as_u128())
+    }
+
+    #[test]
+    fn source_address_identifies_a_storage_node() {
+        let portals = ["10.0.0.1:4420", "10.0.0.2:4420", "[fd00::3]:4420", "10.0.0.4:4420"];
+        assert_eq!(origin(portals, &["10.0.0.2", "::ffff:10.0.0.2"]), Some(2));
+        assert_eq!(origin(portals, &["fd00::3"]), Some(3));
+        assert_eq!(origin(portals, &["127.0.0.1", "10.0.0.1"]), Some(1));
+        assert_eq!(origin(portals, &["10.0.0.4"]), None);
+        assert_eq!(origin(portals, &["10.0.0.2", "10.0.0.9"]), None, "two machines share the NQN");
+    }
+
+    #[test]
+    fn nodes_on_one_machine_are_no_origin() {
+        let loopback = ["127.0.0.1:4420", "127.0.0.2:4420", "127.0.0.3:4420", "127.0.0.4:4420"];
+        assert_eq!(origin(loopback, &["127.0.0.1"]), None);
+        let shared = ["10.0.0.1:4420", "10.0.0.1:4421", "10.0.0.1:4422", "10.0.0.1:4423"];
+        assert_eq!(origin(shared, &["10.0.0.1"]), None);
+        assert_eq!(origin(shared, &["127.0.0.1"]), None);
+    }
+}
