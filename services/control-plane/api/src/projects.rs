@@ -2,7 +2,7 @@
 
 use ashlar_control::Command;
 use ashlar_control::command::ProjectChange;
-use ashlar_control::state::{Project, State, is_project_name};
+use ashlar_control::state::{Project, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::project_service_server::ProjectService;
@@ -35,13 +35,8 @@ impl Api {
     }
 
     async fn change_project(&self, name: &str, change: ProjectChange) -> Result<(), Status> {
-        if !is_project_name(name) {
-            return Err(Reason::InvalidField.status(format!(
-                "{name:?} is not a valid project name; expected 1 to 63 lowercase letters, digits and inner hyphens"
-            )));
-        }
-        self.workflows().submit(Command::ChangeProject { name: name.to_owned(), change }).await?;
-        Ok(())
+        self.check_upgrade_is_finalized().await?;
+        self.workflows().submit(Command::ChangeProject { name: name.to_owned(), change }).await
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) enum ProjectCommand {
     Create(CreateArgs),
     /// Change a project's quota
     Set(SetArgs),
-    /// Delete a project that has no volumes, hosts or credentials
+    /// Delete a project that has no volumes, backups, hosts or credentials
     Delete(DeleteArgs),
 }
 

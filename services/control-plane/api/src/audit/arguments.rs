@@ -103,6 +103,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "host_bindings",
             "keyed_host_nqns",
             "load",
+            "locality_status",
             "lost_ranges",
             "master_key_id",
             "origin",

@@ -44,7 +44,7 @@ pub(crate) enum VolumeCommand {
     Resize(update::ResizeArgs),
     /// Change a volume's replica count, pool class, limits, write cache mode or delete protection
     Set(update::SetArgs),
-    /// Rename a volume, or move it to another project. Its hosts stay connected
+    /// Rename a volume, which keeps its hosts connected, or move a detached one to another project
     Rename(update::RenameArgs),
     /// Create a volume from a snapshot or another volume, without copying data
     Clone(clone::CloneArgs),
