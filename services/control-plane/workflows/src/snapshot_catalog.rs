@@ -115,11 +115,15 @@ impl<'a> Selector<'a> {
 
     /// Returns the matches in `scope` in listing order, including those that await adoption.
     pub fn all<'s>(self, state: &'s State, scope: &Scope) -> Vec<Entry<'s>> {
-        let volume_id = self.volume.and_then(|key| Uuid::parse_str(key).ok());
-        let volume_name = self.volume.map(|key| scope.stored_name(state, key));
+        let volume_id = self.volume.and_then(|key| Uuid::parse_str(key).ok()).map(VolumeId);
+        let volume_id = volume_id.filter(|id| scope.has_volume(state, *id));
+        let volume_name = match (self.volume, volume_id) {
+            (Some(key), None) => Some(scope.stored_name(state, key)),
+            _ => None,
+        };
         let snapshot_id = self.snapshot.and_then(|key| Uuid::parse_str(key).ok());
         let is_volume = |id: VolumeId, volume: &Volume| {
-            volume_name.as_ref().is_none_or(|name| *name == volume.name) || volume_id == Some(id.0)
+            self.volume.is_none() || volume_id == Some(id) || volume_name.as_ref() == Some(&volume.name)
         };
         let is_snapshot = |entry: &Entry<'_>| {
             let is_searched = self.volume.is_some() || scope.lists(entry.volume.project());

@@ -228,4 +228,11 @@ fn names_capacity_and_groups_are_per_project() {
     let left = fixture.run("SnapshotService/ListSnapshots", json!({}));
     assert_eq!(left["snapshots"].as_array().map(Vec::len), Some(1), "{left}");
     assert_eq!(left["snapshots"][0]["project"], "default");
+
+    let clone = json!({ "source": "volumes/red/logs", "volume": { "display_name": "default/copy" } });
+    let created = fixture.run("VolumeService/CloneVolume", clone);
+    assert_eq!(created["volume"]["origin"]["volume"], "red/logs");
+    let seen = get(&fixture.limited("default", Role::Viewer, ""), "copy").expect("get clone");
+    assert_eq!(seen["volume"]["origin"]["volume"], Value::Null, "{seen}");
+    assert_eq!(seen["volume"]["origin"]["volumeUid"], Value::Null, "{seen}");
 }
