@@ -26,6 +26,34 @@ fn percent_of(pool: &Pool, bytes: u64) -> u64 {
     pool.share_ppm(bytes) / 10_000
 }
 
+/// Returns the root and the pool of each replica of a clone that inherits data, with the replica's size.
+fn memberships(clone: &Volume) -> impl Iterator<Item = ((SegmentId, PoolId), u64)> {
+    (0..).zip(&clone.segments).flat_map(move |(index, segment)| {
+        let root = segment.history.ancestors.last().map(|root| SegmentId { volume: root.volume, index });
+        let bytes = clone.segment_space(index.into());
+        segment.replicas.values().filter_map(move |replica| Some(((root?, replica.pool), bytes)))
+    })
+}
+
+/// Returns the pools whose clones would be flattened if they became crowded, with the bytes that each can take before.
+pub(super) fn room_before_crowding(state: &State) -> BTreeMap<PoolId, u64> {
+    let mut families = BTreeMap::<(SegmentId, PoolId), u64>::new();
+    for (family, bytes) in state.clones().flat_map(|(_, clone)| memberships(clone)) {
+        *families.entry(family).or_default() += bytes;
+    }
+    let mut room = BTreeMap::new();
+    for ((_, id), bytes) in families {
+        if let Some(pool) = state.pools.get(&id)
+            && pool.overcommit_percent.is_none()
+            && percent_of(pool, bytes) > FAMILY_PERCENT_MAX
+        {
+            let uncrowded_bytes = pool.capacity_bytes / 100 * (CROWDED_PERCENT - 1);
+            room.insert(id, uncrowded_bytes.saturating_sub(pool.provisioned_bytes));
+        }
+    }
+    room
+}
+
 /// Finds the clones that keep rebalancing from relieving a pool, because they can only move with their whole family.
 struct Crowding<'a> {
     state: &'a State,
@@ -61,14 +89,7 @@ impl<'a> Crowding<'a> {
     fn memberships(&self, clone: &Volume) -> Vec<((SegmentId, PoolId), u64)> {
         let is_crowded =
             |pool: &PoolId| self.pools.get(pool).is_some_and(|(_, share)| *share >= CROWDED_PERCENT);
-        let mut memberships = Vec::new();
-        for (index, segment) in (0..).zip(&clone.segments) {
-            let Some(root) = segment.history.ancestors.last() else { continue };
-            let root = SegmentId { volume: root.volume, index };
-            let pools = segment.replicas.values().map(|replica| replica.pool).filter(is_crowded);
-            memberships.extend(pools.map(|pool| ((root, pool), clone.segment_space(index.into()))));
-        }
-        memberships
+        memberships(clone).filter(|((_, pool), _)| is_crowded(pool)).collect()
     }
 
     /// Returns whether a clone is part of a family that is too large, in a pool that it could leave for an emptier one.

@@ -16,6 +16,7 @@ use crate::command::ITEMS_MAX;
 use crate::connectivity::{Connectivity, STANDBY_DELAY_MS};
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::reconcile::dependents::Dependents;
+use crate::reconcile::flatten::room_before_crowding;
 use crate::state::{DeviceLimits, Home, Locality, MoveCause, MoveStatus, ReplicaMove, Segment, Volume};
 
 /// Maximum number of planned moves, which leaves half of the plan to rebalancing. Further ones follow as these end.
@@ -146,11 +147,13 @@ impl<'a> Localities<'a> {
     pub fn new(view: ClusterView<'a>) -> Self {
         let state = view.state;
         let headroom = headroom(view);
+        let uncrowded = room_before_crowding(state);
         let mut room = Room::new();
         for id in eligible_pools(view).into_keys() {
             let Some(pool) = state.pools.get(&id) else { continue };
             let unreserved = pool.free_bytes().saturating_sub(pool.limit_bytes() / 100 * RESERVE_PERCENT);
-            room.insert(id, unreserved.min(headroom.get(&id).copied().unwrap_or(0)));
+            let limits = [headroom.get(&id), uncrowded.get(&id)];
+            room.insert(id, limits.into_iter().flatten().copied().fold(unreserved, u64::min));
         }
         Self { view, dependents: Dependents::new(state), device_limits: state.device_limits(), room }
     }

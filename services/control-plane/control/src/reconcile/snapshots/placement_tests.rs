@@ -261,6 +261,34 @@ fn rebalancing_moves_families_together() {
     );
 }
 
+/// Connects a host that runs on the node `origin` to all nodes.
+fn connect_from(model: &mut Model, volume: VolumeId, origin: u128) {
+    let host = "a".to_owned();
+    model.apply(Command::SetHosts { volume, hosts: [host.clone()].into() }).expect("allow host");
+    let change =
+        PathChange { volume, host, state: Some(PathState::Connected), origin: Some(NodeId(id(origin))) };
+    for node in model.live_nodes.clone() {
+        model.apply(Command::ReportPaths { node, changes: vec![change.clone()] }).expect("report path");
+    }
+}
+
+#[test]
+fn volume_does_not_follow_its_host_into_a_pool_whose_clones_would_be_flattened() {
+    let mut model = Model::thin(&[20]);
+    let root = model.create(1, 1).expect("create volume");
+    let source = model.snapshot(root);
+    for _ in 0..11 {
+        model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    }
+    model.set_capacity(2, 1000);
+    let volume = model.create(3, 1).expect("create volume");
+    assert_eq!(model.pools(volume), [2].into());
+    connect_from(&mut model, volume, 1);
+    let status =
+        Localities::new(view(&model.state, &model.live_nodes)).status(volume, &model.state.volumes[&volume]);
+    assert_eq!(status, LocalityStatus::Blocked(LocalityObstacle::NoCapacity));
+}
+
 #[test]
 fn family_follows_its_hosts_only_after_a_flatten() {
     let mut model = Model::thin(&[100, 100]);
@@ -269,13 +297,7 @@ fn family_follows_its_hosts_only_after_a_flatten() {
     let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     model.set_capacity(3, 100);
     for volume in [root, clone] {
-        let host = "a".to_owned();
-        model.apply(Command::SetHosts { volume, hosts: [host.clone()].into() }).expect("allow host");
-        let change =
-            PathChange { volume, host, state: Some(PathState::Connected), origin: Some(NodeId(id(3))) };
-        for node in model.live_nodes.clone() {
-            model.apply(Command::ReportPaths { node, changes: vec![change.clone()] }).expect("report path");
-        }
+        connect_from(&mut model, volume, 3);
     }
     let statuses = |model: &mut Model| {
         for _ in 0..50 {
