@@ -281,6 +281,25 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       },
       span: 12,
     }),
+    graphPanel({
+      title: 'Capacity by project',
+      description: 'Top 10 projects by provisioned space, with all replicas and snapshots.',
+      unit: 'bytes',
+      queries: { '{{project}}': top(10, 'max by (project) (ashlar_project_provisioned_bytes)') },
+      span: 12,
+    }),
+    graphPanel({
+      title: 'Project quotas',
+      description: 'Top 10 projects by the share of their quota that is in use. Empty without quotas.',
+      unit: 'percentunit',
+      queries: {
+        '{{project}}': top(
+          10,
+          'max by (project) (ashlar_project_provisioned_bytes / (ashlar_project_quota_bytes > 0))',
+        ),
+      },
+      span: 12,
+    }),
   ],
   Snapshots: [
     graphPanel({

@@ -287,6 +287,7 @@ test('every expression returns data', async () => {
   ashlar('backup', 'restore', 'scratch', 'spare', '--standby', '--replicas', '1');
   await eventually('the standby has applied the backup', () => value('max(ashlar_volume_standby_timestamp_seconds)'));
   ashlar('volume', 'delete', 'spare', '--yes');
+  ashlar('project', 'set', 'default', '--quota', '1t');
   const recorded = [...readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8').matchAll(/record: (.+)/g)];
   const panels = BOARDS.flatMap(({ uid, panels }) =>
     panels.flatMap(({ title, targets = [] }) =>

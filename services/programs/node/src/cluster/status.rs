@@ -42,6 +42,15 @@ pub struct ClusterStatus {
     pub trash_bytes: BTreeMap<PoolId, u64>,
     /// Expiry of each API credential by name, as a Unix timestamp in seconds.
     pub credentials: BTreeMap<String, u64>,
+    /// All projects by name.
+    pub projects: BTreeMap<String, ProjectSummary>,
+}
+
+/// The capacity of one project, with all replicas (CONTROL C66).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ProjectSummary {
+    pub provisioned_bytes: u64,
+    pub quota_bytes: Option<u64>,
 }
 
 /// The snapshots of one volume.
@@ -142,6 +151,7 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
         trash_bytes: trash_bytes(state),
         credentials: credentials.collect(),
+        projects: projects(state),
     }
 }
 
@@ -158,6 +168,15 @@ fn locality(observation: &Observation) -> LocalityCount {
         }
     }
     count
+}
+
+fn projects(state: &State) -> BTreeMap<String, ProjectSummary> {
+    let usages = state.usage_by_project();
+    let summaries = state.all_projects().into_iter().map(|(name, project)| {
+        let provisioned_bytes = usages.get(name).map_or(0, |usage| usage.bytes);
+        (name.to_owned(), ProjectSummary { provisioned_bytes, quota_bytes: project.quota_bytes })
+    });
+    summaries.collect()
 }
 
 fn trash_bytes(state: &State) -> BTreeMap<PoolId, u64> {

@@ -48,6 +48,9 @@ const STANDBY: Descriptor = Descriptor::seconds(
 );
 const CREDENTIAL: Descriptor =
     Descriptor::seconds("credential_expiry_timestamp", "Unix time at which a credential expires.");
+const PROJECT_PROVISIONED: Descriptor =
+    Descriptor::bytes("project_provisioned", "Pool capacity that a project's volumes and snapshots take.");
+const PROJECT_QUOTA: Descriptor = Descriptor::bytes("project_quota", "Quota of a project that has one.");
 const POOL: Descriptor = Descriptor::bytes(
     "pool_space",
     "Capacity, provisioned space and the trash's part of it, for each local pool.",
@@ -86,6 +89,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
         .iter()
         .map(|(name, expiry_s)| (Labels([("credential", name.as_str())]), *expiry_s));
     gauges(encoder, &CREDENTIAL, expiries)?;
+    encode_projects(encoder, status)?;
     let pools: Vec<_> = status.pools.iter().map(|(id, pool)| (id.to_string(), id, pool)).collect();
     let space = pools.iter().flat_map(|(label, id, pool)| {
         let trash_bytes = status.trash_bytes.get(*id).copied().unwrap_or(0);
@@ -93,6 +97,15 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
             .map(|(state, bytes)| (Labels([("pool", label.as_str()), ("state", state)]), bytes))
     });
     gauges(encoder, &POOL, space)
+}
+
+fn encode_projects(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
+    let projects =
+        || status.projects.iter().map(|(name, summary)| (Labels([("project", name.as_str())]), summary));
+    let provisioned = projects().map(|(labels, summary)| (labels, summary.provisioned_bytes));
+    gauges(encoder, &PROJECT_PROVISIONED, provisioned)?;
+    let quotas = projects().filter_map(|(labels, summary)| Some((labels, summary.quota_bytes?)));
+    gauges(encoder, &PROJECT_QUOTA, quotas)
 }
 
 fn encode_backups(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {

@@ -96,6 +96,8 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_cluster_failovers_total", vec![], 3.0),
         ("ashlar_cluster_snapshot_aborts_total", vec![], 2.0),
         ("ashlar_credential_expiry_timestamp_seconds", vec![("credential", "csi")], 1_800_000_000.0),
+        ("ashlar_project_provisioned_bytes", vec![("project", "shop")], 40.0),
+        ("ashlar_project_quota_bytes", vec![("project", "shop")], 50.0),
         ("ashlar_build_info", vec![("version", env!("CARGO_PKG_VERSION"))], 1.0),
     ] {
         assert_eq!(value(&page, name, &labels), Some(expected), "{name} {labels:?}");

@@ -11,7 +11,9 @@ use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::{DiskOperation, PrimaryEpoch};
-use ashlar_node::cluster::status::{BackupSummary, ClusterStatus, LocalityCount, NodeCount, SnapshotSummary};
+use ashlar_node::cluster::status::{
+    BackupSummary, ClusterStatus, LocalityCount, NodeCount, ProjectSummary, SnapshotSummary,
+};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
@@ -190,6 +192,8 @@ pub(crate) fn cluster() -> ClusterStatus {
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
         trash_bytes: BTreeMap::from([(PoolId(POOL), 20)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
+        projects: [("shop".to_owned(), ProjectSummary { provisioned_bytes: 40, quota_bytes: Some(50) })]
+            .into(),
     }
 }
 
