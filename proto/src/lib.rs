@@ -70,6 +70,12 @@ pub const PVC_ACCESS_MODES_LABEL: &str = "pvc-access-modes";
 pub const PVC_LABELS: [&str; 4] =
     [PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, PVC_VOLUME_MODE_LABEL, PVC_ACCESS_MODES_LABEL];
 
+/// The volume label whose value names the one-replica volumes of a project that should be on different nodes.
+pub const SPREAD_GROUP_LABEL: &str = "spread-group";
+
+/// The CSI topology key whose value is the name of a Kubernetes node.
+pub const NODE_TOPOLOGY_KEY: &str = "csi.ashlar.io/node";
+
 /// The volume label that holds the UID of the backup with which a restore began.
 pub const RESTORED_FROM_LABEL: &str = "restored-from";
 

@@ -105,8 +105,9 @@ fencing:
   # How long Kubernetes must have reported the node as unreachable.
   after: 1m
 
-# Topology keys for placing a volume near its first pod: [zone] or [region, zone]. Requires Kubernetes 1.35 or newer,
-# the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on external storage nodes.
+# Topology keys for placing a volume near its first pod: any of region, zone and node. The first two require
+# Kubernetes 1.35 or newer, the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on external
+# storage nodes. Classes with `locality: strict` need node, which requires node names of at most 63 characters.
 # Also enables storage capacity tracking.
 topology: []
 

@@ -109,6 +109,14 @@ test('topology is rejected before Kubernetes 1.35', () => {
   on('1.35.0-gke.1');
 });
 
+test('a strictly local class needs node topology, which works before Kubernetes 1.35', () => {
+  const values = 'image=x,storageClasses[0].name=local,storageClasses[0].parameters.locality=strict';
+  assert.throws(() => render('--set', values), /add node to topology/);
+  const text = render('--set', `${values},topology={node}`, '--kube-version', '1.34.9');
+  assert.match(text, /--topology=csi.ashlar.io\/node=/);
+  assert.doesNotMatch(text, /topology.kubernetes.io\/node/);
+});
+
 // Runs the script of the ashlard container in a temporary directory, with a stub for ashlard.
 function startStorageNode(values, node, { root = tempDir(), prelude = '' } = {}) {
   const { spec } = objects(render('--set', `image=x,${values}`)).find(

@@ -31,7 +31,7 @@ function renderParameters() {
   const { properties } = SCHEMA.properties.storageClasses.items.properties.parameters;
   const pairs = Object.entries(properties).flatMap(([key, schema]) => samples(key, schema).map((value) => [key, value]));
   const storageClasses = pairs.map(([key, value], index) => ({ name: `class-${index}`, parameters: { [key]: value } }));
-  const all = renderValues({ storageClasses });
+  const all = renderValues({ storageClasses, topology: ['node'] });
   const rendered = {};
   for (const [index, [key, value]] of pairs.entries()) {
     const { parameters } = all.find(({ metadata }) => metadata.name === `class-${index}`);

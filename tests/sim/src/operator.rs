@@ -241,6 +241,7 @@ impl Operator {
             replica_count,
             domain,
             class: None,
+            node: None,
             block_size: if self.cluster.keys.are_used() && random.coin() {
                 BlockSize::B512
             } else {

@@ -52,11 +52,11 @@ spec:
         - name: ashlar-csi
           image: {{ include "ashlar.image" . }}
           command: [ashlar-csi]
-          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME){{ if .Values.node.allowSinglePath }}, --allow-single-path{{ end }}{{ range $measure, $isUsed := .Values.node.isolation }}{{ if not $isUsed }}, --without-isolation={{ $measure }}{{ end }}{{ end }}{{ range .Values.topology }}, '--topology=topology.kubernetes.io/{{ . }}=$({{ upper . }})'{{ end }}]
+          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME){{ if has "node" .Values.topology }}, '--topology=csi.ashlar.io/node=$(NODE_NAME)'{{ end }}{{ if .Values.node.allowSinglePath }}, --allow-single-path{{ end }}{{ range $measure, $isUsed := .Values.node.isolation }}{{ if not $isUsed }}, --without-isolation={{ $measure }}{{ end }}{{ end }}{{ range without .Values.topology "node" }}, '--topology=topology.kubernetes.io/{{ . }}=$({{ upper . }})'{{ end }}]
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            {{- range .Values.topology }}
+            {{- range without .Values.topology "node" }}
             - name: {{ upper . }}
               valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/{{ . }}'']' } }
             {{- end }}

@@ -94,7 +94,7 @@ spec:
               {{- /* The Service has only the nodes' primary addresses. */}}
               {{- $service := list (printf "ashlar-storage.%s.svc:4421" .Release.Namespace) }}
               seeds = {{ .Values.storage.seeds | default (empty .Values.storage.network | ternary $service list) | toJson }}
-              {{- range .Values.topology }}
+              {{- range without .Values.topology "node" }}
               topology.{{ . }} = "${{ upper . }}"
               {{- end }}
               END
@@ -120,7 +120,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - name: NODE_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
-            {{- range .Values.topology }}
+            {{- range without .Values.topology "node" }}
             - name: {{ upper . }}
               valueFrom: { fieldRef: { fieldPath: 'metadata.labels[''topology.kubernetes.io/{{ . }}'']' } }
             {{- end }}

@@ -1,4 +1,10 @@
 {{- range .Values.storageClasses }}
+{{- if eq (toString (.parameters).locality) "strict" }}
+{{- if or (not (has "node" $.Values.topology)) (eq (toString .volumeBindingMode) "Immediate") }}
+{{- fail (print "StorageClass " .name " has locality strict, which needs the node of its first pod; "
+  "add node to topology, and keep volumeBindingMode WaitForFirstConsumer") }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

@@ -232,6 +232,7 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
         VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,
+        VolumeChange::NodeChanged => EventType::VolumePinnedNodeChanged,
         VolumeChange::Deleted | VolumeChange::Trashed => EventType::VolumeDeleted,
         VolumeChange::Undeleted => EventType::VolumeUndeleted,
         VolumeChange::Purged(PurgeCause::Requested | PurgeCause::Expired) => EventType::VolumePurged,

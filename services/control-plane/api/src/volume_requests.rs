@@ -199,6 +199,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         allow_any_host: volume.hosts.contains(ANY_HOST),
         replica_count: placement.replica_count,
         class: placement.class.unwrap_or_default(),
+        pinned_node: placement.node.unwrap_or_default(),
         reservation: crate::reservations::to_proto(&volume.reservations.state),
         block_size: volume.block_size.bytes(),
         delete_protection: volume.is_protected,

@@ -220,7 +220,7 @@ impl VolumeService for Api {
         &self,
         request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
-        let GetCapacityRequest { replica_count, failure_domain, class } = request.into_inner();
+        let GetCapacityRequest { replica_count, failure_domain, class, pinned_node } = request.into_inner();
         let spec = validate_create(
             &self.scope,
             CreateVolumeRequest {
@@ -228,6 +228,7 @@ impl VolumeService for Api {
                 replica_count,
                 failure_domain,
                 class,
+                pinned_node,
                 ..CreateVolumeRequest::default()
             },
         )?;

@@ -389,6 +389,12 @@ pub enum Command {
         /// Required pool class, or `None` for any.
         class: Option<String>,
     },
+    /// Pins a volume to a node, or releases it. The leader migrates replicas asynchronously. Needs feature level 14.
+    PinVolume {
+        volume: VolumeId,
+        /// The name of the node, or `None` for any.
+        node: Option<String>,
+    },
     /// Sets a volume's resync bandwidth limit.
     SetResyncLimit {
         volume: VolumeId,
@@ -626,6 +632,7 @@ impl Command {
             | Self::ChangePki { .. }
             | Self::SetReplicaCount { .. }
             | Self::SetClass { .. }
+            | Self::PinVolume { .. }
             | Self::SetResyncLimit { .. }
             | Self::SetIoLimits { .. }
             | Self::SetLocality { .. }

@@ -80,6 +80,7 @@ pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
         replica_count: 2,
         domain: None,
         class: None,
+        node: None,
         block_size: BlockSize::default(),
         preferred_topology: BTreeMap::new(),
         labels: BTreeMap::new(),

@@ -49,7 +49,8 @@ pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<Ne
         shards: SHARDS_PER_SEGMENT,
         replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
         domain: parse_failure_domain(&request.failure_domain),
-        class: parse_class(&request.class)?,
+        class: parse_optional_name("class", &request.class)?,
+        node: parse_optional_name("pinned_node", &request.pinned_node)?,
         block_size: parse_block_size(request.block_size)?,
         preferred_topology: parse_topology(request.preferred_topology)?,
         locality: parse_locality(request.locality)?,
@@ -81,7 +82,8 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
                 let missing = || invalid("failure_domain: must not be empty".to_owned());
                 changes.domain = Some(parse_failure_domain(&desired.failure_domain).ok_or_else(missing)?);
             }
-            "class" => changes.class = Some(parse_class(&desired.class)?),
+            "class" => changes.class = Some(parse_optional_name("class", &desired.class)?),
+            "pinned_node" => changes.node = Some(parse_optional_name("pinned_node", &desired.pinned_node)?),
             "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
             "locality" => changes.locality = Some(parse_locality(desired.locality)?),
             "io_limits" => changes.io_limits = limits()?.into(),
@@ -163,12 +165,12 @@ fn round_size(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(ashlar_io::BLOCK_BYTES as u64).unwrap_or(bytes)
 }
 
-/// Parses a pool class. An empty string means any class.
-fn parse_class(text: &str) -> Result<Option<String>, Status> {
+/// Parses the name of a pool class or a node. An empty string means any.
+fn parse_optional_name(field: &str, text: &str) -> Result<Option<String>, Status> {
     if text.is_empty() {
         return Ok(None);
     }
-    let name = Name::parse(text).map_err(|error| invalid(format!("class: {error}")))?;
+    let name = Name::parse(text).map_err(|error| invalid(format!("{field}: {error}")))?;
     Ok(Some(name.to_string()))
 }
 

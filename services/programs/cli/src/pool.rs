@@ -238,6 +238,7 @@ fn query_size(args: &QueryArgs, format: Format) -> Outcome {
         replica_count: *replicas,
         failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().unwrap_or_default(),
+        ..GetCapacityRequest::default()
     };
     let GetCapacityResponse { max_volume_bytes: bytes, failure_domain, unusable_bytes, .. } =
         node.call("querying the maximum volume size", async |channel| {

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
+use ashlar_proto::names::LABEL_VALUE_BYTES_MAX;
 use ashlar_proto::size::parse_size;
 use ashlar_proto::v1::{IoLimits, Locality, RequiredSecurity, Volume};
-use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
+use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, SPREAD_GROUP_LABEL};
 use tonic::Status;
 
 /// Prefix of the informational parameters that the CSI sidecars add.
@@ -33,7 +34,19 @@ pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, St
             labels.insert(label.to_owned(), value.clone());
         }
     }
+    if let Some(group) = spread_group(&labels) {
+        labels.entry(SPREAD_GROUP_LABEL.to_owned()).or_insert(group);
+    }
     labels
+}
+
+/// Returns the spread group of a claim whose name ends in an ordinal, as those of a StatefulSet do: `shop/data-db` for
+/// `data-db-0` in the namespace `shop` (CONTROL C74).
+fn spread_group(labels: &HashMap<String, String>) -> Option<String> {
+    let (workload, ordinal) = labels.get(PVC_NAME_LABEL)?.rsplit_once('-')?;
+    ordinal.parse::<u32>().ok()?;
+    let group = format!("{}/{workload}", labels.get(PVC_NAMESPACE_LABEL)?);
+    Some(group.chars().take(LABEL_VALUE_BYTES_MAX).collect())
 }
 
 /// Validates the parameters of a snapshot class, and returns the target if it makes backups.
@@ -124,6 +137,34 @@ impl ConnectionParameters {
     }
 }
 
+/// How a volume relates to the node of its pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LocalityMode {
+    /// The volume follows the pod.
+    Follow,
+    /// Neither follows the other.
+    Off,
+    /// The volume stays on the node of the first pod, and later pods follow it.
+    Strict,
+}
+
+impl LocalityMode {
+    fn of(volume: &Volume) -> Self {
+        match volume.locality() {
+            _ if !volume.pinned_node.is_empty() => Self::Strict,
+            Locality::Unspecified | Locality::Follow => Self::Follow,
+            Locality::Off => Self::Off,
+        }
+    }
+
+    pub(crate) fn to_proto(self) -> Locality {
+        match self {
+            Self::Follow | Self::Strict => Locality::Follow,
+            Self::Off => Locality::Off,
+        }
+    }
+}
+
 /// Parsed StorageClass parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeParameters {
@@ -137,8 +178,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) block_size: u32,
     /// `writeCache`: `write-through` or `write-back`. With `None`, the drives that get the replicas decide.
     pub(crate) write_through: Option<bool>,
-    /// `locality`: `follow` or `off`.
-    pub(crate) locality: Locality,
+    /// `locality`: `follow`, `off` or `strict`. With `None`, the cluster's default applies.
+    pub(crate) locality: Option<LocalityMode>,
     /// `encrypted`: `true` or `false`. `None` means the cluster's default, or the setting of the source.
     pub(crate) encrypted: Option<bool>,
     /// `authentication` and `tls`: `required` or `none`.
@@ -162,7 +203,7 @@ impl Default for VolumeParameters {
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
             write_through: None,
-            locality: Locality::Unspecified,
+            locality: None,
             encrypted: None,
             security: RequiredSecurity::default(),
             thick_snapshots: false,
@@ -175,7 +216,15 @@ impl Default for VolumeParameters {
 impl VolumeParameters {
     /// Parses and validates the parameters of a StorageClass.
     pub(crate) fn parse(parameters: &HashMap<String, String>) -> Result<Self, Status> {
-        Self::default().with(parameters)
+        let mut settings = Self::default().with(parameters)?;
+        if settings.is_strictly_local() && !parameters.contains_key("replicas") {
+            settings.replicas = 1;
+        }
+        Ok(settings)
+    }
+
+    pub(crate) fn is_strictly_local(&self) -> bool {
+        self.locality == Some(LocalityMode::Strict)
     }
 
     /// Returns the parameters of an existing volume, with the default connection settings.
@@ -186,7 +235,7 @@ impl VolumeParameters {
             class: volume.class.clone(),
             block_size: volume.block_size,
             write_through: Some(volume.write_through),
-            locality: volume.locality(),
+            locality: Some(LocalityMode::of(volume)),
             encrypted: Some(volume.encrypted),
             security: volume.required_security.unwrap_or_default(),
             thick_snapshots: volume.thick_snapshots,
@@ -250,9 +299,10 @@ impl VolumeParameters {
                 }
                 "locality" => {
                     settings.locality = match value.as_str() {
-                        "follow" => Locality::Follow,
-                        "off" => Locality::Off,
-                        _ => return Err(invalid("follow and off")),
+                        "follow" => Some(LocalityMode::Follow),
+                        "off" => Some(LocalityMode::Off),
+                        "strict" => Some(LocalityMode::Strict),
+                        _ => return Err(invalid("follow, off and strict")),
                     }
                 }
                 "encrypted" => {
@@ -307,7 +357,7 @@ impl VolumeParameters {
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
             && write_through.is_none_or(|write_through| write_through == volume.write_through)
-            && (*locality == Locality::Unspecified || *locality == volume.locality())
+            && locality.is_none_or(|locality| locality == LocalityMode::of(volume))
             && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
             && *security == volume.required_security.unwrap_or_default()
             // An operator may have made the snapshots thick since.
@@ -457,5 +507,21 @@ mod tests {
             let document = include_str!("../../../../docs/reference/csi.md");
             assert!(document.contains(&format!("| `{key}` |")), "{key} is not documented");
         }
+    }
+
+    #[test]
+    fn claims_with_an_ordinal_are_in_a_spread_group() {
+        let group = |name: &str, class_labels: &str| {
+            let parameters = [
+                ("labels", class_labels),
+                ("csi.storage.k8s.io/pvc/name", name),
+                ("csi.storage.k8s.io/pvc/namespace", "shop"),
+            ];
+            let parameters = parameters.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            labels(&parameters.into()).remove(SPREAD_GROUP_LABEL)
+        };
+        assert_eq!(group("data-db-12", "a=b").as_deref(), Some("shop/data-db"));
+        assert_eq!(group("data-db", "a=b"), None);
+        assert_eq!(group("data-db-12", "spread-group=mine").as_deref(), Some("mine"));
     }
 }

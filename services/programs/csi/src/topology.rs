@@ -1,9 +1,12 @@
-//! Topology labels. Volumes are accessible from every host, so topology is only a preference: where possible, one
-//! replica and the primary are placed near the volume's first consumer.
+//! Topology labels. Most volumes are accessible from every host, so topology is only a preference: where possible, one
+//! replica and the primary are placed near the volume's first consumer. A strictly local volume is confined to its node.
 
 use std::collections::HashMap;
 
 use ashlar_csi::v1::{Topology, TopologyRequirement};
+use ashlar_proto::NODE_TOPOLOGY_KEY;
+use ashlar_proto::v1::Volume;
+use tonic::Status;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LabelError {
@@ -36,6 +39,34 @@ pub(crate) fn preferred(requirement: Option<TopologyRequirement>) -> HashMap<Str
         }
     }
     labels
+}
+
+/// Returns the name of the Kubernetes node in a topology, which is also that of its storage node, if it has one.
+pub(crate) fn node(topology: &Topology) -> Option<&str> {
+    topology.segments.get(NODE_TOPOLOGY_KEY).map(String::as_str)
+}
+
+/// Returns the node that was selected for the first pod of a strictly local volume.
+///
+/// # Errors
+/// Fails if the request names none.
+pub(crate) fn selected_node(requirement: Option<&TopologyRequirement>) -> Result<String, Status> {
+    let first =
+        requirement.and_then(|requirement| requirement.preferred.first().or(requirement.requisite.first()));
+    first.and_then(node).map(str::to_owned).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "accessibility_requirements: locality strict needs the key {NODE_TOPOLOGY_KEY}; add `node` to the chart's \
+             `topology`, and use volumeBindingMode WaitForFirstConsumer"
+        ))
+    })
+}
+
+/// Returns where the pods of a volume may run. An empty list means anywhere.
+pub(crate) fn accessible(volume: &Volume) -> Vec<Topology> {
+    if volume.pinned_node.is_empty() {
+        return Vec::new();
+    }
+    vec![Topology { segments: [(NODE_TOPOLOGY_KEY.to_owned(), volume.pinned_node.clone())].into() }]
 }
 
 #[cfg(test)]

@@ -223,6 +223,7 @@ mod tests {
             replica_count: 2,
             domain: FailureDomain::Node,
             class: None,
+            node: None,
             block_size: BlockSize::default(),
             write_cache: Default::default(),
             encryption: None,

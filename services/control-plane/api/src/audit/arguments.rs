@@ -51,6 +51,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "nodes",
             "path",
             "paths",
+            "pinned_node",
             "pool",
             "portals",
             "preferred_topology",

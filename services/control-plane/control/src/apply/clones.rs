@@ -80,6 +80,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         replica_count,
         domain: parent.domain.clone(),
         class: parent.class.clone(),
+        node: parent.node.clone(),
         block_size: parent.block_size,
         write_cache: Default::default(),
         encryption: parent.encryption.clone(),

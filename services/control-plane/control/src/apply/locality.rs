@@ -1,8 +1,8 @@
-//! The command that sets whether a volume follows its host (CONTROL C72).
+//! The commands that set whether a volume follows its host, or stays on one node (CONTROL C72, C75).
 
-use super::{Rejection, paths, records};
+use super::{Rejection, family, paths, records};
 use crate::ids::VolumeId;
-use crate::state::{Locality, State};
+use crate::state::{Locality, State, VolumeChange};
 
 pub(super) fn check_level(state: &State) -> Result<(), Rejection> {
     if !state.feature_level.allows_io() {
@@ -18,4 +18,10 @@ pub(super) fn set(state: &mut State, id: VolumeId, locality: Locality) -> Result
     records::find(state, id)?.locality = locality;
     paths::clear_request(state, id);
     Ok(())
+}
+
+/// Sets the node that must have all replicas. The leader migrates those that are elsewhere.
+pub(super) fn pin(state: &mut State, id: VolumeId, node: Option<&String>) -> Result<(), Rejection> {
+    check_level(state)?;
+    family::set_placement(state, id, VolumeChange::NodeChanged, |new| new.node = node.cloned())
 }

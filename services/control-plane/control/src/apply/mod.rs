@@ -191,6 +191,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::SetFailureDomain { volume, domain } => volumes::set_domain(state, *volume, domain)?,
         Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
+        Command::PinVolume { volume, node } => locality::pin(state, *volume, node.as_ref())?,
         Command::SetResyncLimit { volume, bytes_per_s: rate } => find(state, *volume)?.resync_limit = *rate,
         Command::SetIoLimits { volume, update } => volumes::set_io_limits(state, *volume, update)?,
         Command::SetWriteCache { volume, mode } => write_cache::set(state, *volume, *mode)?,

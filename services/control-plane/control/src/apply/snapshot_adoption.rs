@@ -33,6 +33,7 @@ pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
         volume.replica_count = volume.replica_count.min(source.replica_count);
         volume.domain = source.domain.clone();
         volume.class = source.class.clone();
+        volume.node.take_if(|node| source.node.as_ref() != Some(node));
     }
     (!inherits_through_flattened(state, &volume)).then_some(volume)
 }

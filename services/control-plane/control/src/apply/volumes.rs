@@ -51,6 +51,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         replica_count: *replica_count,
         domain: domain.clone(),
         class: class.clone(),
+        node: None,
         block_size: *block_size,
         write_cache: *write_cache,
         encryption: None,

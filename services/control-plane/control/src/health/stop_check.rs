@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::Observation;
 use super::control_plane::LAG_ENTRIES_MAX;
 use crate::command::MaintenanceStart;
+use crate::connectivity::Connectivity;
 use crate::ids::{NodeId, ReplicaId, VolumeId};
 use crate::state::{Node, Replica, Segment, Volume};
 use crate::{ClusterView, Command};
@@ -139,6 +140,7 @@ struct StopCheck<'a> {
 
 impl StopCheck<'_> {
     fn volume_blockers(&self) -> Vec<String> {
+        let mut pinned = Vec::new();
         let mut single = Vec::new();
         let mut replicated = Vec::new();
         let mut locked = Vec::new();
@@ -149,7 +151,13 @@ impl StopCheck<'_> {
             let lacks_key = |node| self.view.can_unlock(node, volume) != Some(true);
             let mut affected = volume.segments.iter().filter(|segment| self.is_affected(segment));
             if affected.any(|segment| sources(segment).next().is_none()) {
-                let names = if volume.replica_count == 1 { &mut single } else { &mut replicated };
+                let names = match volume.pinned_node() {
+                    // The volume is meant to stop with its node, once its workload has (CONTROL C75).
+                    Some(_) if Connectivity::new(self.view, id, volume).connected_hosts() == 0 => continue,
+                    Some(_) => &mut pinned,
+                    None if volume.replica_count == 1 => &mut single,
+                    None => &mut replicated,
+                };
                 names.push(volume.display_name(id));
             } else if loses_primary
                 && volume.encryption.is_some()
@@ -165,6 +173,7 @@ impl StopCheck<'_> {
                 "there is only one replica of",
                 " (add one with `ashlar volume set NAME --replicas 2`)",
             ),
+            describe(pinned, "a host is still connected to pinned", " (stop its workload first)"),
             describe(locked, "no other replica node has the master key of", ""),
         ];
         blockers.into_iter().flatten().collect()

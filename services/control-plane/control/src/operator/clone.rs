@@ -17,8 +17,8 @@ use crate::state::{
 };
 use crate::{ClusterView, Command, Rejection};
 
-/// The specification of a clone. Its geometry and block size are those of its source. With another failure domain or
-/// pool class, or more replicas, it is flattened.
+/// The specification of a clone. Its geometry and block size are those of its source. With another failure domain,
+/// pool class or node, or more replicas, it is flattened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewClone {
     /// The volume name, unique in the cluster.
@@ -35,6 +35,8 @@ pub struct NewClone {
     pub domain: Option<FailureDomain>,
     /// Pool class. The default is that of the snapshot's volume.
     pub class: Option<String>,
+    /// The name of the node that must have all replicas, or `None` for any, also if the source is pinned.
+    pub node: Option<String>,
     /// Informational labels.
     pub labels: BTreeMap<String, String>,
     /// Whether the clone has delete protection.
@@ -73,6 +75,7 @@ pub(super) fn plan(
         replica_count: spec.replica_count.unwrap_or(default.replica_count),
         domain: spec.domain.clone().unwrap_or(default.domain),
         class: spec.class.clone().or(default.class),
+        node: spec.node.clone(),
     };
     let replica_count = wanted.replica_count.min(original.replica_count);
     let layout = with_best_parent(view, source, original, |copy| {
@@ -96,6 +99,8 @@ pub(super) fn plan(
     let mut commands = vec![Command::ChangeSnapshots { change }];
     if !stays {
         commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
+    } else if wanted.node != original.node {
+        commands.push(Command::PinVolume { volume, node: wanted.node });
     }
     if !spec.hosts.is_empty() {
         commands.push(Command::SetHosts { volume, hosts: spec.hosts.clone() });
@@ -127,6 +132,7 @@ fn plan_placement(
         replica_count: Some(wanted.replica_count),
         domain: Some(wanted.domain),
         class: Some(wanted.class),
+        node: (wanted.node != clone.node).then_some(wanted.node),
         ..VolumeUpdate::default()
     };
     update::commands(ClusterView { state: &state, ..view }, id, clone, &update, ids)
@@ -218,6 +224,8 @@ fn layout(
         replica_count: draft.replica_count,
         segments: sizes,
         class: draft.class.clone(),
+        node: draft.node.clone(),
+        group_counts: None,
         required: draft.domain.clone(),
         preferred_topology: draft.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),

@@ -30,10 +30,12 @@ pub struct NewVolume {
     pub shards: u32,
     /// Number of replicas.
     pub replica_count: u32,
-    /// Failure domain for replica placement. The default is `device` in a one-node cluster and `node` otherwise.
+    /// Failure domain for replica placement. The default is `device` if all replicas must be on one node, else `node`.
     pub domain: Option<FailureDomain>,
     /// Required pool class, or `None` for any.
     pub class: Option<String>,
+    /// The name of the node that must have all replicas, or `None` for any.
+    pub node: Option<String>,
     /// Logical block size presented to hosts.
     pub block_size: BlockSize,
     /// The write cache mode. The default is write-through if none of the chosen pools has a volatile cache.
@@ -82,11 +84,14 @@ pub(super) fn place(
 }
 
 fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<PlacementRequest, PlanError> {
-    let default = if state.is_single_node() { FailureDomain::Device } else { FailureDomain::Node };
+    let is_local_mirror = state.is_single_node() || (spec.node.is_some() && spec.replica_count > 1);
+    let default = if is_local_mirror { FailureDomain::Device } else { FailureDomain::Node };
     let request = PlacementRequest {
         replica_count: spec.replica_count,
         segments: segment_sizes(bytes, spec.segment_bytes)?.collect(),
         class: spec.class.clone(),
+        node: spec.node.clone(),
+        group_counts: scheduler::group_counts(state, &spec.name, &spec.labels, spec.replica_count),
         required: spec.domain.clone().unwrap_or(default),
         preferred_topology: spec.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
@@ -156,6 +161,9 @@ pub(super) fn plan(
         hosts: spec.hosts.clone(),
     };
     let mut commands = vec![create];
+    if spec.node.is_some() {
+        commands.push(Command::PinVolume { volume, node: spec.node.clone() });
+    }
     if let Some(population) = spec.population.clone() {
         commands
             .push(Command::ChangeBackups { change: Box::new(BackupChange::Populate { volume, population }) });

@@ -83,7 +83,10 @@ impl Request {
         match self {
             Self::CreateVolume { .. } | Self::DeleteVolume { .. } => false,
             Self::CloneSnapshot { spec, .. } => {
-                spec.replica_count.is_some() || spec.domain.is_some() || spec.class.is_some()
+                spec.replica_count.is_some()
+                    || spec.domain.is_some()
+                    || spec.class.is_some()
+                    || spec.node.is_some()
             }
             Self::UpdateVolume { update, .. } => update.moves_replicas(),
             Self::MoveVolume { .. }

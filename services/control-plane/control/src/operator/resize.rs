@@ -3,7 +3,7 @@
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
 use crate::ids::{IdGenerator, SegmentId, VolumeId};
-use crate::scheduler::PlacementRequest;
+use crate::scheduler::{PlacementRequest, group_counts};
 use crate::size::Size;
 use crate::state::Volume;
 use crate::{ClusterView, Command};
@@ -57,6 +57,8 @@ pub(super) fn plan(
         replica_count: volume.replica_count,
         segments: sizes.map(|bytes| volume.space_for(bytes, None)).collect(),
         class: volume.class.clone(),
+        node: volume.node.clone(),
+        group_counts: group_counts(state, &volume.name, &volume.labels, volume.replica_count),
         required: volume.domain.clone(),
         preferred_topology: volume.preferred_topology.clone(),
         offline_pools: reserved.offline_pools(volume),

@@ -30,6 +30,8 @@ pub struct VolumeUpdate {
     pub domain: Option<FailureDomain>,
     /// Required pool class. `Some(None)` allows any class.
     pub class: Option<Option<String>>,
+    /// The name of the node that must have all replicas. `Some(None)` allows any node.
+    pub node: Option<Option<String>>,
     /// Resync limit in bytes per second. `Some(None)` removes the limit.
     pub resync_limit: Option<Option<NonZeroU64>>,
     /// Whether the volume follows its host. Any value ends an operator's choice of the primary.
@@ -48,7 +50,7 @@ pub struct VolumeUpdate {
 
 impl VolumeUpdate {
     pub(super) fn moves_replicas(&self) -> bool {
-        self.replica_count.is_some() || self.domain.is_some() || self.class.is_some()
+        self.replica_count.is_some() || self.domain.is_some() || self.class.is_some() || self.node.is_some()
     }
 
     /// Returns the commands for every change except the size.
@@ -61,6 +63,7 @@ impl VolumeUpdate {
             replica_count,
             domain,
             class,
+            node,
             resync_limit,
             locality,
             io_limits,
@@ -87,6 +90,9 @@ impl VolumeUpdate {
         }
         if let Some(class) = class {
             commands.push(Command::SetClass { volume, class });
+        }
+        if let Some(node) = node {
+            commands.push(Command::PinVolume { volume, node });
         }
         if let Some(bytes_per_s) = resync_limit {
             commands.push(Command::SetResyncLimit { volume, bytes_per_s });

@@ -10,7 +10,7 @@ use super::flatten;
 use super::link_quality::Links;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
+use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate, pin_obstacle};
 use crate::size::Size;
 use crate::state::{BLOCK_BYTES, FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
 
@@ -97,8 +97,8 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) all: &'a Segment,
     /// Replicas in distinct failure domains that can stay, the most valuable first.
     pub(super) keep: Vec<(ReplicaId, Replica)>,
-    /// Replicas that are being drained, rebalanced or replaced for being slow, that violate the pool class or the
-    /// failure domain, or whose parent is leaving their pool.
+    /// Replicas that are being drained, rebalanced or replaced for being slow, that violate the pool class, the
+    /// node or the failure domain, or whose parent is leaving their pool.
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
@@ -212,6 +212,12 @@ impl ClassifiedSegment<'_> {
             excluded.extend(capacity.slow_pools.iter().copied());
         }
         excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
+        let pinned_node = self.volume.pinned_node();
+        if pinned_node.is_some() {
+            let is_allowed =
+                |pool: &Pool| state.nodes.get(&pool.node).is_some_and(|node| self.volume.may_use(node));
+            excluded.extend(state.pools.iter().filter(|(_, pool)| !is_allowed(pool)).map(|(id, _)| *id));
+        }
         let request = ReplicaRequest {
             bytes: self.volume.segment_space(self.id.index.into()),
             class: self.volume.class.as_ref().or(current.map(|pool| &pool.class)).map_or("", String::as_str),
@@ -241,9 +247,9 @@ impl ClassifiedSegment<'_> {
                 })
             }
         };
-        reserved.map_err(|shortage| PlacementError {
-            volume: self.volume.name.clone(),
-            shortage: Box::new(shortage),
+        reserved.map_err(|mut shortage| {
+            shortage.obstacles.extend(pinned_node.map(|node| pin_obstacle(state, node)));
+            PlacementError { volume: self.volume.name.clone(), shortage: Box::new(shortage) }
         })
     }
 

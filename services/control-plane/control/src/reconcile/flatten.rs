@@ -94,6 +94,9 @@ impl<'a> Crowding<'a> {
 
     /// Returns whether a clone is part of a family that is too large, in a pool that it could leave for an emptier one.
     fn must_leave(&self, clone: &Volume) -> bool {
+        if clone.pinned_node().is_some() {
+            return false;
+        }
         self.memberships(clone).into_iter().any(|(family, _)| {
             let (_, id) = family;
             let Some(&(from, share)) = self.pools.get(&id) else { return false };

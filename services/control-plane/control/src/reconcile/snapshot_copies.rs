@@ -102,7 +102,7 @@ fn leaving(
     for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
         let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
         let mut pools = excluded.clone();
-        let movable = if segment.parent().is_some() { &placements[..] } else { &[] };
+        let movable = if segment.parent().is_some() && copy.node.is_none() { &placements[..] } else { &[] };
         for placement in movable {
             let Some(from) = view.state.pools.get(&placement.pool) else { continue };
             let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };

@@ -3,6 +3,7 @@
 //!
 //! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
 
+mod spread;
 mod tracker;
 
 use std::borrow::Cow;
@@ -14,6 +15,8 @@ use crate::ids::{NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{EXTENT_BYTES, Node, Pool, SchedulingState, Segment, State, Volume};
 
+pub use self::spread::SPREAD_GROUP_LABEL;
+pub(crate) use self::spread::{SpreadGroups, group_counts};
 pub use self::tracker::{CapacityTracker, ReplicaRequest};
 pub use crate::state::FailureDomain;
 
@@ -52,6 +55,10 @@ pub struct PlacementRequest {
     pub segments: Vec<u64>,
     /// Required pool class, or `None` for any.
     pub class: Option<String>,
+    /// The name of the node that must have all replicas, or `None` for any.
+    pub node: Option<String>,
+    /// For a volume in a spread group, how many others of the group each node has (CONTROL C74).
+    pub group_counts: Option<BTreeMap<NodeId, usize>>,
     /// Failure domain that replicas of a segment must not share.
     pub required: FailureDomain,
     /// Topology labels of the preferred location for one replica of each segment.
@@ -151,6 +158,15 @@ fn obstacles(
     all.into_iter().take(OBSTACLES_MAX).collect()
 }
 
+/// Explains that a strictly local volume can use only one node (CONTROL C75).
+pub(crate) fn pin_obstacle(state: &State, node: &str) -> String {
+    if state.nodes.values().any(|known| known.name == node) {
+        format!("the volume is pinned to node {node} (for an existing one, see `ashlar volume set --unpin`)")
+    } else {
+        format!("the volume is pinned to {node}, which is not the name of a storage node")
+    }
+}
+
 /// Returns the failure domain of a pool, or `None` if its `node` does not have the topology label.
 pub(crate) fn domain_name<'a>(node: &'a Node, pool: &Pool, domain: &FailureDomain) -> Option<Cow<'a, str>> {
     match domain {
@@ -206,6 +222,8 @@ struct Candidate<'a> {
     provisioned_bytes: u64,
     /// The pool is slow or its node is impaired, so it is a last resort.
     is_impaired: bool,
+    /// The node has got an earlier segment in this run.
+    has_segment: bool,
 }
 
 impl<'a> Candidate<'a> {
@@ -221,6 +239,7 @@ impl<'a> Candidate<'a> {
             allowed_bytes: u64::MAX,
             provisioned_bytes,
             is_impaired: view.state.is_impaired(pool.node),
+            has_segment: false,
         })
     }
 
@@ -312,6 +331,7 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
 fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
     let mut candidates: Vec<Candidate<'_>> = candidates(view, &view.state.slow_pools())
         .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
+        .filter(|candidate| request.node.as_ref().is_none_or(|name| *name == candidate.node.name))
         .filter(|candidate| request.replica_count > 1 || candidate.node.maintenance.is_none())
         .collect();
     for candidate in &mut candidates {
@@ -355,11 +375,19 @@ fn place_segment(
             let id = std::cmp::Reverse(candidate.id);
             // Avoid nodes that are down or about to be: a replica there would soon be out of sync.
             let node = candidate.node;
+            // A volume whose segments were on several nodes would fail with each of them.
+            let spread = request.group_counts.as_ref().map(|counts| {
+                (
+                    std::cmp::Reverse(counts.get(&candidate.pool.node).copied().unwrap_or(0)),
+                    candidate.has_segment,
+                )
+            });
             (
                 is_online(candidate.id),
                 stays_up(node),
                 !node.is_down,
                 !candidate.is_impaired,
+                spread,
                 affinity,
                 free_ppm,
                 id,
@@ -373,6 +401,10 @@ fn place_segment(
         taken.extend(best.domain_name(&request.required));
         survives_maintenance |= stays_up(best.node) && is_online(best.id);
         chosen.push(best.id);
+        let node = best.pool.node;
+        for candidate in candidates.iter_mut().filter(|candidate| candidate.pool.node == node) {
+            candidate.has_segment = true;
+        }
     }
     Ok(chosen)
 }
@@ -394,6 +426,8 @@ fn shortage(
         .filter(|candidate| !is_absent(candidate.node))
         .filter_map(|candidate| candidate.domain_name(&request.required));
     let eligible = BTreeSet::from_iter(eligible);
+    let mut obstacles = obstacles(view, request.class.as_deref(), bytes, |_, node| is_absent(node));
+    obstacles.extend(request.node.as_deref().map(|node| pin_obstacle(view.state, node)));
     InsufficientCapacity {
         needed: request.replica_count,
         domain: request.required.clone(),
@@ -401,7 +435,7 @@ fn shortage(
         bytes,
         placed: 0,
         eligible: eligible.into_iter().map(Cow::into_owned).collect(),
-        obstacles: obstacles(view, request.class.as_deref(), bytes, |_, node| is_absent(node)),
+        obstacles,
         is_withheld: false,
     }
 }

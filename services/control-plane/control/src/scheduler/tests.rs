@@ -66,6 +66,8 @@ fn request(replica_count: u32, segments: usize, required: FailureDomain) -> Plac
         replica_count,
         segments: vec![10 * GIB; segments],
         class,
+        node: None,
+        group_counts: None,
         required,
         preferred_topology,
         offline_pools: BTreeMap::new(),

@@ -196,6 +196,8 @@ pub enum VolumeChange {
     FailureDomainChanged,
     /// The pool class changed.
     ClassChanged,
+    /// The volume was pinned to a node, or released.
+    NodeChanged,
     /// The volume was deleted permanently.
     Deleted,
     /// The volume was moved to the trash.
@@ -387,6 +389,7 @@ impl VolumeChange {
             Self::ReplicaCountChanged => "has a new replica count",
             Self::FailureDomainChanged => "has a new failure domain",
             Self::ClassChanged => "has a new pool class",
+            Self::NodeChanged => "was pinned to a node, or released",
             Self::Deleted => "was deleted",
             Self::Trashed => "was deleted, and moved to the trash",
             Self::Undeleted => "was undeleted",

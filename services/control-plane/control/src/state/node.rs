@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::{CacheRecord, Dropouts, Impairment};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
+/// The topology label that every node has, with its name as the value.
+const NAME_LABEL: &str = "node";
+
 /// Maximum number of nodes. Together, their controller ID ranges stay below the reserved IDs from 0xFFF0 on.
 pub const NODES_MAX: u16 = 128;
 
@@ -82,7 +85,11 @@ impl Node {
 
     /// Returns how many of `labels` match the node's topology.
     pub fn affinity(&self, labels: &BTreeMap<String, String>) -> usize {
-        labels.iter().filter(|(key, value)| self.topology.get(*key) == Some(value)).count()
+        let is_name = |key: &str, value: &str| key == NAME_LABEL && value == self.name;
+        labels
+            .iter()
+            .filter(|(key, value)| self.topology.get(*key) == Some(value) || is_name(key, value))
+            .count()
     }
 }
 

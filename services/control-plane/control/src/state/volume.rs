@@ -10,7 +10,7 @@ use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
     BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality,
-    Mechanism, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
+    Mechanism, Node, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
     VolumeEncryption, WriteCache,
 };
 use crate::feature_level::FeatureLevel;
@@ -55,6 +55,9 @@ pub struct Volume {
     /// Required pool class, or `None` for any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<String>,
+    /// The name of the node that must have all replicas, or `None` for any. See [`Self::pinned_node`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Logical block size presented to hosts.
     #[serde(default, skip_serializing_if = "BlockSize::is_default")]
     pub block_size: BlockSize,
@@ -186,6 +189,7 @@ impl Volume {
             replica_count: self.replica_count,
             domain: self.domain.clone(),
             class: self.class.clone(),
+            node: self.node.clone(),
             block_size: self.block_size,
             write_cache: self.write_cache,
             encryption: self.encryption.clone(),
@@ -216,7 +220,21 @@ impl Volume {
             replica_count: self.replica_count,
             domain: self.domain.clone(),
             class: self.class.clone(),
+            node: self.node.clone(),
         }
+    }
+
+    /// Returns the node of a strictly local volume (CONTROL C75). A deleted volume has none, so it blocks no drain.
+    pub fn pinned_node(&self) -> Option<&str> {
+        if self.is_hidden() {
+            return None;
+        }
+        self.node.as_deref()
+    }
+
+    /// Returns whether the volume may have a replica on `node`.
+    pub fn may_use(&self, node: &Node) -> bool {
+        self.pinned_node().is_none_or(|name| name == node.name)
     }
 
     /// Returns the settings that the user has asked for. A clone may have to be flattened before they take effect.
@@ -225,10 +243,11 @@ impl Volume {
     }
 
     pub(crate) fn set_placement(&mut self, settings: PlacementSettings) {
-        let PlacementSettings { replica_count, domain, class } = settings;
+        let PlacementSettings { replica_count, domain, class, node } = settings;
         self.replica_count = replica_count;
         self.domain = domain;
         self.class = class;
+        self.node = node;
         self.history.next_placement = None;
     }
 

@@ -36,6 +36,9 @@ pub struct PlacementSettings {
     pub domain: FailureDomain,
     /// Required pool class, or `None` for any.
     pub class: Option<String>,
+    /// The name of the node that must have all replicas, or `None` for any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 impl PlacementSettings {
@@ -44,6 +47,7 @@ impl PlacementSettings {
         self.replica_count <= source.replica_count
             && self.domain == source.domain
             && self.class == source.class
+            && (self.node.is_none() || self.node == source.node)
     }
 }
 

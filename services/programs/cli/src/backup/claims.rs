@@ -29,7 +29,7 @@ pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [V
     if volume_mode == "Filesystem" && !volume.filesystem.is_empty() {
         csi["fsType"] = json!(volume.filesystem);
     }
-    let persistent_volume = json!({
+    let mut persistent_volume = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         // The annotation lets the provisioner delete the volume, if the reclaim policy is changed to that.
@@ -44,6 +44,11 @@ pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [V
             "volumeMode": volume_mode,
         },
     });
+    if !volume.pinned_node.is_empty() {
+        let node = json!({ "key": ashlar_proto::NODE_TOPOLOGY_KEY, "operator": "In", "values": [volume.pinned_node] });
+        persistent_volume["spec"]["nodeAffinity"] =
+            json!({ "required": { "nodeSelectorTerms": [{ "matchExpressions": [node] }] } });
+    }
     let persistent_volume_claim = json!({
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",

@@ -19,7 +19,7 @@ use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::wait::WaitArgs;
 
 /// The IDs of the options, and groups of options, that apply only to a new volume.
-const NEW_VOLUME_OPTIONS: [&str; 13] = [
+const NEW_VOLUME_OPTIONS: [&str; 14] = [
     "LimitArgs",
     "PlacementArgs",
     "allow_any_host",
@@ -27,6 +27,7 @@ const NEW_VOLUME_OPTIONS: [&str; 13] = [
     "hosts",
     "labels",
     "locality",
+    "pin",
     "preferred_topology",
     "require",
     "size",

@@ -42,7 +42,7 @@ pub(crate) struct CreateArgs {
 /// Options that place the replicas of an independent volume.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PlacementArgs {
-    /// Number of replicas [default: 2; in a restore, that of the backup]
+    /// Number of replicas [default: 2, or 1 with --pin; in a restore, that of the backup]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
     pub(crate) replicas: Option<u32>,
     /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
@@ -56,8 +56,9 @@ pub(crate) struct PlacementArgs {
 
 impl PlacementArgs {
     pub(crate) fn apply(&self, request: CreateVolumeRequest) -> CreateVolumeRequest {
+        let default_count = if request.pinned_node.is_empty() { 2 } else { 1 };
         CreateVolumeRequest {
-            replica_count: self.replicas.unwrap_or(2),
+            replica_count: self.replicas.unwrap_or(default_count),
             failure_domain: self.failure_domain.clone().unwrap_or_default(),
             class: self.class.clone().unwrap_or_default(),
             ..request
@@ -89,6 +90,9 @@ pub(super) struct NewVolumeOptions {
     /// Whether the volume follows a host that runs on a storage node [default: follow]
     #[arg(long, value_name = "MODE")]
     locality: Option<Locality>,
+    /// Keep all replicas on this node, for an application that replicates itself
+    #[arg(long, value_name = "NODE")]
+    pin: Option<String>,
     /// Label, by which policies select volumes. Repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
@@ -155,6 +159,7 @@ impl NewVolumeOptions {
             delete_protection: self.protect,
             write_through: self.write_cache.map(|mode| mode == WriteCache::WriteThrough),
             locality: locality::to_proto(self.locality),
+            pinned_node: self.pin.clone().unwrap_or_default(),
             io_limits: Some(self.limits.limits()),
             labels: self.labels.iter().cloned().collect(),
             preferred_topology: self.preferred_topology.iter().cloned().collect(),

@@ -22,10 +22,13 @@ pub(super) fn to_proto(option: Option<Locality>) -> i32 {
 }
 
 /// Describes the setting.
-pub(super) fn describe_setting(volume: &Volume) -> &'static str {
+pub(super) fn describe_setting(volume: &Volume) -> String {
+    if !volume.pinned_node.is_empty() {
+        return format!("is pinned to node {}", volume.pinned_node);
+    }
     match volume.locality() {
-        v1::Locality::Unspecified | v1::Locality::Follow => "follows its host",
-        v1::Locality::Off => "does not follow its host",
+        v1::Locality::Unspecified | v1::Locality::Follow => "follows its host".to_owned(),
+        v1::Locality::Off => "does not follow its host".to_owned(),
     }
 }
 
@@ -36,6 +39,9 @@ pub(super) fn describe(volume: &Volume) -> String {
         LocalityState::Unspecified => return "unknown".to_owned(),
         LocalityState::NoHost => {
             return format!("no host is connected; the volume {}", describe_setting(volume));
+        }
+        LocalityState::Local if !volume.pinned_node.is_empty() => {
+            return format!("I/O is local to node {}, to which the volume is pinned", status.host_node);
         }
         LocalityState::Local => return format!("I/O is local to node {}", status.host_node),
         LocalityState::Pending => "I/O is not local yet",

@@ -73,6 +73,12 @@ struct VolumeSettings {
     /// Pool class to move the replicas to, or `any`
     #[arg(long)]
     class: Option<String>,
+    /// Move all replicas to this node, and keep them there
+    #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pin: Option<String>,
+    /// Let a pinned volume use any node
+    #[arg(long, conflicts_with = "pin")]
+    unpin: bool,
     /// Maximum resync rate per second. With 0, resync is throttled only by host I/O
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     resync_limit: Option<u64>,
@@ -217,6 +223,8 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         replicas,
         failure_domain,
         class,
+        pin,
+        unpin,
         resync_limit,
         require,
         snapshot_provisioning,
@@ -237,6 +245,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         replica_count: replicas.unwrap_or_default(),
         failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
+        pinned_node: pin.clone().unwrap_or_default(),
         resync_limit: resync_limit.unwrap_or_default(),
         io_limits: Some(limits.limits()),
         required_security: security::required(require)?,
@@ -251,6 +260,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         replicas.map(|_| "replica_count"),
         failure_domain.as_ref().map(|_| "failure_domain"),
         class.as_ref().map(|_| "class"),
+        (pin.is_some() || *unpin).then_some("pinned_node"),
         resync_limit.map(|_| "resync_limit"),
         snapshot_provisioning.map(|_| "thick_snapshots"),
         write_cache.map(|_| "write_through"),
@@ -265,7 +275,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         fields.extend(security::FIELDS);
     }
     let volume = update(node, &action, desired, &fields)?;
-    let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() {
+    let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() || pin.is_some() {
         format!("; run `ashlar replica list {name}` to see progress")
     } else {
         String::new()
@@ -292,7 +302,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     if write_cache.is_some() {
         limit += &format!(", {}", describe_write_cache(&volume));
     }
-    if locality.is_some() {
+    if locality.is_some() || pin.is_some() || *unpin {
         limit += &format!(", {}", locality::describe_setting(&volume));
     }
     if *protect || *unprotect {

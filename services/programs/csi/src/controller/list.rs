@@ -59,8 +59,14 @@ impl Controller {
         let mut with_mode = request.volume_capabilities.iter().filter(has_mode);
         let is_supported = with_mode.all(|capability| access::sharing(capability).is_ok());
         let capacity = if is_supported {
+            let pinned_node = match request.accessible_topology.as_ref().and_then(crate::topology::node) {
+                Some(node) if settings.is_strictly_local() => node.to_owned(),
+                _ => String::new(),
+            };
             let VolumeParameters { replicas: replica_count, failure_domain, class, .. } = settings;
-            self.cluster.capacity(v1::GetCapacityRequest { replica_count, failure_domain, class }).await?
+            self.cluster
+                .capacity(v1::GetCapacityRequest { replica_count, failure_domain, class, pinned_node })
+                .await?
         } else {
             v1::GetCapacityResponse::default()
         };

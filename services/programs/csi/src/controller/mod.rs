@@ -59,11 +59,18 @@ pub(crate) struct Controller {
     locks: OperationLocks,
     /// Separate, because a snapshot can have the same name as a volume.
     snapshot_locks: OperationLocks,
+    /// Held while a volume of a spread group is placed. Claims that are placed at once would all choose the same node.
+    spread_lock: tokio::sync::Mutex<()>,
 }
 
 impl Controller {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        Self { cluster, locks: OperationLocks::default(), snapshot_locks: OperationLocks::default() }
+        Self {
+            cluster,
+            locks: OperationLocks::default(),
+            snapshot_locks: OperationLocks::default(),
+            spread_lock: tokio::sync::Mutex::default(),
+        }
     }
 }
 

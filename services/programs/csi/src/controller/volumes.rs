@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use ashlar_proto::PVC_NAME_LABEL;
 use ashlar_proto::v1::{self, Volume};
+use ashlar_proto::{PVC_NAME_LABEL, SPREAD_GROUP_LABEL};
 use tonic::Status;
 
 use super::Controller;
@@ -16,7 +16,7 @@ use crate::capacity::{self, Bounds, bounds, signed};
 use crate::cluster::optional;
 use crate::condition::condition;
 use crate::fields::required;
-use crate::parameters::{self, VolumeParameters};
+use crate::parameters::{self, LocalityMode, VolumeParameters};
 use crate::topology;
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::{
@@ -32,14 +32,14 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between health checks of a new volume.
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Converts a volume to its CSI representation. There are no topology constraints because every host can access it.
+/// Converts a volume to its CSI representation.
 pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     csi::Volume {
         capacity_bytes: signed(volume.size_bytes),
         volume_id: volume.uid.clone(),
         volume_context: HashMap::new(),
         content_source: None,
-        accessible_topology: Vec::new(),
+        accessible_topology: topology::accessible(volume),
     }
 }
 
@@ -83,6 +83,14 @@ impl Controller {
         if labels.contains_key(PVC_NAME_LABEL) {
             labels.extend(access::claim_labels(&request.volume_capabilities));
         }
+        let pinned_node = if settings.is_strictly_local() {
+            topology::selected_node(request.accessibility_requirements.as_ref())?
+        } else {
+            String::new()
+        };
+        let is_spread =
+            settings.replicas == 1 && labels.contains_key(SPREAD_GROUP_LABEL) && pinned_node.is_empty();
+        let spread_turn = if is_spread { Some(self.spread_lock.lock().await) } else { None };
         let create_request = v1::CreateVolumeRequest {
             display_name: display_name.clone(),
             size_bytes,
@@ -95,7 +103,8 @@ impl Controller {
             required_security: Some(settings.security),
             encrypted: settings.encrypted,
             write_through: settings.write_through,
-            locality: settings.locality.into(),
+            locality: settings.locality.map_or(v1::Locality::Unspecified, LocalityMode::to_proto).into(),
+            pinned_node: pinned_node.clone(),
             thick_snapshots: settings.thick_snapshots,
             delete_protection: false,
             io_limits: Some(settings.io_limits),
@@ -113,6 +122,8 @@ impl Controller {
             let is_compatible = settings.matches(&existing) && !is_clone(&existing);
             (existing, is_compatible)
         };
+        drop(spread_turn);
+        let is_compatible = is_compatible && volume.pinned_node == pinned_node;
         let Bounds { min, max } = bounds(request.capacity_range)?;
         let sizes = min.unwrap_or(0).max(min_bytes)..=max.unwrap_or(u64::MAX);
         if !is_compatible || !sizes.contains(&volume.size_bytes) {

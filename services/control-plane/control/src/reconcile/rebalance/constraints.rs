@@ -6,6 +6,7 @@ use ashlar_io::Bug;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::scheduler::SpreadGroups;
 use crate::state::{FailureDomain, MoveStage, Node, Pool, Replica, Segment, State, Volume};
 
 /// A pool and its node.
@@ -74,12 +75,15 @@ pub(super) fn is_healthy(view: ClusterView<'_>, volume: &Volume, segment: &Segme
         && segment.replicas.values().all(is_in_sync)
 }
 
-/// The replicas that rebalancing leaves on their nodes, because hosts use them there (CONTROL C73).
+/// The replicas that rebalancing leaves on their nodes, because hosts use them there, or to keep a spread group apart
+/// (CONTROL C73, C74).
 pub(super) struct LocalReplicas {
     /// Includes the ancestors of clones, which would take the clones along.
     volumes: BTreeSet<(VolumeId, NodeId)>,
     /// The pools that give up local replicas too, because writes would soon fail there.
     filling: BTreeSet<PoolId>,
+    /// The ancestors of strictly local clones, which stay even then (CONTROL C75).
+    pinned_sources: BTreeSet<VolumeId>,
 }
 
 impl LocalReplicas {
@@ -96,11 +100,24 @@ impl LocalReplicas {
                 volumes.insert((id, node));
             }
         }
-        Self { volumes, filling: state.pools.keys().copied().filter(|id| is_filling(view, *id)).collect() }
+        let groups = SpreadGroups::new(state);
+        let mut pinned_sources = BTreeSet::new();
+        for (&id, volume) in &state.volumes {
+            if groups.has_others(id, volume) {
+                let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+                volumes.extend(nodes.map(|node| (id, node)));
+            }
+            if volume.pinned_node().is_some() {
+                pinned_sources.extend(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
+            }
+        }
+        let filling = state.pools.keys().copied().filter(|id| is_filling(view, *id)).collect();
+        Self { volumes, filling, pinned_sources }
     }
 
     fn contains(&self, volume: VolumeId, location: Location<'_>) -> bool {
-        self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id)
+        self.pinned_sources.contains(&volume)
+            || (self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id))
     }
 }
 
@@ -160,6 +177,7 @@ impl<'a> Constraints<'a> {
         };
         let lacks_label = label(to) == Some(None);
         to.pool.class == from.class
+            && self.volume.may_use(to.node)
             && (from.is_volatile || !to.pool.is_volatile)
             && (stays_on_node || !self.is_pinned)
             && to.node.affinity(&self.volume.preferred_topology) >= self.affinity_min

@@ -17,6 +17,7 @@ use crate::connectivity::{Connectivity, STANDBY_DELAY_MS};
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::reconcile::dependents::Dependents;
 use crate::reconcile::flatten::room_before_crowding;
+use crate::scheduler::SpreadGroups;
 use crate::state::{DeviceLimits, Home, Locality, MoveCause, MoveStatus, ReplicaMove, Segment, Volume};
 
 /// Maximum number of planned moves, which leaves half of the plan to rebalancing. Further ones follow as these end.
@@ -69,6 +70,10 @@ pub enum LocalityObstacle {
     SharesSource,
     /// Clones would have to follow the volume, and be flattened if they could not.
     HasClones,
+    /// The volume is strictly local to another node.
+    Pinned,
+    /// The node has more volumes of the same spread group than the current one.
+    SpreadGroup,
     /// Rebalancing is paused.
     Paused,
     /// No pool of the node can replace one of the current ones.
@@ -112,6 +117,10 @@ impl fmt::Display for LocalityObstacle {
             Self::HasClones => {
                 "clones, possibly in the trash, share its data; flatten them with `ashlar volume flatten` or purge them"
             }
+            Self::Pinned => "the volume is pinned to another node; see `ashlar volume set --unpin`",
+            Self::SpreadGroup => {
+                "that node has another volume with the same spread-group label, and its failure would lose both"
+            }
             Self::Paused => "rebalancing is paused; run `ashlar rebalance resume`",
             Self::NoSuitablePool => {
                 "that node is cordoned, or has no healthy pool that keeps the volume's class, write cache and failure \
@@ -139,6 +148,7 @@ impl fmt::Display for RemoteCause {
 pub struct Localities<'a> {
     view: ClusterView<'a>,
     dependents: Dependents<'a>,
+    groups: SpreadGroups<'a>,
     device_limits: DeviceLimits,
     room: Room,
 }
@@ -155,7 +165,13 @@ impl<'a> Localities<'a> {
             let limits = [headroom.get(&id), uncrowded.get(&id)];
             room.insert(id, limits.into_iter().flatten().copied().fold(unreserved, u64::min));
         }
-        Self { view, dependents: Dependents::new(state), device_limits: state.device_limits(), room }
+        Self {
+            view,
+            dependents: Dependents::new(state),
+            groups: SpreadGroups::new(state),
+            device_limits: state.device_limits(),
+            room,
+        }
     }
 
     /// Returns whether a volume's I/O is local, and if not, why.
@@ -289,6 +305,13 @@ impl<'a> Localities<'a> {
                 continue;
             }
             let segment_id = SegmentId { volume: id, index };
+            if volume.pinned_node().is_some() {
+                return Err(LocalityObstacle::Pinned);
+            }
+            let mut current = segment.replicas.values().filter_map(|replica| state.node_of(replica.pool));
+            if !current.all(|from| self.groups.allows_move(id, volume, from, node)) {
+                return Err(LocalityObstacle::SpreadGroup);
+            }
             if segment.parent().is_some() {
                 return Err(LocalityObstacle::SharesSource);
             }

@@ -154,6 +154,7 @@ impl Model {
             replica_count: None,
             domain: None,
             class: None,
+            node: None,
             labels: BTreeMap::new(),
             is_protected: false,
             preferred_topology: BTreeMap::new(),

@@ -187,3 +187,36 @@ fn copy_that_no_node_can_serve_is_released_with_its_last_clone() {
 fn thousand_clones_spread_over_ten_pools() {
     check_spread(10, 1000);
 }
+
+#[test]
+fn pinned_volumes_and_their_clones_end_on_their_nodes() {
+    let mut model = Model::thin(&[20; 3]);
+    let name = |model: &Model, number| Some(model.state.nodes[&NodeId(id(number))].name.clone());
+    let pin = |model: &mut Model, volume, node| {
+        let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
+        model.execute(&Request::UpdateVolume { volume, update })
+    };
+    let [second, third] = [2, 3].map(|number| name(&model, number));
+    let original = model.create(1, 1).expect("create volume");
+    pin(&mut model, original, second.clone()).expect("pin volume");
+    assert!(pin(&mut model, original, Some("nowhere".to_owned())).is_err());
+    assert!(model.settle());
+    let source = model.snapshot(original);
+    let free = model.clone_snapshot(source, |_| {}).expect("clone without a pin");
+    let beside = model.clone_snapshot(source, |spec| spec.node = second).expect("clone on the same node");
+    let away = model.clone_snapshot(source, |spec| spec.node = third).expect("clone on another node");
+    assert!(model.settle());
+    let volumes = [original, free, beside, away];
+    assert_eq!(volumes.map(|volume| Vec::from_iter(model.pools(volume))), [[2], [2], [2], [3]]);
+    let depths = volumes.map(|volume| model.state.volumes[&volume].depth());
+    assert_eq!(depths, [0, 1, 1, 0], "only the clone on another node is flattened");
+    assert_eq!(model.state.volumes[&free].node, None);
+
+    let drain = Request::DrainNode { node: NodeId(id(3)), paths: PathPolicy::Preserve };
+    let refusal = model.execute(&drain).expect_err("the clone cannot leave").to_string();
+    assert!(refusal.contains("--unpin"), "{refusal}");
+    pin(&mut model, away, None).expect("release clone");
+    model.execute(&drain).expect("drain node");
+    assert!(model.settle());
+    assert_ne!(Vec::from_iter(model.pools(away)), [3]);
+}

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::command::{PathChange, PrimaryChange};
-use crate::state::{ANY_HOST, Locality, PathState, PrimaryChangeCause};
+use crate::scheduler::SPREAD_GROUP_LABEL;
+use crate::state::{ANY_HOST, Locality, PathState, PrimaryChangeCause, Volume};
 
 /// The number of passes after which the default locality delay has passed and a copy has started.
 const DELAY_PASSES: u32 = 33;
@@ -243,4 +244,66 @@ fn rebalancing_moves_only_what_is_not_local() {
     assert_eq!(model.segments(), [4, 0, 4]);
     assert_eq!(model.copied_bytes, 4 * SEGMENT_BYTES);
     assert_eq!(volumes.map(|volume| model.status(volume)), [LocalityStatus::Local; 4]);
+}
+
+fn in_group(spec: &mut NewVolume) {
+    allow_any_host(spec);
+    spec.replica_count = 1;
+    spec.bytes = 2 * SEGMENT_BYTES;
+    spec.labels.insert(SPREAD_GROUP_LABEL.to_owned(), "db".to_owned());
+}
+
+/// Returns the nodes of each volume, in the order of their IDs.
+fn nodes_by_volume(model: &Model) -> Vec<Vec<u128>> {
+    let nodes = |volume: &Volume| {
+        let nodes = volume.pools().into_iter().filter_map(|pool| model.state.node_of(pool));
+        nodes.map(|node| node.0.as_u128()).collect()
+    };
+    model.state.volumes.values().map(nodes).collect()
+}
+
+#[test]
+fn spread_group_gets_a_node_per_volume_and_keeps_it() {
+    // By free capacity, all three would be on the first node.
+    let mut model = Model::new(&[1000, 4, 3]);
+    for _ in 0..3 {
+        assert!(model.create(in_group));
+    }
+    assert_eq!(nodes_by_volume(&model), [[1], [2], [3]]);
+    model.settle();
+    assert_eq!(nodes_by_volume(&model), [[1], [2], [3]], "rebalancing keeps the group apart");
+    assert!(model.create(in_group), "a group may have more volumes than there are nodes");
+}
+
+#[test]
+fn spread_group_follows_its_hosts_only_to_different_nodes() {
+    let mut model = Model::new(&[100, 100, 100]);
+    assert!(model.create(in_group) && model.create(in_group));
+    model.settle();
+    assert_eq!(nodes_by_volume(&model), [[1], [2]]);
+    let other = VolumeId(id(2));
+    model.connect(VOLUME, "first", 2);
+    assert_eq!(model.status(VOLUME), LocalityStatus::Blocked(LocalityObstacle::SpreadGroup));
+    model.connect(other, "second", 1);
+    for volume in [VOLUME, other] {
+        assert!(matches!(model.status(volume), LocalityStatus::Pending(_)), "the volumes trade places");
+    }
+}
+
+#[test]
+fn pinned_volume_neither_follows_its_host_nor_is_rebalanced() {
+    let mut model = Model::new(&[1000, 4]);
+    let name = model.state.nodes[&NodeId(id(2))].name.clone();
+    let pin = |spec: &mut NewVolume| {
+        allow_any_host(spec);
+        spec.replica_count = 1;
+        spec.bytes = 3 * SEGMENT_BYTES;
+        spec.node = Some(name.clone());
+    };
+    assert!(model.create(pin));
+    assert!(!model.create(pin), "the node is full");
+    model.settle();
+    assert_eq!(nodes_by_volume(&model), [[2]]);
+    model.connect(VOLUME, "host", 1);
+    assert_eq!(model.status(VOLUME), LocalityStatus::Blocked(LocalityObstacle::Pinned));
 }
