@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Rejection, SnapshotError};
-use crate::ids::VolumeId;
+use crate::ids::{PoolId, VolumeId};
 use crate::state::{FamilySize, State, Volume, VolumeKey, clone_shards_max};
 
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
