@@ -187,7 +187,7 @@ fn discovery_policy(
 #[cfg(test)]
 mod tests {
     use ashlar_auth::Credentials;
-    use ashlar_control::state::Keys;
+    use ashlar_control::state::{Keys, Registration};
 
     use super::*;
 
