@@ -49,6 +49,7 @@ check_cluster() {
 set_up() {
     # Some nodes have no kubelet, and must not be tainted as unreachable.
     start_cluster --controllers '*,-node-lifecycle-controller'
+    sed -i 's/^storage: {/& project: shop,/' "$work/values.yaml"
     add_absent_node control-plane 'plugin: here' '[{ key: node-role.kubernetes.io/control-plane, effect: NoSchedule }]'
 }
 
@@ -71,7 +72,7 @@ install_forms_a_cluster() {
     cluster=$(cluster_id node-1)
     check_cluster
     create_volume db > /dev/null
-    api node-1 volume grant db "$HOST_NQN" > /dev/null
+    api node-1 volume grant shop/db "$HOST_NQN" > /dev/null
     verify write
 }
 
