@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{self, CredentialRole, HostScope, KUBERNETES_PROJECT, State, is_project_name};
+use ashlar_control::state::{self, CredentialRole, HostScope, State, is_project_name};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
@@ -132,19 +132,14 @@ fn parse_project(
     role: CredentialRole,
     requested: &str,
 ) -> Result<Option<String>, Status> {
-    let is_csi = matches!(role, CredentialRole::CsiController | CredentialRole::CsiNode);
-    let project = match (requested, scope.project()) {
-        ("", Some(selected)) => selected,
-        ("", None) if is_csi => KUBERNETES_PROJECT,
-        ("", None) => return Ok(None),
-        (requested, _) => requested,
-    };
+    let requested = (!requested.is_empty()).then_some(requested);
+    let Some(project) = requested.or(scope.project()).or(role.default_project()) else { return Ok(None) };
     if !is_project_name(project) {
         return Err(Reason::InvalidField.status(format!("project: invalid name {project:?}")));
     }
     scope.check_project(project)?;
     // Version 0.4 has no projects. The finalization of the upgrade limits the credential (CONTROL C68).
-    if is_csi && project == KUBERNETES_PROJECT && !state.feature_level.allows_io() {
+    if role.default_project() == Some(project) && !state.feature_level.allows_io() {
         return Ok(None);
     }
     Ok(Some(project.to_owned()))
