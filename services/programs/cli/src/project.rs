@@ -4,7 +4,7 @@ use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::fetch_projects;
-use ashlar_client::units::{InvalidValue, format_bytes, parse_size};
+use ashlar_client::units::{format_bytes, parse_volume_size};
 use ashlar_proto::v1::project_service_client::ProjectServiceClient;
 use ashlar_proto::v1::{
     CreateProjectRequest, DeleteProjectRequest, GetProjectRequest, Project, UpdateProjectRequest,
@@ -38,8 +38,8 @@ enum Quota {
 }
 
 impl Quota {
-    fn parse(text: &str) -> Result<Self, InvalidValue> {
-        if text == "none" { Ok(Self::Unlimited) } else { parse_size(text).map(Self::Bytes) }
+    fn parse(text: &str) -> Result<Self, String> {
+        if text == "none" { Ok(Self::Unlimited) } else { parse_volume_size(text).map(Self::Bytes) }
     }
 
     fn bytes(self) -> Option<u64> {
