@@ -3,6 +3,8 @@
 //! From feature level 14 on, CSI credentials reach nothing outside that project. The record of each volume notes the
 //! level, because a restored control plane can get records of either version from the nodes.
 
+use std::collections::BTreeMap;
+
 use super::projects;
 use crate::ids::VolumeId;
 use crate::state::{
@@ -27,6 +29,7 @@ pub(super) fn convert(state: &mut State) {
             state.volumes.insert(id, volume);
         }
     }
+    convert_orphaned_series(state);
     let roles = state.credentials.iter().map(|(name, credential)| (name.clone(), credential.role));
     for (name, role) in Vec::from_iter(roles) {
         if let Some(project) = role.default_project()
@@ -42,6 +45,25 @@ pub(super) fn convert(state: &mut State) {
             state.registered_hosts.insert(qualified(name), registration.clone());
             projects::restore(state, KUBERNETES_PROJECT);
         }
+    }
+}
+
+/// Moves the backups of deleted claims, of which only the names are left (BACKUP B21).
+fn convert_orphaned_series(state: &mut State) {
+    let mut claims = BTreeMap::new();
+    for (key, series) in
+        state.backups.series.iter().filter(|(key, _)| state.known_volume(key.volume).is_none())
+    {
+        let mut backups = state.backups.all_of(series);
+        if is_claim_name(series.display_name())
+            || backups.any(|(_, backup)| is_csi_snapshot_name(&backup.name))
+        {
+            claims.insert(key.volume, qualified(series.display_name()));
+        }
+    }
+    for (id, name) in claims {
+        state.backups.rename(id, &name);
+        projects::restore(state, KUBERNETES_PROJECT);
     }
 }
 

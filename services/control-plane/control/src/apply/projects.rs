@@ -113,6 +113,13 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     if let Some(name) = state.policies.keys().find(|name| is_own(name)) {
         return Some(format!("it has policy {name}; delete its policies"));
     }
+    if let Some((name, _)) =
+        state.backups.targets.iter().find(|(_, target)| target.projects.contains(project))
+    {
+        return Some(format!(
+            "backup target {name} names it; run `ashlar backup target set {name} --projects`"
+        ));
+    }
     let has_backups = |series| state.backups.all_of(series).next().is_some();
     let mut all_series = state.backups.series.values();
     if let Some(series) = all_series.find(|series| is_own(series.display_name()) && has_backups(*series)) {

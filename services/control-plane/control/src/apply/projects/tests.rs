@@ -9,12 +9,13 @@ use crate::command::{PrimaryChange, Proposer, SnapshotChange, TrashChange, Volum
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
 use crate::forecast::Relief;
 use crate::health::{Kind, projects as health};
-use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SnapshotId};
+use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, SnapshotId};
 use crate::operator::{self, NewVolume, Request, VolumeUpdate};
 use crate::revision::StateRevision;
 use crate::state::{
     ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, Format, HostChange, KeySet,
-    KeyType, Keys, Primary, PrimaryChangeCause, Revision, Secret, SnapshotUsage, VolumeChange, VolumeRecord,
+    KeyType, Keys, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey, SnapshotUsage,
+    VolumeChange, VolumeRecord,
 };
 use crate::{Command, Entry, FeatureLevel, apply};
 
@@ -389,6 +390,21 @@ fn upgrade_moves_what_belongs_to_kubernetes() {
     apply_ok(&mut state, add_credential("new", CredentialRole::CsiNode, None));
     let limits = ["admin", "csi", "new"].map(|name| state.credentials[name].project.as_deref());
     assert_eq!(limits, [None, Some(KUBERNETES_PROJECT), Some(KUBERNETES_PROJECT)]);
+}
+
+#[test]
+fn upgrade_moves_the_backups_of_claims_even_if_these_are_deleted() {
+    let mut state = old_cluster();
+    let names = [(1, state.volume_name(volume(1))), (5, state.volume_name(volume(5)))];
+    let deleted = [(8, format!("pvc-{}", id(8))), (9, "payroll".to_owned())];
+    for (number, name) in names.into_iter().chain(deleted) {
+        let key = SeriesKey { volume: volume(number), target: "offsite".to_owned() };
+        state.backups.series.insert(key, Series::new(SeriesId(id(number)), name, 0));
+    }
+    state.feature_level = FeatureLevel::NEWEST;
+    crate::apply::old_claims::convert(&mut state);
+    let projects = Vec::from_iter(state.backups.series.values().map(Series::project));
+    assert_eq!(projects, ["kubernetes", "default", "kubernetes", "default"]);
 }
 
 #[test]
