@@ -2,6 +2,7 @@
 
 mod addresses;
 mod administration;
+mod backup_projects;
 mod backup_recovery;
 mod backups;
 mod buckets;

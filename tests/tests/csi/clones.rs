@@ -70,6 +70,13 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     let [first] = back_up("first");
     write_block(&cluster, &volume, 0, b'b');
     let [second] = back_up("second");
+    let parameters = [("backupTarget".to_owned(), "offsite".to_owned())].into();
+    let reused = CreateSnapshotRequest {
+        name: "second".to_owned(),
+        source_volume_id: plugin.create("other"),
+        parameters,
+    };
+    assert_eq!(plugin.code(async |mut client| client.create_snapshot(reused).await), Code::AlreadyExists);
     // Deletion is idempotent.
     plugin.delete_snapshot(&first);
     plugin.delete_snapshot(&first);
@@ -86,6 +93,11 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     for other in [clone_request("restored", of_snapshot(&first), 0), create_request("restored")] {
         assert_eq!(plugin.code(async |mut client| client.create_volume(other).await), Code::AlreadyExists);
     }
+
+    cluster.run(&["volume", "set", &restored.volume_id, "--require", "authentication"]);
+    let clone = plugin.volume(&clone_request("clone", of_volume(&restored.volume_id), 0));
+    let shown = cluster.run(&["volume", "show", &clone.volume_id]);
+    assert!(shown.contains("authentication"), "a clone requires more than its class: {shown}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_io::Bugs;
 
 use super::model::Model;
-use crate::command::{BackupChange, PolicyChange, SeriesChange, SnapshotChange};
+use crate::command::{BackupChange, PolicyChange, ProjectChange, SeriesChange, SnapshotChange};
 use crate::fixture::id;
 use crate::health::{Condition, Kind, policy_condition};
 use crate::ids::{NodeId, SeriesId, VolumeId};
@@ -77,6 +77,15 @@ impl Model {
 
     fn label(&mut self, volume: VolumeId, pairs: &[(&str, &str)]) {
         self.apply(Command::SetLabels { volume, labels: labels(pairs) }).expect("set labels");
+    }
+
+    fn create_project(&mut self, name: &str) {
+        let change = ProjectChange::Create { quota_bytes: None };
+        self.apply(Command::ChangeProject { name: name.to_owned(), change }).expect("create project");
+    }
+
+    fn rename(&mut self, volume: VolumeId, name: &str) {
+        self.apply(Command::RenameVolume { volume, name: name.to_owned() }).expect("rename volume");
     }
 
     fn change_series(&mut self, volume: VolumeId, change: SeriesChange) {
@@ -444,4 +453,63 @@ fn schedules_of_version_0_4_become_policies() {
     empty.pools = model.state.pools.clone();
     model.restore(&empty, |_| records.clone());
     assert_eq!(model.state.volumes[&volume].history.policies, before[..1], "from a record of version 0.4");
+}
+
+#[test]
+fn policy_of_a_project_covers_only_its_volumes_and_has_its_own_limit() {
+    let (mut model, [outside, inside]) = cluster();
+    model.create_project("shop");
+    model.rename(inside, "shop/db");
+    let of_shop =
+        |name: &str, scope| Policy { project: Some("shop".to_owned()), ..minutely(name, None, scope) };
+    model.set_policy(minutely("all", None, PolicyScope::Default));
+    model.set_policy(of_shop("all", PolicyScope::Default));
+    assert_eq!(model.policies_of(outside), ["policy all"]);
+    assert_eq!(model.policies_of(inside), ["policy shop/all"]);
+
+    model.set_policy(of_shop("named", PolicyScope::Volumes(["shop/db".to_owned()].into())));
+    assert_eq!(model.policies_of(inside), ["policy shop/named"]);
+    model.rename(inside, "db");
+    assert_eq!(model.policies_of(inside), ["policy all"]);
+    assert_eq!(model.state.policies["shop/named"].scope, PolicyScope::Volumes(BTreeSet::new()));
+
+    let accepted = (0..64).take_while(|number| {
+        let policy = of_shop(&format!("p{number}"), PolicyScope::Default);
+        model.change_policies(PolicyChange::Set { policy }).is_ok()
+    });
+    assert_eq!(accepted.count(), 14);
+    model.set_policy(minutely("more", None, PolicyScope::Default));
+}
+
+#[test]
+fn label_does_not_join_the_group_of_another_project() {
+    let (mut model, volumes @ [first, second, intruder]) = cluster();
+    model.create_project("shop");
+    model.rename(intruder, "shop/db");
+    for volume in volumes {
+        model.label(volume, &[("app", "db")]);
+    }
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(12, &volumes);
+    let group_size = |volume| {
+        let series = &model.state.backups.series[&key(volume)];
+        model.state.backups.of(series.id).next().expect("the policy has made a backup").1.group_size
+    };
+    assert_eq!([first, second, intruder].map(group_size), [2, 2, 1]);
+}
+
+#[test]
+fn policy_reports_a_target_that_is_for_other_projects() {
+    let (mut model, [outside, inside]) = cluster();
+    model.create_project("shop");
+    model.rename(inside, "shop/db");
+    let projects = ["shop".to_owned()].into();
+    model
+        .change_backups(BackupChange::SetProjects { target: TARGET.to_owned(), projects })
+        .expect("set projects");
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(12, &[outside, inside]);
+    assert!(model.backups(outside).is_empty() && !model.backups(inside).is_empty());
+    let condition = model.condition(outside).expect("the policy cannot run");
+    assert!(condition.cause.contains("project default may not use backup target"), "{condition:?}");
 }

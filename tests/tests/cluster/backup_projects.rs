@@ -1,0 +1,99 @@
+//! Backups of projects that share a target and a volume name (BACKUP B21, B22, CONTROL C70).
+
+use std::fs;
+
+use ashlar_tests::testbed::json;
+use serde_json::Value;
+
+use super::backups::Site;
+
+const CLAIM: &str = "pvc-2f0a7c7e-9a1e-4a0c-8d9a-0a4d3e5f6a7b";
+
+/// Returns the message of a command that must fail.
+fn refusal(site: &Site<'_>, line: &str) -> String {
+    let output = site.command(line).output().expect("run command");
+    assert!(!output.status.success(), "{line} succeeded");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn show(site: &Site<'_>, volume: &str) -> Value {
+    json(&mut site.command(&format!("volume show {volume} -o json")))["volumes"][0].take()
+}
+
+/// Returns the UIDs of the listed backups by `PROJECT/VOLUME`.
+fn backups(site: &Site<'_>, options: &str) -> Vec<(String, String)> {
+    let list = json(&mut site.command(format!("backup list -o json {options}").trim_end()));
+    let text = |backup: &Value, field: &str| backup[field].as_str().expect("field is a string").to_owned();
+    let name = |backup: &Value| format!("{}/{}", text(backup, "project"), text(backup, "volume"));
+    list["backups"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|backup| (name(backup), text(backup, "uid")))
+        .collect()
+}
+
+#[test]
+fn backups_stay_in_their_project_and_keep_their_protection_in_any_cluster() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = directory.path().join("target");
+    fs::create_dir(&target).expect("create directory");
+    let add_target = format!("backup target add shared {}", target.display());
+    let credential = |site: &Site<'_>, name: &str, project: &str| {
+        let path = directory.path().join(name);
+        site.run(&format!("credential create {name} {} --role admin --project {project}", path.display()));
+        format!("--api {}", path.display())
+    };
+    let old = Site::start(directory.path());
+    old.run(&add_target);
+    old.run("project create shop");
+    for (volume, options) in [("db", "--protect"), ("shop/db", "--require tls"), (CLAIM, "--protect")] {
+        old.run(&format!("volume create {volume} --size 4M --replicas 1 {options}"));
+        old.run(&format!("volume wait {volume}"));
+        old.run(&format!("backup create {volume}@first"));
+    }
+    let all = backups(&old, "");
+    let names = Vec::from_iter(all.iter().map(|(name, _)| name.clone()));
+    assert_eq!(names, ["default/db".to_owned(), format!("default/{CLAIM}"), "shop/db".to_owned()]);
+
+    // The same backups are the first cluster's own, and foreign to the second.
+    let new = Site::start(directory.path());
+    new.run(&add_target);
+    new.run("project create shop");
+    assert_eq!(backups(&new, ""), all);
+    for (site, name) in [(&old, "old-shop"), (&new, "new-shop")] {
+        let tenant = credential(site, name, "shop");
+        assert_eq!(backups(site, &tenant), all[2..]);
+        for other in [all[0].1.as_str(), "default/db@first", CLAIM] {
+            let message = refusal(site, &format!("backup restore {other} stolen {tenant}"));
+            assert!(
+                message.contains(&format!("backup {other} not found; `ashlar backup list`")),
+                "{message}"
+            );
+        }
+        site.run(&format!("backup restore db copy {tenant}"));
+        assert_eq!(show(site, "shop/copy")["required_security"]["tls"], true);
+        site.run("backup restore shop/db lax --require none");
+        assert!(show(site, "shop/lax")["required_security"].is_null());
+        let message = refusal(site, &format!("backup restore db lax --in-place {tenant}"));
+        assert!(message.contains("would not require TLS"), "{message}");
+
+        site.run("backup target set shared --projects default");
+        assert_eq!(backups(site, &tenant), []);
+        refusal(site, &format!("backup restore db closed {tenant}"));
+        assert!(refusal(site, "backup create shop/copy@closed").contains("may not use"));
+        site.run("backup target set shared --all-projects");
+    }
+
+    // A volume takes its backups along, and a standby that stays behind gets no more.
+    let tenant = credential(&old, "keeper", "shop");
+    old.run(&format!("backup restore db standby --standby {tenant}"));
+    old.run("project create blog");
+    old.run("volume rename shop/db blog/db");
+    old.run("backup create blog/db@second");
+    assert_eq!(backups(&old, &tenant), []);
+    assert!(refusal(&old, &format!("volume promote standby {tenant}")).contains("can no longer read"));
+
+    new.run("backup recover blog/db --yes --old-cluster-gone");
+    assert_eq!(show(&new, "blog/db")["uid"], show(&old, "blog/db")["uid"]);
+}
