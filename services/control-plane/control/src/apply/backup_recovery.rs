@@ -38,7 +38,7 @@ pub(super) fn grant(
     hosts::check_count(grants.len())?;
     let project = volume.project().to_owned();
     for (nqn, grant) in grants {
-        if let Err(reason) = state.check_recovered_grant(nqn, *grant) {
+        if let Err(reason) = state.check_recovered_grant(&project, nqn, *grant) {
             return invalid(format!("a grant of volume {} is refused: {reason}", state.volume_name(id)));
         }
         let lacks_keys = grant.keys != HostProtection::None && state.host(nqn).is_none();

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ANY_HOST, FailureDomain, Host, IoLimits, Locality, Mechanism, Policy, Provisioning, Rejection, Series,
+    ANY_HOST, FailureDomain, Host, IoLimits, Keys, Locality, Mechanism, Policy, Provisioning, Rejection, Series,
     SeriesKey, State, Volume, WriteCache, is_attachment,
 };
 use crate::apply::BACKUPS_MAX;
@@ -181,11 +181,15 @@ impl State {
     ///
     /// # Errors
     /// Returns the reason why it must be left out.
-    pub fn check_recovered_grant(&self, nqn: &str, grant: Grant) -> Result<(), &'static str> {
+    pub fn check_recovered_grant(&self, project: &str, nqn: &str, grant: Grant) -> Result<(), &'static str> {
         if nqn == ANY_HOST || is_attachment(nqn) {
             return Err("it does not name a permanent host");
         }
         match self.host(nqn) {
+            // One that has lost its keys is shared instead, because the recovery may have registered it.
+            Some(host) if host.keys != Keys::Lost && !host.serves(project) => {
+                Err("the host belongs to another project")
+            }
             Some(host) if HostProtection::of(Some(host)) < grant.keys => {
                 Err("the host had a TLS key, and has none in this cluster")
             }

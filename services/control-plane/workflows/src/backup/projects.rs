@@ -1,7 +1,7 @@
 //! The project of a series, and what the name of a backup means to a caller (BACKUP B21).
 //!
-//! A series has the qualified name of its volume, in the cluster state and in its target. It thus belongs to the project
-//! that has, or last had, the volume.
+//! A series has the qualified name of its volume, in the cluster state and in its target. It thus belongs to the
+//! project that has, or last had, the volume.
 
 use std::collections::BTreeSet;
 

@@ -11,7 +11,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_volume::task::until;
 use tonic::Status;
 
-use super::projects::stored_series;
+use super::projects::{project_of, stored_series};
 use super::target_status;
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{resolve_in, resource_id};
@@ -80,6 +80,7 @@ async fn find_successor<B: Bucket>(
     let followed = all.iter().find(|series| series.id == followed.id).unwrap_or(followed);
     let is_namesake = |other: &&SeriesName| {
         other.id != followed.id
+            && project_of(other) == project_of(followed)
             && [followed.volume.as_str(), followed.display_name()].contains(&other.volume.as_str())
     };
     for other in all.iter().filter(is_namesake) {

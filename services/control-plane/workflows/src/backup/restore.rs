@@ -106,7 +106,8 @@ async fn check_same_project<B: Bucket>(
         return Ok(());
     }
     Err(Reason::NotAllowed.status(format!(
-        "project {project} can no longer read the backups that the standby follows; promote it with --force, or delete it"
+        "project {project} can no longer read the backups that the standby follows; promote it with --force, or \
+         delete it"
     )))
 }
 

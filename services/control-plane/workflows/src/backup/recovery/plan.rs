@@ -192,7 +192,7 @@ impl<C: DataClient> Planner<'_, C> {
         }
         let mut grants = Vec::new();
         for (nqn, grant) in &description.grants {
-            match self.planned.check_recovered_grant(nqn, *grant) {
+            match self.planned.check_recovered_grant(QualifiedName::parse(name).project, nqn, *grant) {
                 Ok(()) => grants.push(entry::grant_to_proto(nqn, *grant)),
                 Err(reason) => {
                     self.notes.problems.add(name, format!("host {nqn:?} gets no access: {reason}"))
