@@ -8,8 +8,8 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ANY_HOST, FailureDomain, Host, IoLimits, Keys, Locality, Mechanism, Policy, Provisioning, Rejection, Series,
-    SeriesKey, State, Volume, WriteCache, is_attachment,
+    ANY_HOST, FailureDomain, Host, IoLimits, Keys, Locality, Mechanism, Policy, Provisioning, Rejection,
+    Series, SeriesKey, State, Volume, WriteCache, is_attachment,
 };
 use crate::apply::BACKUPS_MAX;
 use crate::ids::{SeriesId, VolumeId};
