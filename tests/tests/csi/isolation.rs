@@ -40,7 +40,7 @@ fn attachment_connects_only_from_its_addresses() {
 
     let credential = cluster.nodes[0].directory().join("node.json");
     let path = credential.to_str().expect("valid UTF-8");
-    cluster.run(&["credential", "create", "node", path, "--role", "csi-node"]);
+    cluster.run(&["credential", "create", "node", path, "--role", "csi-node", "--project", "default"]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
     let bind = |api: &std::path::Path, host_nqn: &str| {
         let request = BindHostRequest {

@@ -298,6 +298,7 @@ impl VolumeService for Api {
         &self,
         request: Request<BindHostRequest>,
     ) -> Result<Response<BindHostResponse>, Status> {
+        check_host(&request, &request.get_ref().host_nqn)?;
         let caller = request.remote_addr();
         let request = request.into_inner();
         check_nqn(&request.host_nqn)?;
