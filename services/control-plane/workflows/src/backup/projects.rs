@@ -35,14 +35,16 @@ pub(super) async fn stored_series<B: Bucket>(
 }
 
 /// Returns the project of names that have none, as [`Scope::lookup_project`] does. Since backups outlive their volumes,
-/// the series of the cluster count too, and those in `stored`.
+/// the series of the cluster count too. In an empty cluster, those in `stored` decide.
 pub(super) fn lookup_project<'a>(scope: &'a Scope, state: &'a State, stored: &'a [SeriesName]) -> &'a str {
     if let Some(project) = scope.project() {
         return project;
     }
     let mut all: BTreeSet<&str> = state.projects_with_volumes();
     all.extend(state.backups.series.values().map(|series| series.project()));
-    all.extend(stored.iter().map(project_of));
+    if all.is_empty() {
+        all.extend(stored.iter().map(project_of));
+    }
     match all.first() {
         Some(only) if all.len() == 1 => only,
         _ => DEFAULT_PROJECT,

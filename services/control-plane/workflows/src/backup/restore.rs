@@ -105,10 +105,8 @@ async fn check_same_project<B: Bucket>(
     if is_shared && state.backups.targets.get(target).is_some_and(|target| target.is_open_to(project)) {
         return Ok(());
     }
-    Err(Reason::NotAllowed.status(format!(
-        "project {project} can no longer read the backups that the standby follows; promote it with --force, or \
-         delete it"
-    )))
+    Err(Reason::NotAllowed
+        .status(format!("project {project} can no longer read the backups that the standby follows")))
 }
 
 impl<C: DataClient> Workflows<'_, C> {

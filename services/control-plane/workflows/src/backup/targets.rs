@@ -44,6 +44,13 @@ pub(super) fn select<'a>(
     if !found.is_empty() {
         return Ok(found);
     }
+    if name == "-"
+        && let Some(project) = project
+    {
+        return Err(Reason::NoSuchResource.status(format!(
+            "project {project} has no backup target; a cluster administrator can run `ashlar backup target add`"
+        )));
+    }
     if name == "-" {
         return Err(
             Reason::NoSuchResource.status("there is no backup target; run `ashlar backup target add`")
