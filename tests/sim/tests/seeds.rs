@@ -79,10 +79,10 @@ fn network_seeds_reach_every_kind_of_run() {
     }
 }
 
-/// `ops/scripts/check-bugs` relies on these runs.
+/// `ops/scripts/check-bugs` relies on these runs, so no injected bug may need a long script.
 #[test]
 fn every_script_passes() {
-    for script in SCRIPTS {
+    for script in SCRIPTS.iter().filter(|script| !script.is_long()) {
         assert_passes(script, 1);
     }
 }

@@ -38,11 +38,11 @@ use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
 use crate::{host, multipath};
 
-/// The locality delay of all runs. It is longer than the primary needs to follow a host.
+/// The locality delay during probes. It is longer than the primary needs to follow a host.
 pub(crate) const DELAY_S: u32 = 5;
 
 /// How long a host that keeps moving stays on each node.
-const SHORT_STAY: Duration = Duration::from_millis(3_500);
+pub(crate) const SHORT_STAY: Duration = Duration::from_millis(3_500);
 
 /// What may keep a volume from following its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl Run<'_> {
         let nodes = *random.pick(&[3, 3, 3, 4, 4, 5]);
         let has_two_pools = self.obstacle != Obstacle::FullNode && random.one_in(6);
         self.harness.boot(&vec![DRIVE_SETS[if has_two_pools { 2 } else { 0 }]; nodes]).await?;
-        let rebalance = if random.one_in(3) { RebalanceUpdate::default() } else { EAGER_REBALANCE };
+        let rebalance = if random.coin() { RebalanceUpdate::default() } else { EAGER_REBALANCE };
         let update = RebalanceUpdate { locality_delay_s: Some(DELAY_S), ..rebalance };
         if !operator.propose(Command::UpdateRebalance { update }).await {
             return Err("failed to set the locality delay".to_owned());
@@ -230,6 +230,12 @@ impl Run<'_> {
     /// Starts random moves, operations and faults, and waits until the faults have cleared.
     async fn disturb(&mut self) {
         let Harness { cluster, operator, .. } = self.harness;
+        // With a short delay, more replicas move between the faults.
+        let locality_delay_s = Some(*self.random.pick(&[1, 1, 2, DELAY_S]));
+        let rebalance = if self.random.coin() { RebalanceUpdate::default() } else { EAGER_REBALANCE };
+        operator
+            .propose(Command::UpdateRebalance { update: RebalanceUpdate { locality_delay_s, ..rebalance } })
+            .await;
         let faults = Faults::new(cluster, &Media::new(cluster));
         for _ in 0..self.random.between(5, 12) {
             // Copies and switchovers take only milliseconds, so most events aim at the next configuration change.

@@ -8,14 +8,14 @@ use ashlar_control::command::MaintenanceStart;
 use crate::harness::Harness;
 
 /// Longer than the leases and the failure timeout.
-const OUTAGE_MS: u64 = 4_000;
+pub(super) const OUTAGE_MS: u64 = 4_000;
 
 /// Long enough for a replica to rejoin.
-const STABLE_MS: u64 = 8_000;
+pub(super) const STABLE_MS: u64 = 8_000;
 
 impl Harness {
     /// Lets `cut` break links four times, and checks that `node` has lost its roles after the third.
-    pub(super) async fn flap(&self, node: usize, cut: impl Fn()) {
+    async fn flap(&self, node: usize, cut: impl Fn()) {
         let round = async || {
             cut();
             self.sleep_ms(OUTAGE_MS).await;

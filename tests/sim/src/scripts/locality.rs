@@ -6,9 +6,10 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::state::{Access, Locality, RebalanceUpdate};
 
+use super::flapping::{OUTAGE_MS, STABLE_MS};
 use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
-use crate::locality::{DELAY_S, Naming, Pod, Probes};
+use crate::locality::{DELAY_S, Naming, Pod, Probes, SHORT_STAY};
 use crate::operator::EAGER_REBALANCE;
 
 async fn check(h: &Harness, probe: impl Future<Output = Result<(), String>>) {
@@ -40,6 +41,13 @@ pub(super) async fn host_dies_with_its_primary(h: &Harness) {
     let probes = Probes::new(h);
     let [first, second] = h.roles().await;
     check(h, probes.die_with_primary(&start_pod(h, second), first)).await;
+}
+
+/// A host alternates between two nodes without replicas, and spends more than the delay on each in total.
+pub(super) async fn host_keeps_moving(h: &Harness) {
+    let probes = prepare(h, RebalanceUpdate::default()).await;
+    let [_, first, second] = h.roles().await;
+    check(h, probes.wander(&start_pod(h, second), &[first, second, first, second], SHORT_STAY)).await;
 }
 
 /// With default settings, a host alternates between two nodes without replicas, for longer than the delay.
@@ -136,12 +144,20 @@ pub(super) async fn host_without_discovery_attracts_nothing(h: &Harness) {
     ensure_becomes_local(h, &probes, &pod).await;
 }
 
-/// A node whose links flap does not get the primary back from its host until its hold has ended (CONTROL C54).
+/// A flapping node does not get the primary back until its hold has ended (CONTROL C54). Its host keeps all paths,
+/// because serving a stranded host would outrank the hold.
 pub(super) async fn hold_outranks_host(h: &Harness) {
     let probes = Probes::new(h);
     let node = h.primary().await;
     let pod = start_pod(h, node);
-    h.flap(node, || h.isolate(node)).await;
+    while !h.is_held(node) {
+        h.sleep_ms(STABLE_MS).await;
+        check(h, probes.check_follows(&pod)).await;
+        h.cluster.control_blocked.borrow_mut().insert(node);
+        h.sleep_ms(OUTAGE_MS).await;
+        h.cluster.control_blocked.take();
+    }
+    h.wait_for_failover(node).await;
     while h.is_held(node) {
         h.ensure(h.assigned() != Some(node), "a flapping node is the primary of its host (C72)").await;
         h.sleep_ms(500).await;

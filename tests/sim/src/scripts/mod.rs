@@ -56,6 +56,9 @@ use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::rpc::timeout;
 
+/// Virtual time after which a script counts as hung. A long script has twice as much.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Maximum interval between background requests.
 const WORKLOAD_INTERVAL_MS: u64 = 200;
 
@@ -295,7 +298,8 @@ scripts! {
     remedies::backup_outlasts_its_restore: FAMILY,
     remedies::stopped_backups_are_reported: Setup { slabs: FAMILY.slabs, ..MIRROR },
     locality::host_dies_with_its_primary: BUSY_PAIR,
-    locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), timeout_s: 600, ..PAIR },
+    locality::host_keeps_moving: Setup { replicas: 1, ..PAIR },
+    locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), is_long: true, ..PAIR },
     locality::live_migration_moves_no_data: Setup { replicas: 1, ..BUSY_PAIR },
     locality::operator_outranks_host: PAIR,
     locality::rebalancing_spares_local_volumes: Setup { replicas: 1, ..PAIR },
@@ -303,7 +307,7 @@ scripts! {
     locality::host_does_not_flatten_a_clone: FAMILY,
     locality::host_leaves_during_the_copy: PAIR,
     locality::host_without_discovery_attracts_nothing: Setup { replicas: 1, ..PAIR },
-    locality::hold_outranks_host: Setup { replicas: 3, ..PAIR },
+    locality::hold_outranks_host: Setup { replicas: 3, is_long: true, ..PAIR },
 }
 
 /// A scripted scenario.
@@ -315,13 +319,19 @@ pub struct Script {
 }
 
 impl Script {
+    /// Returns whether only the long tests run the script.
+    pub fn is_long(&self) -> bool {
+        self.setup.is_long
+    }
+
     async fn play(self, harness: Harness) -> Result<(), String> {
         let cluster = &harness.cluster;
         let setup = self.setup;
         harness.boot(setup.nodes).await?;
         harness.create_volume(setup).await;
         harness.converge(Duration::ZERO).await?;
-        let script = timeout(&cluster.world, Duration::from_secs(setup.timeout_s), (self.body)(&harness));
+        let limit = if setup.is_long { 2 * SCRIPT_TIMEOUT } else { SCRIPT_TIMEOUT };
+        let script = timeout(&cluster.world, limit, (self.body)(&harness));
         let finished = if setup.is_busy {
             until(host::run_workload(cluster, WORKLOAD_INTERVAL_MS, harness.random()), script).await.flatten()
         } else {

@@ -33,8 +33,8 @@ pub(super) struct Setup {
     pub(super) is_busy: bool,
     /// Whether the script measures performance, which needs slow drives with steady latencies.
     pub(super) is_timed: bool,
-    /// Virtual time after which the script counts as hung.
-    pub(super) timeout_s: u64,
+    /// Whether the script simulates minutes, which is too slow for `make test`.
+    pub(super) is_long: bool,
 }
 
 pub(super) const ONE_DRIVE: &[&str] = &["a"];
@@ -55,7 +55,7 @@ pub(super) const PAIR: Setup = Setup {
     rebuild_after_s: None,
     is_busy: false,
     is_timed: false,
-    timeout_s: 300,
+    is_long: false,
 };
 pub(super) const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
 pub(super) const VOLATILE_TRIPLE: Setup = Setup { replicas: 3, cache: Cache::Volatile, ..PAIR };
