@@ -20,6 +20,9 @@ use crate::cluster::{Member, TIMEOUT};
 use crate::credentials::{create_db, methods, register, single_node};
 use crate::volumes::temp_dir;
 
+/// The methods whose objects no tenant has: operations end too soon, and no blocks are lost.
+const FINDS_NOTHING: [&str; 2] = ["OperationService/GetOperation", "VolumeService/AcceptLostBlocks"];
+
 /// A node with a backup target, and an administrator who is not limited.
 struct Fixture {
     runtime: tokio::runtime::Runtime,
@@ -98,23 +101,28 @@ async fn outcome(caller: &Caller, method: &str, request: &str, names: &Names) ->
     }
 }
 
-/// Checks that the objects of `other` give the same results as objects that do not exist.
-async fn check_outside(caller: &Caller, role: Role, other: &Tenant) {
+/// Checks that the objects of `others` give the same results as objects that do not exist.
+async fn check_outside(caller: &Caller, role: Role, others: &[Tenant]) {
     let missing = Tenant::missing("ghost", "ghost");
     for (method, request) in REQUESTS.iter().filter(|(method, _)| may_call(role, method)) {
+        let mut sent = BTreeSet::from([(*request).to_owned()]);
         for naming in [Naming::Bare, Naming::Qualified, Naming::Uid, Naming::ShortId] {
-            let names = other.names(naming);
-            if names.fill(request) == *request {
-                break;
+            let missing_names = missing.names(naming);
+            if !sent.insert(missing_names.fill(request)) {
+                continue;
             }
-            let found = outcome(caller, method, request, &names).await;
-            let expected = outcome(caller, method, request, &missing.names(naming)).await;
-            assert_eq!(found, expected, "{role} calls {method} with {}", names.fill(request));
+            let expected = outcome(caller, method, request, &missing_names).await;
+            for names in others.iter().map(|other| other.names(naming)) {
+                let found = outcome(caller, method, request, &names).await;
+                assert_eq!(found, expected, "{role} calls {method} with {}", names.fill(request));
+            }
         }
     }
-    let selecting = Caller { project: other.project, ..caller.clone() };
-    for (method, _) in REQUESTS {
-        assert!(is_refused(&selecting.call(method, "{}").await), "{role} selects a project for {method}");
+    let (method, _) = REQUESTS.iter().find(|(method, _)| may_call(role, method)).expect("role has a method");
+    for other in others {
+        let selecting = Caller { project: other.project, ..caller.clone() };
+        let refusal = selecting.call(method, "{}").await.expect_err("the header names another project");
+        assert!(refusal.message().contains("limited to project"), "{role}: {refusal}");
     }
 }
 
@@ -132,9 +140,8 @@ async fn check_inside(caller: &Caller, role: Role, own: &Tenant, others: &[Tenan
         // A host formats only through its own attachment.
         let is_foreign_grant = role == Role::Host && *method == "VolumeService/RecordFormat";
         assert_eq!(is_refused(&result), is_foreign_grant, "{role} calls {method}: {text}");
-        // No operation lasts long enough to be found reliably.
         let is_missing = result.is_err_and(|status| status.code() == Code::NotFound);
-        assert!(!is_missing || *method == "OperationService/GetOperation", "{role} calls {method}: {text}");
+        assert!(!is_missing || FINDS_NOTHING.contains(method), "{role} calls {method}: {text}");
     }
 }
 
@@ -171,9 +178,7 @@ fn every_method_with_every_role_stays_within_its_project() {
     ] {
         let caller = fixture.limited(own.project, role, "red-disk");
         runtime.block_on(check_inside(&caller, role, own, &others));
-        for other in &others {
-            runtime.block_on(check_outside(&caller, role, other));
-        }
+        runtime.block_on(check_outside(&caller, role, &others));
         assert_eq!(inventories(), before, "{role} has changed another project");
     }
 }
