@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ProjectUsage, QualifiedName, Registration, Rejection, State};
+use super::{DEFAULT_PROJECT, ProjectUsage, Rejection, State};
 
 /// A table whose rows a credential that is limited to a project can create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,11 +134,13 @@ impl State {
                 }
             }
             SharedTable::CsiNodes => {
-                for (name, registration) in &self.registered_hosts {
-                    if matches!(registration, Registration::CsiNode(_)) {
-                        shares.add(QualifiedName::parse(name).project, 1);
-                    }
+                // Counting by range parses no name, which matters while a worker floods the registry.
+                for project in self.projects.keys() {
+                    let names = format!("{project}/")..format!("{project}/{}", char::MAX);
+                    shares.add(project, self.registered_hosts.range(names).count() as u64);
                 }
+                let csi_nodes = (self.registered_hosts.len() - self.hosts().count()) as u64;
+                shares.add(DEFAULT_PROJECT, csi_nodes.saturating_sub(shares.total));
             }
             SharedTable::Credentials => {
                 for credential in self.credentials.values() {

@@ -13,8 +13,8 @@ use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, Snap
 use crate::operator::{self, NewVolume, Request, VolumeUpdate};
 use crate::revision::StateRevision;
 use crate::state::{
-    ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, Format, HostChange, KeySet,
-    KeyType, Keys, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey, SnapshotUsage,
+    Adoption, ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, Format, HostChange,
+    KeySet, KeyType, Keys, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey, SnapshotUsage,
     VolumeChange, VolumeRecord,
 };
 use crate::{Command, Entry, FeatureLevel, apply};
@@ -265,8 +265,13 @@ fn share_of_grants_blocks_only_new_grants_of_that_project() {
     for command in [rename(1, "a/v1"), rename(2, "a/v2")] {
         apply_ok(&mut state, command);
     }
-    let hosts = (0..SharedTable::Grants.rows_max() / 2).map(|number| number.to_string());
-    state.volumes.get_mut(&volume(1)).expect("volume exists").revoking_hosts = hosts.collect();
+    // A volume that awaits adoption counts too, and the commands below do not copy it.
+    let mut large = state.volumes.remove(&volume(1)).expect("volume exists");
+    large.hosts = (0..SharedTable::Grants.rows_max() / 2).map(|number| format!("{number:06}")).collect();
+    let newest = VolumeRecord { as_of: Revision::default(), volume: large };
+    let adoption =
+        Adoption { newest, epoch: PrimaryEpoch::ZERO, fence: None, stored_replicas: BTreeMap::new() };
+    state.adoptions.insert(volume(1), adoption);
     let mut submit = |command| apply(&mut state, &Entry { now_ms: 0, request: None, command }).map(drop);
     assert_over_limit(submit(grant(2, NQN)));
     submit(grant(3, NQN)).expect("grant in another project");
