@@ -82,4 +82,9 @@ fn snapshots_have_one_spelling_and_objects_have_short_ids_and_completion() {
     assert_eq!(complete_in_bash(&cluster, "backup restore l", "l"), "logs@first");
     assert_eq!(complete_in_bash(&cluster, "backup ls --target=o", "o"), "offsite");
     assert_eq!(complete_in_bash(&cluster, "cluster remove ", ""), "a");
+
+    run("project create shop");
+    run("volume create shop/orders --size 16M --replicas 1");
+    assert_eq!(complete_in_bash(&cluster, "volume show s", "s"), "shop/orders");
+    assert_eq!(complete_in_bash(&cluster, "--project shop volume show ", ""), "orders");
 }

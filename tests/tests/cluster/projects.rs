@@ -27,9 +27,7 @@ fn volumes_with_one_name_are_told_apart_and_a_tenant_needs_no_prefix() {
     tenant("volume wait db");
     tenant("snapshot create db@daily");
     assert!(admin("volume list").contains("project"));
-    for line in
-        ["snapshot list", "replica list", "volume show", "node show a", "complete -- ashlar volume show s"]
-    {
+    for line in ["snapshot list", "replica list", "volume show", "node show a"] {
         let output = admin(line);
         assert!(output.contains("shop/db"), "{line}: {output}");
     }
