@@ -5,11 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use ashlar_tests::cluster::{Cluster, NAMES, node_with_defaults};
+use ashlar_tests::cluster::{Cluster, NAMES, NO_GRAY_FAILURE_DETECTION, device};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::namespaces::{Network, run_isolated};
+use ashlar_tests::node::Node;
 use ashlar_tests::testbed::Endpoint;
 
 const NODES: usize = 3;
@@ -27,8 +29,8 @@ const PATTERN: &str = "--offset 64m --length 32m --seed 1";
 /// Keeps a host connected to all nodes, with next to no traffic.
 const HEARTBEAT: &str = "--offset 96m --length 64k --size 4k --depth 1 --rate 1 --time 1h";
 
-/// A measurement transfers at least this much, so that idle traffic is negligible even on a slow machine.
-const TRANSFER_BYTES_MIN: f64 = (256 << 20) as f64;
+/// A measurement transfers at least this much, so that the commands that start it are negligible.
+const TRANSFER_BYTES_MIN: f64 = (64 << 20) as f64;
 
 /// The share of the bytes read that may cross the network.
 const READ_SHARE_MAX: f64 = 0.01;
@@ -57,13 +59,27 @@ fn portal(network: &Network, machine: usize) -> SocketAddr {
     SocketAddr::new(network.address(machine), PORTAL_PORT)
 }
 
+/// Starts a node with default settings, except that a loaded test machine does not make it probe its links.
+fn start_node(network: &Network, index: usize) -> Node {
+    let portal = portal(network, index);
+    let peers = SocketAddr::new(network.address(index), CLUSTER_PORT);
+    let configure = |directory: &Path| {
+        let state = directory.join("state");
+        let device = device(directory);
+        let name = NAMES[index];
+        succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
+        format!(
+            "[state]\ndirectory = {state:?}\n[[portal]]\nlisten = \"{portal}\"\n\
+             [cluster]\nlisten = \"{peers}\"\nname = \"{name}\"\n{NO_GRAY_FAILURE_DETECTION}\
+             [[pool]]\nname = \"fast\"\n[[device]]\npath = {device:?}\npool = \"fast\"\n"
+        )
+    };
+    network.on(index, || Node::start(&[portal], configure)).expect("start ashlard")
+}
+
 impl<'a> Fixture<'a> {
     fn start(network: &'a Network) -> Self {
-        let start_node = |index| {
-            let peers = SocketAddr::new(network.address(index), CLUSTER_PORT);
-            network.on(index, || node_with_defaults(index, portal(network, index), peers))
-        };
-        let cluster = Cluster::form((0..NODES).map(start_node).collect());
+        let cluster = Cluster::form((0..NODES).map(|index| start_node(network, index)).collect());
         cluster.run(&["volume", "create", VOLUME, "--size", "128m", "--replicas", "2", "--allow-any-host"]);
         cluster.wait_until_healthy(VOLUME);
         let subsystem =
@@ -135,7 +151,7 @@ impl<'a> Fixture<'a> {
 }
 
 #[test]
-#[ignore = "make test-long: transfers several GiB"]
+#[ignore = "make test-long: measures for about a minute"]
 fn io_stays_off_the_network_after_the_host_has_moved() {
     run_isolated("faults::locality::io_stays_off_the_network_after_the_host_has_moved", || {
         let network = Network::new(NODES);
