@@ -33,7 +33,10 @@ impl State {
         if let Some(renewed_ms) = self.csi_node_renewed_ms(node) {
             return age_ms(renewed_ms) >= RENEWAL_MS;
         }
-        let has_expired = |registration: &Registration| matches!(registration, Registration::CsiNode(renewed_ms) if age_ms(*renewed_ms) >= REGISTRATION_EXPIRY_MS);
+        let has_expired = |registration: &Registration| match registration {
+            Registration::CsiNode(renewed_ms) => age_ms(*renewed_ms) >= REGISTRATION_EXPIRY_MS,
+            Registration::Keyed(_) => false,
+        };
         !self.knows_csi_node(node) || self.registered_hosts.values().any(has_expired)
     }
 }
