@@ -1,5 +1,5 @@
 //! Topology labels. Most volumes are accessible from every host, so topology is only a preference: where possible, one
-//! replica and the primary are placed near the volume's first consumer. A strictly local volume is confined to its node.
+//! replica and the primary are placed near the volume's first consumer. A strictly local volume stays on its node.
 
 use std::collections::HashMap;
 
