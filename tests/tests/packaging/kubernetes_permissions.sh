@@ -50,7 +50,8 @@ worker_cannot_become_a_storage_node() {
 # Prints a pod as the storage pods create it, changed by a jq filter.
 guard() {
     k get podtemplate ashlar-drain-guard --output json |
-        jq ".template + { apiVersion: \"v1\", kind: \"Pod\" } | .metadata.name = \"guard\" | .spec.nodeName = \"node-1\" | $1"
+        jq ".template + { apiVersion: \"v1\", kind: \"Pod\" } |
+            .metadata.name = \"guard\" | .spec.nodeName = \"node-1\" | $1"
 }
 
 storage_pods_create_only_drain_guards() {
@@ -119,7 +120,8 @@ attach() {
 }
 
 controller_changes_only_ashlar_volumes() {
-    local account=ashlar-csi-controller own='driver: csi.ashlar.io, volumeHandle: a' foreign='volumes and attachments of'
+    local account=ashlar-csi-controller own='driver: csi.ashlar.io, volumeHandle: a'
+    local foreign='volumes and attachments of'
     expect_refusal "$foreign" create_as $account "$(volume root 'hostPath: { path: / }')"
     expect_refusal 'use no Secrets' create_as $account \
         "$(volume db "csi: { $own, nodeStageSecretRef: { namespace: ashlar, name: ashlar-keyring } }")"
