@@ -213,15 +213,19 @@ impl<'a> Candidates<'a> {
         } else if current.unserved_hosts > 0 {
             Some((PrimaryChangeCause::HostPath, Vec::new()))
         } else if current.is_remote {
-            self.follow_host(better_nodes(|rank| !rank.is_remote && !rank.is_impaired && !rank.lacks_data))
+            self.follow_host(primary, current)
         } else {
             None
         }
     }
 
-    /// Returns the switchover to the host's node, which is in `nodes` if it is better than the primary (CONTROL C72).
-    fn follow_host(&self, nodes: Vec<NodeId>) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
+    /// Returns the switchover to the host's node, if that is better than `primary` (CONTROL C72). It has no destination
+    /// while only time has to pass, so that the reconciler keeps checking.
+    fn follow_host(&self, primary: NodeId, current: Rank) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
         let state = self.view.state;
+        let nodes = self.select(|_, rank| {
+            rank < current && !(rank.is_remote || rank.is_leaving || rank.is_impaired || rank.lacks_data)
+        });
         let home = state.home(self.id).filter(|home| nodes.contains(&home.node))?;
         if self.hosts.has_other_request(home.node) && !state.has_bug(Bug::LocalityOverridesRequest) {
             return None;
@@ -230,7 +234,9 @@ impl<'a> Candidates<'a> {
             let backoff_ms = FOLLOW_DELAY_MS.saturating_mul(2_u64.saturating_pow(failures.count));
             self.view.now_ms.abs_diff(failures.last_ms) < backoff_ms.min(FOLLOW_BACKOFF_MAX_MS)
         });
-        let is_due = self.hosts.time_at_home_ms()? >= FOLLOW_DELAY_MS && !is_backing_off;
+        let is_due = self.hosts.time_at_home_ms()? >= FOLLOW_DELAY_MS
+            && !is_backing_off
+            && self.is_safe(primary, home.node);
         Some((PrimaryChangeCause::LocalHost, if is_due { nodes } else { Vec::new() }))
     }
 
