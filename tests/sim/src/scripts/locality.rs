@@ -43,6 +43,18 @@ pub(super) async fn host_dies_with_its_primary(h: &Harness) {
     check(h, probes.die_with_primary(&start_pod(h, second), first)).await;
 }
 
+/// The previous host had no path to the new one's node, and may return for 5 s (CONTROL C17). When that time is over,
+/// nothing else changes that would prompt the switchover.
+pub(super) async fn primary_follows_once_the_old_host_is_gone(h: &Harness) {
+    let probes = Probes::new(h);
+    let [first, second] = h.roles().await;
+    let pod = start_pod(h, first);
+    pod.host().blocked.borrow_mut().insert(second);
+    h.sleep_ms(3_000).await;
+    pod.move_to(second);
+    check(h, probes.check_follows(&pod)).await;
+}
+
 /// A host alternates between two nodes without replicas, and spends more than the delay on each in total.
 pub(super) async fn host_keeps_moving(h: &Harness) {
     let probes = prepare(h, RebalanceUpdate::default()).await;
