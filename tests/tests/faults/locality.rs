@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use ashlar_tests::cluster::{Cluster, NAMES, NO_GRAY_FAILURE_DETECTION, device};
+use ashlar_tests::cluster::{Cluster, NAMES, node_with_defaults};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::namespaces::{Network, run_isolated};
-use ashlar_tests::node::Node;
 use ashlar_tests::testbed::Endpoint;
 
 const NODES: usize = 3;
@@ -59,27 +57,13 @@ fn portal(network: &Network, machine: usize) -> SocketAddr {
     SocketAddr::new(network.address(machine), PORTAL_PORT)
 }
 
-/// Starts a node with default settings, except that a loaded test machine does not make it probe its links.
-fn start_node(network: &Network, index: usize) -> Node {
-    let portal = portal(network, index);
-    let peers = SocketAddr::new(network.address(index), CLUSTER_PORT);
-    let configure = |directory: &Path| {
-        let state = directory.join("state");
-        let device = device(directory);
-        let name = NAMES[index];
-        succeed(ashlar().args(["device", "format", "--create", "1g"]).arg(&device));
-        format!(
-            "[state]\ndirectory = {state:?}\n[[portal]]\nlisten = \"{portal}\"\n\
-             [cluster]\nlisten = \"{peers}\"\nname = \"{name}\"\n{NO_GRAY_FAILURE_DETECTION}\
-             [[pool]]\nname = \"fast\"\n[[device]]\npath = {device:?}\npool = \"fast\"\n"
-        )
-    };
-    network.on(index, || Node::start(&[portal], configure)).expect("start ashlard")
-}
-
 impl<'a> Fixture<'a> {
     fn start(network: &'a Network) -> Self {
-        let cluster = Cluster::form((0..NODES).map(|index| start_node(network, index)).collect());
+        let start_node = |index| {
+            let peers = SocketAddr::new(network.address(index), CLUSTER_PORT);
+            network.on(index, || node_with_defaults(index, portal(network, index), peers))
+        };
+        let cluster = Cluster::form((0..NODES).map(start_node).collect());
         cluster.run(&["volume", "create", VOLUME, "--size", "128m", "--replicas", "2", "--allow-any-host"]);
         cluster.wait_until_healthy(VOLUME);
         let subsystem =
