@@ -20,7 +20,8 @@ fn rebalance_can_be_paused_and_reports_an_eta() {
     };
     for name in volumes {
         cluster.run(&["volume", "create", name, "--size", "400m", "--replicas", "1", "--allow-any-host"]);
-        cluster.run(&["volume", "set", name, "--resync-limit", "1m"]);
+        // The host runs on the only node, where rebalancing would otherwise leave the volumes.
+        cluster.run(&["volume", "set", name, "--resync-limit", "1m", "--locality", "off"]);
         cluster.wait_until_healthy(name);
         verify(&cluster, "write", name);
     }
