@@ -37,6 +37,7 @@ fn backups(mut command: Command) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "make test-long: runs a dozen backups and restores in two clusters"]
 fn backups_stay_in_their_project_and_keep_their_protection_in_any_cluster() {
     let directory = tempfile::tempdir().expect("create directory");
     let target = directory.path().join("target");
