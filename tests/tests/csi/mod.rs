@@ -128,6 +128,9 @@ fn target_rejects_writes_through_a_read_only_attachment() {
     let reader = publish("reader", true).expect("publish read-only");
     let writer = publish("writer", false).expect("publish read-write");
     assert_eq!(publish("reader", false), Err(Code::AlreadyExists));
+    for host in [&reader, &writer] {
+        plugin.bind(&id, host, "127.0.0.1");
+    }
     let data = tempfile::NamedTempFile::new().expect("create file");
     std::fs::write(&data, [b'x'; 4096]).expect("write file");
     let write = [
@@ -141,7 +144,7 @@ fn target_rejects_writes_through_a_read_only_attachment() {
         "--host-nqn",
     ];
     let output = |host: &str| cluster.command(&[&write[..], &[host]].concat()).output().expect("run command");
-    // The writer was granted last, so the node then knows both hosts.
+    // The writer was bound last, so the node then knows both hosts.
     wait_until("the writer can write", || output(&writer).status.success());
     let error = String::from_utf8_lossy(&output(&reader).stderr).to_lowercase();
     assert!(error.contains("write protected"), "{error}");
