@@ -249,6 +249,7 @@ impl ClassifiedSegment<'_> {
         };
         reserved.map_err(|mut shortage| {
             shortage.obstacles.extend(pinned_node.map(|node| pin_obstacle(state, node)));
+            shortage.is_pinned = pinned_node.is_some();
             PlacementError { volume: self.volume.name.clone(), shortage: Box::new(shortage) }
         })
     }

@@ -86,6 +86,8 @@ pub struct InsufficientCapacity {
     pub obstacles: Vec<String>,
     /// A pool has the capacity, but only beyond its limit (CONTROL C55). The two lists are then empty.
     pub is_withheld: bool,
+    /// The volume can use only one node, so more nodes would not help (CONTROL C75).
+    pub is_pinned: bool,
 }
 
 impl std::error::Error for InsufficientCapacity {}
@@ -116,9 +118,15 @@ impl fmt::Display for InsufficientCapacity {
         for obstacle in &self.obstacles {
             write!(f, "; {obstacle}")?;
         }
-        f.write_str(
-            "; add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit",
-        )
+        let remedy = if !self.is_pinned {
+            "add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
+        } else if self.needed > 1 {
+            "each replica needs its own pool of that node, with `--failure-domain device`; otherwise use \
+             `--replicas 1`, another `--pin` or `--unpin`"
+        } else {
+            "choose another node with `--pin`, or release an existing volume with `ashlar volume set VOLUME --unpin`"
+        };
+        write!(f, "; {remedy}")
     }
 }
 
@@ -161,7 +169,7 @@ fn obstacles(
 /// Explains that a strictly local volume can use only one node (CONTROL C75).
 pub(crate) fn pin_obstacle(state: &State, node: &str) -> String {
     if state.nodes.values().any(|known| known.name == node) {
-        format!("the volume is pinned to node {node} (for an existing one, see `ashlar volume set --unpin`)")
+        format!("the volume is pinned to node {node}")
     } else {
         format!("the volume is pinned to {node}, which is not the name of a storage node")
     }
@@ -437,6 +445,7 @@ fn shortage(
         eligible: eligible.into_iter().map(Cow::into_owned).collect(),
         obstacles,
         is_withheld: false,
+        is_pinned: request.node.is_some(),
     }
 }
 

@@ -116,6 +116,7 @@ impl<'a> CapacityTracker<'a> {
             eligible: Vec::new(),
             obstacles: Vec::new(),
             is_withheld,
+            is_pinned: false,
         };
         if !is_withheld {
             let fitting = self.candidates.iter().filter(|candidate| fits(candidate));

@@ -170,7 +170,7 @@ pub enum SnapshotError {
     /// A clone would have more replicas than its source, or another failure domain, pool class or node.
     #[error(
         "volume {clone} shares the pools of its source {volume}, so it needs the same failure domain and pool class, \
-         and cannot have more replicas or be pinned to another node; change the replica count of the other volume first, or {}",
+         and cannot have more replicas or a pin that its source lacks; change the other volume first, or {}",
         unlink_remedy(*access)
     )]
     SharedPlacement {

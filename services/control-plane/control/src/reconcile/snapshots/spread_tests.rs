@@ -215,6 +215,7 @@ fn pinned_volumes_and_their_clones_end_on_their_nodes() {
     let drain = Request::DrainNode { node: NodeId(id(3)), paths: PathPolicy::Preserve };
     let refusal = model.execute(&drain).expect_err("the clone cannot leave").to_string();
     assert!(refusal.contains("--unpin"), "{refusal}");
+    assert!(!refusal.contains("add nodes"), "{refusal}");
     pin(&mut model, away, None).expect("release clone");
     model.execute(&drain).expect("drain node");
     assert!(model.settle());
