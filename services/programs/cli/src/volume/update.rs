@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::{format_bytes, parse_size, parse_volume_size};
@@ -200,7 +201,7 @@ pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcom
         fields.push("project");
     }
     let volume = update(node, &format!("renaming volume {name}"), desired, &fields)?;
-    output::print_updated(&volume, &format!("volume {name} renamed to {new_name}"))
+    output::print_updated(&volume, &format!("volume {name} renamed to {}", argument(&volume)))
 }
 
 /// Runs `ashlar volume resize`.
