@@ -1,6 +1,6 @@
 //! Gives every management call the scope of its caller (CONTROL C69).
 //!
-//! A middleware derives the scope from the credential and the project header. Each service is then built anew for the
+//! A middleware derives the scope from the credential and the project header. Each service is then constructed for the
 //! call, around an [`Api`] that has this scope. A handler therefore has nothing to remember, and the tasks and streams
 //! that it starts keep the scope.
 

@@ -9,7 +9,7 @@ use super::{ANY_HOST, HostBinding, State, Volume, VolumeKey};
 /// Who may connect to a volume, and with which keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Admission {
-    /// The volume's allow list, without the hosts whose keys are revoked, or lost for good.
+    /// The volume's allow list, without the hosts whose keys are revoked, or permanently lost.
     pub hosts: BTreeSet<String>,
     /// The entries of `hosts` that have keys.
     pub keys: BTreeMap<String, Host>,

@@ -9,7 +9,7 @@ use super::{
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use crate::revision::StateRevision;
 
-/// Number of newest events that are never dropped, whoever has caused them. Watches read these.
+/// Number of newest events that are never dropped, in any project. Watches read these.
 const RECENT_EVENTS: usize = EVENTS_MAX / 2;
 
 /// Number of events that are dropped together, because choosing them takes a scan of the log.

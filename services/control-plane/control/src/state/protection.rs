@@ -110,7 +110,7 @@ impl Protection {
 }
 
 impl State {
-    /// Checks that a volume may be backed up to a target, if that exists. Nobody can waive this (ENCRYPTION E14).
+    /// Checks that a volume may be backed up to a target, if that exists. This cannot be waived (ENCRYPTION E14).
     ///
     /// # Errors
     /// Fails if only the volume is encrypted, or the target is for other projects.

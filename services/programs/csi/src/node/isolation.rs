@@ -106,7 +106,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         self.cluster.attached_volume(id, &host_nqn).await
     }
 
-    /// New keys would close the existing connections of an attachment for good, so only one without any gets them.
+    /// New keys would permanently close an attachment's connections, so only one without any gets them.
     fn wants_new_keys(
         &self,
         volume: &Volume,

@@ -61,7 +61,7 @@ fn only<T: PartialEq>(mut values: impl Iterator<Item = T>) -> Option<T> {
 
 impl State {
     /// Returns the storage node from which all of a volume's connections come, if they are those of one host. Paths
-    /// through nodes that are down do not count, because nobody reports their end.
+    /// through nodes that are down do not count, because their end is not reported.
     pub(crate) fn find_home(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
         let connections = self.host_paths(id, volume).flat_map(|(host, paths)| {
             let connected = paths
