@@ -93,9 +93,14 @@ fn apply_change(
         HostChange::Delete => {
             existing?;
             if let Some(volume) = state.volume_listing(nqn) {
+                // The caller may be limited to the host's project.
+                let volume = if volume.project() == project {
+                    format!("volume {}", volume.name)
+                } else {
+                    "a volume of another project".to_owned()
+                };
                 return Err(Rejection::InUse(format!(
-                    "{name} could then connect to volume {} without a key; run `ashlar volume revoke` first",
-                    volume.name
+                    "{name} could then connect to {volume} without a key; run `ashlar volume revoke` first"
                 )));
             }
             state.registered_hosts.remove(&nqn.to_owned());

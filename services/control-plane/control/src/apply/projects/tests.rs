@@ -229,6 +229,8 @@ fn host_of_the_default_project_serves_all() {
     for command in [host, grant(1, NQN), rename(1, "a/v1"), rename(2, "b/v2"), grant(2, NQN)] {
         submit(&mut state, command).expect("share host");
     }
+    let deleted = submit(&mut state, change_host(DEFAULT_PROJECT, HostChange::Delete));
+    assert!(matches!(deleted, Err(Rejection::InUse(text)) if text.contains("a volume of another project")));
 }
 
 #[test]
