@@ -292,8 +292,9 @@ impl HostService for Api {
         request: Request<DeleteHostRequest>,
     ) -> Result<Response<DeleteHostResponse>, Status> {
         let name = &request.get_ref().host_nqn;
-        // Only NQNs contain a colon.
-        if name.contains(':') {
+        let state = self.plane.read(State::clone).await?;
+        // A CSI node ID has no colon, but an NQN need not have one either.
+        if name.contains(':') || host_in(&state, &self.scope, name).is_some() {
             self.commit_host_change(name, HostChange::Delete).await?;
         } else {
             self.delete_registration(name).await?;
