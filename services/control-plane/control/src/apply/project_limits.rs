@@ -36,7 +36,7 @@ fn demand(command: &Command) -> Demand {
         | Command::SetReplicaCount { .. }
         | Command::ChangeTrash { change: TrashChange::Undelete { .. } } => Demand::Space,
         Command::ChangeSnapshots { change } => match change {
-            // A project that is over its quota can still back up and export its volumes.
+            // A project that is over its quota can still back up its volumes. A clone is checked when it is created.
             SnapshotChange::Create { name, .. }
                 if name.starts_with(BACKUP_PREFIX) || name.starts_with(TEMPORARY_PREFIX) =>
             {
