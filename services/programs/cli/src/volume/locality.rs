@@ -47,7 +47,9 @@ pub(super) fn describe(volume: &Volume) -> String {
         LocalityState::Pending => "I/O is not local yet",
         LocalityState::Blocked | LocalityState::Remote => "I/O is not local",
     };
-    if status.host_node.is_empty() {
+    if status.host_node.is_empty() && !volume.pinned_node.is_empty() {
+        format!("{verdict}: {}; the volume {}", status.reason, describe_setting(volume))
+    } else if status.host_node.is_empty() {
         format!("{verdict}: {}", status.reason)
     } else {
         format!("{verdict}: the host runs on node {}; {}", status.host_node, status.reason)
