@@ -109,7 +109,7 @@ unsafe_drain_waits() {
     crash_storage_node "$other"
     api "$last" io verify --volume db --host-nqn "$HOST_NQN" --offset 32m --length 4m > /dev/null
     start_drain "$last"
-    expect_blocked_drain "$last" "quorum.*in-sync replica of volume db; node $other is down"
+    expect_blocked_drain "$last" "quorum.*in-sync replica of volume shop/db; node $other is down"
     resume_storage_node "$other"
     finish_drain "$last"
 }
