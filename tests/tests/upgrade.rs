@@ -272,6 +272,40 @@ fn backups_of_the_previous_release_are_restored_and_recovered() {
 
 #[test]
 #[ignore = "make test-long: builds the previous release"]
+fn csi_credential_of_the_previous_release_keeps_only_its_claims_and_their_backups() {
+    let shared = tempfile::tempdir().expect("create temp directory");
+    let target = shared.path().join("backups");
+    let credential = shared.path().join("controller");
+    fs::create_dir(&target).expect("create directory");
+    let mut cluster = form(&Version::previous(), 1, shared.path());
+    run(&cluster, &format!("backup target add local {}", target.display()));
+    run(&cluster, &format!("credential create controller {} --role csi-controller", credential.display()));
+    run(&cluster, "volume create claim --size 16m --replicas 1 --label pvc-name=data --allow-any-host");
+    run(&cluster, "volume create db --size 16m --replicas 1");
+    let contents = overwrite(&cluster, "claim", "--length 5m");
+    run(&cluster, "backup create saved claim");
+    run(&cluster, "backup create saved db");
+
+    upgrade_offline(&mut cluster);
+
+    let as_controller = |line: &str| {
+        let mut command = Command::new(Version::current().cli);
+        command.args(line.split(' ')).arg("--api").arg(&credential);
+        command
+    };
+    let volumes = succeed(&mut as_controller("volume list"));
+    assert!(volumes.contains("claim") && !volumes.contains("db"), "{volumes}");
+    assert!(read_available(&cluster, "kubernetes/claim") == contents, "the claim has changed");
+
+    let refused = as_controller("backup restore db@saved stolen").output().expect("run command");
+    assert_eq!(refused.status.code(), Some(3), "{}", String::from_utf8_lossy(&refused.stderr));
+    succeed(&mut as_controller("backup restore claim@saved restored --allow-any-host"));
+    assert!(read_available(&cluster, "kubernetes/restored") == contents, "the restored claim differs");
+    assert!(run(&cluster, "backup create next kubernetes/claim").contains("incremental"));
+}
+
+#[test]
+#[ignore = "make test-long: builds the previous release"]
 fn cluster_of_the_previous_release_starts_with_its_data() {
     let shared = tempfile::tempdir().expect("create temp directory");
     let previous = Version::previous();
