@@ -74,6 +74,14 @@ pub fn call_error(status: &Status) -> CallError {
 mod tests {
     use super::*;
 
+    /// Both crates define these names, because neither depends on the other.
+    #[test]
+    fn clients_and_state_machine_agree_on_reserved_names() {
+        assert_eq!(ashlar_proto::project::DEFAULT_PROJECT, ashlar_control::state::DEFAULT_PROJECT);
+        assert_eq!(ashlar_proto::PVC_NAME_LABEL, ashlar_control::state::PVC_NAME_LABEL);
+        assert_eq!(ashlar_proto::SPREAD_GROUP_LABEL, ashlar_control::scheduler::SPREAD_GROUP_LABEL);
+    }
+
     #[test]
     fn abort_cause_survives_a_call_between_agents() {
         assert_eq!(call_error(&call_status(&AgentError::NotPrimary)).cause, AbortCause::PrimaryChanged);

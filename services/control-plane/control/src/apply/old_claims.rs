@@ -8,12 +8,9 @@ use std::collections::BTreeMap;
 use super::projects;
 use crate::ids::VolumeId;
 use crate::state::{
-    KUBERNETES_PROJECT, QualifiedName, Registration, State, Volume, is_claim_name, is_csi_attachment,
-    is_csi_snapshot_name,
+    KUBERNETES_PROJECT, PVC_NAME_LABEL, QualifiedName, Registration, State, Volume, is_claim_name,
+    is_csi_attachment, is_csi_snapshot_name,
 };
-
-/// The label that the CSI plugin gives the volume of a claim.
-const CLAIM_LABEL: &str = "pvc-name";
 
 /// Converts the whole state when the upgrade is finalized.
 pub(super) fn convert(state: &mut State) {
@@ -94,7 +91,7 @@ fn qualified(name: &str) -> String {
 /// version 0.4, only the node plugin records a file system.
 fn is_claim(state: &State, id: VolumeId, volume: &Volume) -> bool {
     let mut backups = state.backups.series_of(id).flat_map(|(_, series)| state.backups.all_of(series));
-    volume.labels.contains_key(CLAIM_LABEL)
+    volume.labels.contains_key(PVC_NAME_LABEL)
         || is_claim_name(&volume.name)
         || volume.format.is_some()
         || volume.hosts.iter().chain(&volume.revoking_hosts).any(|nqn| is_csi_attachment(nqn))

@@ -16,6 +16,9 @@ pub const DEFAULT_PROJECT: &str = "default";
 /// The project of CSI credentials, unless they name another. It is created when it is first needed.
 pub const KUBERNETES_PROJECT: &str = "kubernetes";
 
+/// The label that the CSI plugin gives the volume of a claim.
+pub const PVC_NAME_LABEL: &str = "pvc-name";
+
 /// Maximum number of projects besides the default one. Each has its own metrics.
 pub const PROJECTS_MAX: usize = 256;
 
