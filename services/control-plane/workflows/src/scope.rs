@@ -127,7 +127,7 @@ pub fn bare_name(stored_name: &str) -> String {
 
 /// Returns the project that has all volumes, if there is one.
 fn only_project(state: &State) -> Option<&str> {
-    let mut projects = state.known_volumes().map(|(_, volume)| volume.project());
-    let first = projects.next()?;
-    projects.all(|project| project == first).then_some(first)
+    let mut projects = state.projects_with_volumes();
+    let first = projects.pop_first()?;
+    projects.is_empty().then_some(first)
 }

@@ -1,5 +1,5 @@
 //! Finds volumes by what they contain, so that the cost of a command does not depend on all the others (CONTROL C10).
-//! For the same reason, it keeps the sums of what the volumes of each project use.
+//! For the same reason, it keeps the number of volumes in each project and the sums of what they use.
 //!
 //! The index is derived from the volumes and never stored. It remembers the version of the table that it describes, and
 //! a lookup also considers whatever has changed since. It is therefore correct however the table is modified.
@@ -112,7 +112,19 @@ struct Change<'a> {
     new: Option<&'a Volume>,
 }
 
-impl Change<'_> {
+impl<'a> Change<'a> {
+    /// Returns by how much the number of volumes in each project has changed.
+    fn project_differences(&self) -> Vec<(&'a str, i64)> {
+        let old = self.old.map(Volume::project);
+        let new = self.new.map(Volume::project);
+        let mut differences = Vec::new();
+        if old != new {
+            differences.extend(old.map(|project| (project, -1)));
+            differences.extend(new.map(|project| (project, 1)));
+        }
+        differences
+    }
+
     /// Returns by how much the number of keys with each hash has changed.
     fn count_differences(&self) -> BTreeMap<u32, i32> {
         let mut differences = BTreeMap::<u32, i32>::new();
@@ -172,6 +184,8 @@ pub struct VolumeIndex {
     /// The number of keys with each hash in each volume.
     counts: OrdMap<(u32, VolumeId), i32>,
     usages: Usages,
+    /// The number of volumes in each project that has any. Unlike `usages`, it includes those that use nothing.
+    project_sizes: OrdMap<String, i64>,
 }
 
 /// Derived data does not distinguish states.
@@ -186,9 +200,17 @@ impl Eq for VolumeIndex {}
 impl VolumeIndex {
     /// Catches up with the `current` volumes.
     pub(super) fn update(&mut self, current: &Volumes) {
-        let Self { volumes, counts, usages } = self;
+        let Self { volumes, counts, usages, project_sizes } = self;
         for change in changes(volumes, current) {
             change.update_usages(usages);
+            for (project, difference) in change.project_differences() {
+                let size = project_sizes.get(project).copied().unwrap_or(0) + difference;
+                if size == 0 {
+                    project_sizes.remove(project);
+                } else {
+                    project_sizes.insert(project.to_owned(), size);
+                }
+            }
             for (hash, difference) in change.count_differences() {
                 let key = (hash, change.id);
                 let count = counts.get(&key).copied().unwrap_or(0) + difference;
@@ -217,6 +239,19 @@ impl VolumeIndex {
         ids
     }
 
+    /// Returns the projects of the `current` volumes.
+    pub(super) fn projects<'a>(&'a self, current: &'a Volumes) -> BTreeSet<&'a str> {
+        let mut sizes =
+            BTreeMap::from_iter(self.project_sizes.iter().map(|(name, size)| (name.as_str(), *size)));
+        for change in changes(&self.volumes, current) {
+            for (project, difference) in change.project_differences() {
+                *sizes.entry(project).or_default() += difference;
+            }
+        }
+        sizes.retain(|_, size| *size > 0);
+        sizes.into_keys().collect()
+    }
+
     /// Returns the usage of the `current` volumes and those that are `pending` adoption.
     pub(super) fn usage_by_project<'a>(
         &self,
@@ -239,7 +274,9 @@ impl VolumeIndex {
         updated.update(current);
         let mut rebuilt = Self::default();
         rebuilt.update(current);
-        updated.counts == rebuilt.counts && updated.usages == rebuilt.usages
+        updated.counts == rebuilt.counts
+            && updated.usages == rebuilt.usages
+            && updated.project_sizes == rebuilt.project_sizes
     }
 }
 
@@ -248,6 +285,25 @@ mod tests {
     use super::*;
     use crate::State;
     use crate::fixture::{cluster, id};
+
+    #[test]
+    fn projects_follow_renamed_and_removed_volumes_before_and_after_an_update() {
+        fn expect(state: &mut State, projects: &[&str]) {
+            for _ in 0..2 {
+                assert_eq!(Vec::from_iter(state.projects_with_volumes()), projects);
+                state.update_index();
+            }
+            assert!(state.has_accurate_index());
+        }
+        let mut state = cluster(2);
+        expect(&mut state, &["default"]);
+        state.volumes.get_mut(&VolumeId(id(2))).expect("volume exists").name = "shop/v2".to_owned();
+        expect(&mut state, &["default", "shop"]);
+        state.volumes.remove(&VolumeId(id(1)));
+        expect(&mut state, &["shop"]);
+        state.volumes.remove(&VolumeId(id(2)));
+        expect(&mut state, &[]);
+    }
 
     #[test]
     fn lookup_visits_only_the_matching_and_the_changed_volumes() {

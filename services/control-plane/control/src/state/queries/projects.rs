@@ -54,9 +54,11 @@ impl State {
         all
     }
 
-    /// Returns the projects that have volumes, even if only deleted ones.
+    /// Returns the projects that have volumes, even if only deleted ones. It uses the index, not a scan.
     pub fn projects_with_volumes(&self) -> BTreeSet<&str> {
-        self.known_volumes().map(|(_, volume)| volume.project()).collect()
+        let mut projects = self.volume_index.projects(&self.volumes);
+        projects.extend(self.adoptions.values().map(|adoption| adoption.newest.volume.project()));
+        projects
     }
 
     /// Returns a project's volumes, including hidden ones and those that await adoption.
