@@ -34,6 +34,23 @@ const USAGE_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between measurements, for example while the volume is being opened.
 const USAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// Repeats `measure` until it has the volume's usage or `limit` has passed, and returns the last result.
+async fn wait_for_usage<F: Future<Output = Result<Attachment, Status>>>(
+    limit: Duration,
+    retry_delay: Duration,
+    mut measure: impl FnMut() -> F,
+) -> Result<Attachment, Status> {
+    let started = Instant::now();
+    loop {
+        let attachment = measure().await?;
+        let is_measured = attachment.volume.as_ref().is_some_and(|volume| volume.used_bytes.is_some());
+        if is_measured || started.elapsed() >= limit {
+            return Ok(attachment);
+        }
+        tokio::time::sleep(retry_delay).await;
+    }
+}
+
 /// Checks the NQN with which a host identifies itself.
 pub(crate) fn check_own_nqn(host_nqn: &str) -> Result<(), Status> {
     Nqn::parse(host_nqn).map_err(|error| Reason::InvalidField.status(format!("host_nqn: {error}")))?;
@@ -166,6 +183,13 @@ impl Api {
         })
     }
 
+    /// Like [`Self::describe_attachment`], with the volume's usage if it can be measured now.
+    async fn measure_attachment(&self, state: &State, listed: &Listed) -> Result<Attachment, Status> {
+        let mut attachment = self.describe_attachment(state, listed).await?;
+        self.add_usage_within(attachment.volume.as_mut_slice(), USAGE_NODE_TIMEOUT).await;
+        Ok(attachment)
+    }
+
     /// Waits until the hosts that have lost their access to a volume can no longer write to it.
     async fn fence_former_hosts(&self, volume: VolumeId) -> Result<(), Status> {
         self.wait_for_all_revocations(volume, false).await.map_err(|status| match Reason::from_status(&status) {
@@ -252,21 +276,13 @@ impl AttachmentService for Api {
             subject.check_absence_is_final(&state)?;
             return Err(subject.not_attached());
         };
-        let mut attachment = self.describe_attachment(&state, &listed).await?;
-        if *include_usage {
+        let attachment = if *include_usage {
             // The host is about to decide whether the volume is blank, so an answer is worth a wait.
-            let deadline = Instant::now() + USAGE_WAIT_MAX;
-            loop {
-                self.add_usage_within(attachment.volume.as_mut_slice(), USAGE_NODE_TIMEOUT).await;
-                let is_measured =
-                    attachment.volume.as_ref().is_some_and(|volume| volume.used_bytes.is_some());
-                if is_measured || Instant::now() >= deadline {
-                    break;
-                }
-                tokio::time::sleep(USAGE_RETRY_DELAY).await;
-                attachment = self.describe_attachment(&state, &listed).await?;
-            }
-        }
+            wait_for_usage(USAGE_WAIT_MAX, USAGE_RETRY_DELAY, || self.measure_attachment(&state, &listed))
+                .await?
+        } else {
+            self.describe_attachment(&state, &listed).await?
+        };
         Ok(Response::new(GetAttachmentResponse {
             attachment: Some(attachment),
             stale: quorum_error.is_some(),
@@ -290,5 +306,37 @@ impl AttachmentService for Api {
             None => subject.check_absence_is_final(&state)?,
         }
         Ok(Response::new(DetachVolumeResponse {}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    /// Waits for the usage, given the result of each measurement. Panics unless exactly these are taken.
+    async fn wait(limit: Duration, results: Vec<Result<Option<u64>, Status>>) -> Result<Option<u64>, Status> {
+        let mut results = results.into_iter();
+        let measure = || {
+            let result = results.next().expect("no further measurement");
+            ready(result.map(|used_bytes| Attachment {
+                volume: Some(Volume { used_bytes, ..Default::default() }),
+                ..Default::default()
+            }))
+        };
+        let outcome = wait_for_usage(limit, Duration::ZERO, measure).await;
+        assert_eq!(results.len(), 0, "the wait ended early");
+        Ok(outcome?.volume.expect("attachment has a volume").used_bytes)
+    }
+
+    #[tokio::test]
+    async fn wait_for_usage_ends_with_a_measurement_an_error_or_the_limit() {
+        let blank = wait(Duration::MAX, vec![Ok(None), Ok(None), Ok(Some(0))]).await;
+        assert_eq!(blank.expect("volume is measured"), Some(0));
+        let unknown = wait(Duration::ZERO, vec![Ok(None)]).await;
+        assert_eq!(unknown.expect("unknown usage is not an error"), None);
+        let failed = wait(Duration::MAX, vec![Ok(None), Err(Status::not_found("gone"))]).await;
+        assert_eq!(failed.expect_err("error is returned").message(), "gone");
     }
 }
