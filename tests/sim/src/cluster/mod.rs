@@ -180,6 +180,17 @@ impl Cluster {
         })
     }
 
+    /// Calls `poll` after each change of the state, and at least once per `interval`, until the simulation ends.
+    pub(crate) fn watch(self: &Rc<Self>, interval: Duration, poll: impl Fn() + 'static) {
+        let cluster = Rc::clone(self);
+        self.world.spawn(async move {
+            loop {
+                poll();
+                timeout(&cluster.world, interval, cluster.changed.notified()).await;
+            }
+        });
+    }
+
     /// Returns the machines that are not retired.
     pub(crate) fn machines(&self) -> Vec<Rc<Machine>> {
         self.machines.borrow().iter().filter(|machine| !machine.is_retired.get()).cloned().collect()

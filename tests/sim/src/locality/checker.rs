@@ -10,7 +10,6 @@ use ashlar_control::state::{FailureDomain, Locality, MoveCause, MoveStage, Segme
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;
-use crate::rpc::timeout;
 use crate::trace::describe;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,12 +59,7 @@ impl Checker {
             degraded_at: Cell::default(),
         });
         let task = Rc::clone(&checker);
-        cluster.world.spawn(async move {
-            loop {
-                task.poll();
-                timeout(&task.cluster.world, POLL_INTERVAL, task.cluster.changed.notified()).await;
-            }
-        });
+        cluster.watch(POLL_INTERVAL, move || task.poll());
         checker
     }
 

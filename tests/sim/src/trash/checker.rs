@@ -13,7 +13,6 @@ use ashlar_control::state::{EventKind, PurgeCause, State, VolumeChange};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;
-use crate::rpc::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -62,12 +61,7 @@ impl Checker {
             requests: Cell::default(),
         });
         let task = Rc::clone(&checker);
-        cluster.world.spawn(async move {
-            loop {
-                task.poll();
-                timeout(&task.cluster.world, POLL_INTERVAL, task.cluster.changed.notified()).await;
-            }
-        });
+        cluster.watch(POLL_INTERVAL, move || task.poll());
         checker
     }
 
