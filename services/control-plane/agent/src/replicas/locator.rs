@@ -72,7 +72,7 @@ impl<E: Environment> ReplicaLocator<E> {
 
     /// Returns the other nodes that have replicas of a volume.
     fn remote_nodes(&self, state: &State, volume: &Volume) -> BTreeSet<NodeId> {
-        let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        let nodes = state.replica_nodes(volume).into_iter();
         nodes.filter(|node| *node != self.node.id()).collect()
     }
 

@@ -19,7 +19,6 @@ mod sample;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -82,8 +81,7 @@ impl Api {
         let id = read_or_stale(self.resolve(key), stale).await?;
         let state = self.plane.read_local(State::clone).await?;
         let volume = state.known_volume(id).ok_or_else(|| volume_not_found(key))?;
-        let mut nodes =
-            BTreeSet::from_iter(volume.pools().into_iter().filter_map(|pool| state.node_of(pool)));
+        let mut nodes = state.replica_nodes(volume);
         nodes.retain(|node| !state.is_down(*node));
         nodes.extend(volume.primary.map(|primary| primary.node));
         let query = |node: &NodeId| {

@@ -74,7 +74,7 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let is_free =
         !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
     let is_key_bound = |volume: &Volume| {
-        let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        let nodes = state.replica_nodes(volume).into_iter();
         let mut others = nodes.filter(|other| *other != node).peekable();
         others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
     };

@@ -53,7 +53,7 @@ impl<'a> SpreadGroups<'a> {
         let mut groups = BTreeMap::<Group<'a>, Vec<Member>>::new();
         for (&id, volume) in &state.volumes {
             if let Some(group) = Group::of(volume) {
-                let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool)).collect();
+                let nodes = state.replica_nodes(volume);
                 groups.entry(group).or_default().push(Member {
                     id,
                     nodes,
@@ -102,7 +102,7 @@ pub(crate) fn group_counts(
     let mut counts = BTreeMap::new();
     for other in state.volumes.values().filter(|other| other.name != name && Group::of(other) == Some(group))
     {
-        for node in BTreeSet::from_iter(other.pools().into_iter().filter_map(|pool| state.node_of(pool))) {
+        for node in state.replica_nodes(other) {
             *counts.entry(node).or_default() += 1;
         }
     }

@@ -344,6 +344,11 @@ impl State {
         self.pools.get(&pool).map(|pool| pool.node)
     }
 
+    /// Returns the nodes that have a replica of any segment of a volume, whether or not it is in sync.
+    pub fn replica_nodes(&self, volume: &Volume) -> BTreeSet<NodeId> {
+        volume.pools().into_iter().filter_map(|pool| self.node_of(pool)).collect()
+    }
+
     /// Returns a node's pools, except those without devices and replicas. Their records are kept for reuse.
     pub fn nonempty_pools(&self, node: NodeId) -> impl Iterator<Item = (&PoolId, &Pool)> {
         let has_device = |id: PoolId| self.devices.values().any(|device| device.pool == id);

@@ -104,7 +104,7 @@ impl LocalReplicas {
         let mut pinned_sources = BTreeSet::new();
         for (&id, volume) in &state.volumes {
             if groups.has_others(id, volume) {
-                let nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+                let nodes = state.replica_nodes(volume).into_iter();
                 volumes.extend(nodes.map(|node| (id, node)));
             }
             if volume.pinned_node().is_some() {

@@ -146,7 +146,7 @@ fn plan_moves(
     let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, PrimaryEpoch>>::new();
     for (&id, volume) in &state.volumes {
         let Some(Primary { node: from, .. }) = volume.primary else { continue };
-        let replica_nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
+        let replica_nodes = state.replica_nodes(volume).into_iter();
         let lighter: BTreeSet<_> = replica_nodes.filter(|to| gain(&load, from, *to).is_some()).collect();
         if lighter.is_empty() || !volume.segments.iter().all(|segment| is_healthy(view, volume, segment)) {
             continue;

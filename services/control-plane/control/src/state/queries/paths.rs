@@ -16,7 +16,7 @@ impl State {
     /// Returns the nodes that hosts should connect to: those with replicas, the primary, the requested primary and
     /// the node that the volume follows.
     pub fn advertised_nodes(&self, id: VolumeId, volume: &Volume) -> BTreeSet<NodeId> {
-        let replica_nodes = volume.pools().into_iter().filter_map(|pool| self.node_of(pool));
+        let replica_nodes = self.replica_nodes(volume).into_iter();
         let requested = self.paths.get(&id).and_then(|paths| paths.requested_primary);
         let primary = volume.primary.map(|primary| primary.node);
         replica_nodes.chain(primary).chain(requested).chain(self.followed_node(id, volume)).collect()
