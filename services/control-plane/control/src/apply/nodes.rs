@@ -77,6 +77,7 @@ pub(super) fn register(
     );
     if let Some(change) = change {
         state.record_node_event(id, change);
+        paths::disconnect_node(state, id);
         state.unblock_volumes(id);
         dropouts::forget(state, id);
         state.failures.retain(|key, _| key.node != Some(id));
@@ -192,8 +193,10 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
         state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
         paths::update_homes(state);
         if is_down {
+            paths::disconnect_node(state, id);
             dropouts::on_down(state, id);
         } else {
+            paths::await_reconnection(state, id);
             state.unblock_volumes(id);
             dropouts::on_return(state, id);
         }

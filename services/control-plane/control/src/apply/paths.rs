@@ -45,6 +45,35 @@ pub(super) fn update_homes(state: &mut State) {
     }
 }
 
+/// Ends the connections through a node that has gone down or restarted, because it cannot report that in time. They
+/// would otherwise count again as soon as it is live. The node reports those that have survived (CONTROL C17).
+pub(super) fn disconnect_node(state: &mut State, node: NodeId) {
+    mark_disconnected(state, node, PathState::Connected);
+}
+
+/// Gives hosts the usual time to reconnect to a node that has returned, however long it was down.
+pub(super) fn await_reconnection(state: &mut State, node: NodeId) {
+    mark_disconnected(state, node, PathState::Disconnected);
+}
+
+/// Records the paths through `node` that are in the state `from` as disconnected since now.
+fn mark_disconnected(state: &mut State, node: NodeId, from: PathState) {
+    let now_ms = state.now_ms;
+    let is_affected = |paths: &VolumePaths| {
+        paths.hosts.values().filter_map(|nodes| nodes.get(&node)).any(|path| path.state == from)
+    };
+    let affected = state.paths.iter().filter(|(_, paths)| is_affected(paths));
+    for volume in Vec::from_iter(affected.map(|(id, _)| *id)) {
+        update(state, volume, |paths| {
+            let through_node = paths.hosts.values_mut().filter_map(|nodes| nodes.get_mut(&node));
+            for path in through_node.filter(|path| path.state == from) {
+                path.state = PathState::Disconnected;
+                path.since_ms = now_ms;
+            }
+        });
+    }
+}
+
 fn check_node(state: &State, node: NodeId) -> Result<(), Rejection> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::NotFound(format!("node {node}")));

@@ -31,7 +31,7 @@ pub struct VolumePaths {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostPath {
-    /// The state that the node last reported. Meaningless while the node is down.
+    /// The state that the node last reported, or `Disconnected` if it has gone down or restarted since.
     pub state: PathState,
     /// Cluster time at which the path entered that state.
     pub since_ms: u64,

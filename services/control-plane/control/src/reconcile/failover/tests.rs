@@ -148,6 +148,21 @@ fn new_host_has_time_to_connect_to_the_primary() {
 }
 
 #[test]
+fn paths_from_before_a_failure_do_not_attract_the_primary() {
+    let node = NodeId(id(2));
+    let mut returned = connected(&[("a", 2)]);
+    apply_ok(&mut returned, Command::SetNodeDown { node, is_down: true });
+    apply_ok(&mut returned, Command::SetNodeDown { node, is_down: false });
+    let mut restarted = connected(&[("a", 2)]);
+    start(&mut restarted, 2, 99);
+    for mut state in [returned, restarted] {
+        assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
+        report(&mut state, 60_000, "a", 2, Connected);
+        assert_moves_at(&mut state, 63_000, 2);
+    }
+}
+
+#[test]
 fn path_that_drops_data_counts_only_if_the_host_has_no_other() {
     // Returns the new primaries, and the nodes whose drain must wait for the host.
     let evaluate = |paths: &[(&str, u128)], black_holes: &[u128]| {
