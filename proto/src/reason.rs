@@ -79,6 +79,8 @@ reasons! {
     /// The node holds replicas or is the primary of a volume.
     NodeInUse = "NODE_IN_USE", FailedPrecondition;
     NodeDraining = "NODE_DRAINING", FailedPrecondition;
+    /// A volume cannot be pinned, because no storage node has the given name.
+    UnknownNode = "UNKNOWN_NODE", InvalidArgument;
     /// The request came from a different cluster.
     OtherCluster = "OTHER_CLUSTER", PermissionDenied;
     /// Some segment has no reachable in-sync replica.

@@ -42,6 +42,7 @@ pub(crate) fn plan_status(error: PlanError) -> Status {
         | PlanError::SharedPool(_)
         | PlanError::NoPlacement(_)
         | PlanError::PoolFull { .. } => Reason::NoSpace,
+        PlanError::UnknownNode(_) => Reason::UnknownNode,
         PlanError::NodeDraining(_) => Reason::NodeDraining,
         PlanError::NotInSync(_) => Reason::NotInSync,
         PlanError::NodeDown(_) => Reason::NodeDown,

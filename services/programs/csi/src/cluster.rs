@@ -44,6 +44,8 @@ fn to_csi_status(status: &Status) -> Status {
         (_, Some(Reason::NotInSync)) => Code::Unavailable,
         // CSI's code for parameters that are incompatible with the content source.
         (_, Some(Reason::CloneDependency)) => Code::InvalidArgument,
+        // The pod of a strictly local claim is on a worker without storage. This code has it scheduled again.
+        (_, Some(Reason::UnknownNode)) => Code::ResourceExhausted,
         (code, _) => code,
     };
     Status::new(code, status.message())

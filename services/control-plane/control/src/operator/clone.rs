@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::create::{place, protection, thick_snapshots, with_settings};
+use super::create::{check_pin, place, protection, thick_snapshots, with_settings};
 use super::error::PlanError;
 use super::update::{self, VolumeUpdate};
 use crate::apply::clones::CloneSpec;
@@ -70,6 +70,7 @@ pub(super) fn plan(
         return Err(Rejection::AlreadyExists(format!("volume {name}")).into());
     }
     let (original, ..) = snapshots::find_ready(view.state, source)?;
+    check_pin(view.state, spec.node.as_deref())?;
     let default = original.placement();
     let wanted = PlacementSettings {
         replica_count: spec.replica_count.unwrap_or(default.replica_count),

@@ -83,7 +83,18 @@ pub(super) fn place(
     Ok(segments.into_iter().map(|pools| pools.into_iter().map(&mut replica).collect()).collect())
 }
 
+/// Checks that the node to which a volume is to be pinned, if any, exists.
+pub(super) fn check_pin(state: &State, node: Option<&str>) -> Result<(), PlanError> {
+    match node {
+        Some(name) if state.nodes.values().all(|known| known.name != name) => {
+            Err(PlanError::UnknownNode(name.to_owned()))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<PlacementRequest, PlanError> {
+    check_pin(state, spec.node.as_deref())?;
     let is_local_mirror = state.is_single_node() || (spec.node.is_some() && spec.replica_count > 1);
     let default = if is_local_mirror { FailureDomain::Device } else { FailureDomain::Node };
     let request = PlacementRequest {

@@ -41,6 +41,9 @@ pub enum PlanError {
         /// Moves and deletions in progress will free enough.
         is_temporary: bool,
     },
+    /// A volume is to be pinned to a name that no node has.
+    #[error("cannot pin the volume to {0}: there is no such storage node; see `ashlar node list`")]
+    UnknownNode(String),
     /// The destination node is being drained, or is in maintenance.
     #[error("node {0} is draining or in maintenance; run `ashlar node uncordon` or `end-maintenance`")]
     NodeDraining(String),

@@ -269,3 +269,14 @@ fn write_through_volume_never_becomes_write_back() {
     let error = try_update(&state, update).expect_err("write-through is permanent");
     assert!(error.to_string().contains("ashlar volume clone"), "{error}");
 }
+
+#[test]
+fn pin_to_an_unknown_node_is_not_a_lack_of_capacity() {
+    let state = crate::fixture::cluster(1);
+    let node = Some("nowhere".to_owned());
+    let expected = Some(PlanError::UnknownNode("nowhere".to_owned()));
+    let spec = NewVolume { node: node.clone(), ..new_volume(2, 64 << 20) };
+    assert_eq!(try_plan(&state, &Request::CreateVolume { volume: VolumeId(id(2)), spec }).err(), expected);
+    let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
+    assert_eq!(try_update(&state, update).err(), expected);
+}

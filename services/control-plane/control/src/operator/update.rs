@@ -142,6 +142,9 @@ pub(super) fn commands(
     update: &VolumeUpdate,
     ids: &mut IdGenerator,
 ) -> Result<Vec<Command>, PlanError> {
+    if let Some(node) = &update.node {
+        create::check_pin(view.state, node.as_deref())?;
+    }
     let mut state = view.state.clone();
     let mut commands = update.commands(id, &volume.hosts);
     for command in &commands {
