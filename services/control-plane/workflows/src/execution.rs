@@ -79,6 +79,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
             SnapshotError::ReadOnly(_) => Reason::VolumeReadOnly,
             SnapshotError::Attached { .. } => Reason::VolumeInUse,
             SnapshotError::HasClones { .. }
+            | SnapshotError::PinnedClones { .. }
             | SnapshotError::SharedPlacement { .. }
             | SnapshotError::ReplicaHasClone { .. } => Reason::CloneDependency,
         },

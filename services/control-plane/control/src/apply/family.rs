@@ -7,7 +7,7 @@ use ashlar_io::Bug;
 use super::records::{self, add_tombstone};
 use super::{Rejection, SnapshotError, clones, snapshots};
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
-use crate::state::{PlacementSettings, ReplicaChange, Segment, State, Volume, VolumeChange};
+use crate::state::{PinnedVolumes, PlacementSettings, ReplicaChange, Segment, State, Volume, VolumeChange};
 
 fn not_in_sync(state: &State, id: SegmentId, pool: PoolId) -> Rejection {
     SnapshotError::SourceNotInSync { volume: state.volume_name(id.volume), pool: state.pool_name(pool) }
@@ -161,9 +161,37 @@ fn linked_changes(
                 changed.insert(ancestor.volume, PlacementSettings { replica_count, ..source.placement() });
             }
         }
+        if wanted.node != volume.node {
+            changed.extend(unpin_deleted_clones(state, id)?);
+        }
         check_links(state, &changed)?;
     }
     Ok(changed)
+}
+
+/// Returns the settings that let the deleted clones of `source` follow it to another node, since no client can unpin
+/// those. Fails if any other clone is pinned (CONTROL C75).
+fn unpin_deleted_clones(
+    state: &State,
+    source: VolumeId,
+) -> Result<Vec<(VolumeId, PlacementSettings)>, Rejection> {
+    let mut deleted = Vec::new();
+    let mut pinned = Vec::new();
+    for (id, clone) in state.clones() {
+        if clone.node.is_none() || clone.ancestors().into_iter().all(|ancestor| ancestor.volume != source) {
+            continue;
+        }
+        if clone.is_hidden() {
+            deleted.push((id, PlacementSettings { node: None, ..clone.placement() }));
+        } else {
+            pinned.push(clone);
+        }
+    }
+    if let Some(clones) = PinnedVolumes::new(pinned.into_iter()) {
+        let volume = state.volume_name(source);
+        return Err(SnapshotError::PinnedClones { volume, clones: Box::new(clones) }.into());
+    }
+    Ok(deleted)
 }
 
 fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -> Result<(), Rejection> {

@@ -28,6 +28,7 @@ mod member;
 mod node;
 mod outcome;
 mod paths;
+mod pinned_volumes;
 mod pki;
 mod policy;
 mod population;
@@ -96,6 +97,7 @@ pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
+pub use pinned_volumes::PinnedVolumes;
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 pub use policy::{
     Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Schedule, SchedulePolicy, Timing,

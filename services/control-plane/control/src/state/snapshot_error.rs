@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::size::Size;
-use crate::state::{ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, HostAttachment, SNAPSHOTS_MAX};
+use crate::state::{
+    ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, HostAttachment, PinnedVolumes, SNAPSHOTS_MAX,
+};
 
 /// Says that `host`, an entry in a volume's list of hosts, has access to it, and how to end that.
 fn explain_access(volume: &str, host: &str) -> String {
@@ -179,6 +181,16 @@ pub enum SnapshotError {
         clone: String,
         /// The kind of the clone, which determines the remedy.
         access: Access,
+    },
+    /// The pin of a source cannot change, because pinned clones would have to move with it.
+    #[error(
+        "cannot change the pin of volume {volume}: it is the source of {clones}; first {}",
+        clones.remedy()
+    )]
+    PinnedClones {
+        /// The source.
+        volume: String,
+        clones: Box<PinnedVolumes>,
     },
     /// A replica holds blocks that an in-sync replica of a clone inherits.
     #[error(

@@ -221,3 +221,30 @@ fn pinned_volumes_and_their_clones_end_on_their_nodes() {
     assert!(model.settle());
     assert_ne!(Vec::from_iter(model.pools(away)), [3]);
 }
+
+#[test]
+fn source_is_unpinned_after_the_clones_that_the_refusal_names() {
+    let mut model = Model::thin(&[20; 3]);
+    let pin = |model: &mut Model, volume, node| {
+        let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
+        model.execute(&Request::UpdateVolume { volume, update })
+    };
+    let node = Some(model.state.nodes[&NodeId(id(2))].name.clone());
+    let original = model.create(1, 1).expect("create volume");
+    pin(&mut model, original, node.clone()).expect("pin volume");
+    assert!(model.settle());
+    let source = model.snapshot(original);
+    let child = model.clone_snapshot(source, |spec| spec.node.clone_from(&node)).expect("clone the original");
+    let source = model.snapshot(child);
+    let grandchild = model.clone_snapshot(source, |spec| spec.node = node).expect("clone the clone");
+
+    let refusal = pin(&mut model, original, None).expect_err("the clones are pinned").to_string();
+    let [first, second] = [grandchild, child].map(|volume| model.state.volume_name(volume));
+    assert!(refusal.contains(&format!("pinned volumes {first}, {second};")), "{refusal}");
+    assert!(refusal.contains(&format!("`ashlar volume set {first} --unpin`")), "{refusal}");
+
+    pin(&mut model, grandchild, None).expect("unpin the last clone");
+    model.execute(&Request::DeleteVolume { volume: child }).expect("delete the other clone");
+    pin(&mut model, original, None).expect("a deleted clone is no obstacle");
+    assert_eq!(model.state.volumes[&child].node, None);
+}
