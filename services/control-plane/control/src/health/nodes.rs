@@ -4,7 +4,7 @@ use super::condition::Diagnosis;
 use super::storage::awaits_resources;
 use super::{Condition, Kind, Object, Observation};
 use crate::ids::NodeId;
-use crate::reconcile::drain::{DrainProgress, node_progress};
+use crate::reconcile::drain::{DrainBlocker, DrainProgress, node_progress, unpin_remedy};
 use crate::state::{ControlMember, SchedulingState};
 use crate::{ClusterView, MissingPath};
 
@@ -118,6 +118,9 @@ pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagn
     };
     if drain.is_done {
         Diagnosis { cause: "drained".to_owned(), remedy: after_maintenance }
+    } else if let Some(DrainBlocker::Pinned(volumes)) = &drain.blocked {
+        let remedy = format!("{}, or {uncordon} to cancel the drain", unpin_remedy(volumes));
+        Diagnosis { cause: format!("drain is blocked by {volumes}"), remedy }
     } else if let Some(error) = &drain.blocked {
         let remedy = format!("provide capacity on other nodes, or {uncordon} to cancel the drain");
         Diagnosis { cause: format!("drain is blocked: {error}"), remedy }

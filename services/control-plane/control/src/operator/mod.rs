@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use crate::command::PrimaryChange;
 use crate::connectivity::Connectivity;
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
-use crate::reconcile::drain::{self, DrainSet};
+use crate::reconcile::drain::{self, DrainBlocker, DrainSet};
 use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, Volume};
 use crate::{ClusterView, Command, Rejection};
 
@@ -121,7 +121,13 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         },
         Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
-                drain::check_capacity(view, &DrainSet::node(node))?;
+                drain::check_node(view, node).map_err(|blocker| match blocker {
+                    DrainBlocker::NoPlacement(error) => PlanError::NoPlacement(error),
+                    DrainBlocker::Pinned(_) => {
+                        let name = state.node_name(node);
+                        PlanError::Rejected(Rejection::InUse(format!("cannot drain node {name}: {blocker}")))
+                    }
+                })?;
             }
             let scheduling = match paths {
                 PathPolicy::Preserve => SchedulingState::Draining,

@@ -5,8 +5,23 @@
 use super::classifier::{Classifier, PlacementError, parents_first};
 pub use super::classifier::{DrainBacklog, DrainSet};
 use crate::ids::{NodeId, PoolId, SegmentId};
-use crate::state::Volume;
+use crate::state::{PinnedVolumes, Volume};
 use crate::{ClusterView, MissingPath};
+
+/// The reason that the replicas of a node cannot move.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DrainBlocker {
+    /// Volumes are pinned to the node. No amount of capacity helps (CONTROL C75).
+    #[error("{} cannot leave the node; {}", .0, unpin_remedy(.0))]
+    Pinned(PinnedVolumes),
+    #[error(transparent)]
+    NoPlacement(#[from] PlacementError),
+}
+
+/// Says how to let a drain move pinned volumes, which may belong to any project.
+pub(crate) fn unpin_remedy(volumes: &PinnedVolumes) -> String {
+    format!("{} (an administrator who is not limited to a project can unpin any volume)", volumes.remedy())
+}
 
 /// The work that remains in a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,13 +33,29 @@ pub struct DrainProgress {
     /// Total size of those replicas.
     pub replica_bytes: u64,
     /// The reason that a replica cannot move, if any.
-    pub blocked: Option<PlacementError>,
+    pub blocked: Option<DrainBlocker>,
     /// The paths that hosts must connect, because they depend on the node (CONTROL C17).
     pub missing_paths: Vec<MissingPath>,
     /// Names a volume whose primary cannot move, because the nodes of its other replicas lack its master key.
     pub missing_key: Option<String>,
     /// Whether everything has moved, the space has been freed and no host depends on the node.
     pub is_done: bool,
+}
+
+/// Checks that all replicas of a node can move.
+///
+/// # Errors
+/// Names the volumes that are pinned to the node, or else the first one for which there is no capacity.
+pub(crate) fn check_node(view: ClusterView<'_>, node: NodeId) -> Result<(), DrainBlocker> {
+    let state = view.state;
+    let name = state.node_name(node);
+    let pinned = state.volumes.values().filter(|volume| {
+        volume.pinned_node() == Some(name.as_str()) && state.replica_nodes(volume).contains(&node)
+    });
+    if let Some(volumes) = PinnedVolumes::new(pinned) {
+        return Err(DrainBlocker::Pinned(volumes));
+    }
+    Ok(check_capacity(view, &DrainSet::node(node))?)
 }
 
 /// Checks that there is capacity for draining `new` in addition to the drains in progress. The space of the trash
@@ -88,7 +119,7 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
-        blocked: check_capacity(view, &draining).err(),
+        blocked: check_node(view, node).err(),
         missing_key,
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
