@@ -147,3 +147,30 @@ pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagn
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id, view};
+    use crate::ids::VolumeId;
+
+    #[test]
+    fn drain_names_all_pinned_volumes_and_the_command_that_unpins_them() {
+        let mut state = cluster(2);
+        for number in [1, 2] {
+            let volume = state.volumes.get_mut(&VolumeId(id(number))).expect("volume exists");
+            volume.name = format!("team/v{number}");
+            volume.node = Some("n1".to_owned());
+        }
+        let live_nodes = state.nodes.keys().copied().collect();
+        let progress = node_progress(view(&state, &live_nodes), NodeId(id(1)));
+        let status = progress.blocked.as_ref().expect("drain is blocked").to_string();
+        let Diagnosis { cause, remedy } = describe_cordon("n1", Some(progress));
+        assert_eq!(cause, "drain is blocked by pinned volumes team/v1, team/v2");
+        assert!(status.starts_with("pinned volumes team/v1, team/v2 cannot leave"), "{status}");
+        for text in [status, remedy] {
+            assert!(text.contains("`ashlar volume set team/v1 --unpin`"), "{text}");
+            assert!(!text.contains("capacity"), "{text}");
+        }
+    }
+}

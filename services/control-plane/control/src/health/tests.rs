@@ -601,27 +601,6 @@ fn remedy_of_a_waiting_drain_connects_the_host() {
 }
 
 #[test]
-fn drain_names_all_pinned_volumes_and_the_command_that_unpins_them() {
-    let mut state = crate::fixture::cluster(2);
-    for number in [1, 2] {
-        let volume = state.volumes.get_mut(&VolumeId(id(number))).expect("volume exists");
-        volume.name = format!("team/v{number}");
-        volume.node = Some("n1".to_owned());
-    }
-    let live_nodes = state.nodes.keys().copied().collect();
-    let view = crate::fixture::view(&state, &live_nodes);
-    let progress = crate::reconcile::drain::node_progress(view, NodeId(id(1)));
-    let status = progress.blocked.as_ref().expect("drain is blocked").to_string();
-    let Diagnosis { cause, remedy } = nodes::describe_cordon("n1", Some(progress));
-    assert_eq!(cause, "drain is blocked by pinned volumes team/v1, team/v2");
-    assert!(status.starts_with("pinned volumes team/v1, team/v2 cannot leave"), "{status}");
-    for text in [status, remedy] {
-        assert!(text.contains("`ashlar volume set team/v1 --unpin`"), "{text}");
-        assert!(!text.contains("capacity"), "{text}");
-    }
-}
-
-#[test]
 fn member_node_and_credential_problems_are_reported() {
     let mut seen = healthy();
     seen.followers
