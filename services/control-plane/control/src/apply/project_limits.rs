@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{Rejection, host_keys, projects};
 use crate::command::{BackupChange, Command, SnapshotChange, TrashChange};
+use crate::ids::VolumeId;
 use crate::size::Size;
 use crate::state::{BACKUP_PREFIX, SharedTable, State, TEMPORARY_PREFIX, Volume, is_attachment};
 
@@ -66,14 +67,16 @@ pub(super) fn check(before: &State, state: &mut State, command: &Command) -> Res
         return Ok(());
     }
     let mut changed_projects = BTreeSet::new();
-    for id in state.changed_volumes(before) {
+    let changed_volumes = state.changed_volumes(before);
+    // Each lookup below would otherwise repeat this work.
+    state.update_index();
+    for id in changed_volumes {
         if let Some(volume) = state.volumes.get(&id) {
             check_hosts(state, before.volumes.get(&id), volume)?;
+            check_pending_backups(before, state, id, volume)?;
             changed_projects.insert(volume.project().to_owned());
         }
     }
-    // Each lookup below would otherwise repeat this work.
-    state.update_index();
     for project in &changed_projects {
         projects::require(state, project)?;
         check_quota(before, state, project, demand)?;
@@ -102,6 +105,35 @@ fn check_hosts(state: &State, old: Option<&Volume>, volume: &Volume) -> Result<(
         }
     }
     Ok(())
+}
+
+/// Checks that a project over its quota has not taken a snapshot for a backup that would wait behind another one.
+/// Targets count separately, so that one that is down does not stop the backups to the others.
+fn check_pending_backups(
+    before: &State,
+    after: &State,
+    id: VolumeId,
+    volume: &Volume,
+) -> Result<(), Rejection> {
+    let Some(cut) = &volume.history.cut else { return Ok(()) };
+    if before.volumes.get(&id).is_some_and(|old| old.history.snapshots.contains_key(&cut.layer)) {
+        return Ok(());
+    }
+    let Some(snapshot) = volume.history.snapshots.get(&cut.layer) else { return Ok(()) };
+    let waiting = after.backups.series_of(id).find(|(key, series)| {
+        !series.pending.is_empty() && snapshot.name.starts_with(&format!("{BACKUP_PREFIX}{}:", key.target))
+    });
+    let Some((key, _)) = waiting else { return Ok(()) };
+    let project = volume.project();
+    let quota_bytes = after.project(project).and_then(|project| project.quota_bytes);
+    if quota_bytes.is_none_or(|quota_bytes| after.project_usage(project).bytes <= quota_bytes) {
+        return Ok(());
+    }
+    Err(Rejection::QuotaExceeded(format!(
+        "quota exceeded: project {project} is over its quota, so volume {} can have only one pending backup in \
+         target {}; wait for that backup, or delete it",
+        volume.name, key.target
+    )))
 }
 
 fn check_quota(before: &State, after: &State, project: &str, demand: Demand) -> Result<(), Rejection> {

@@ -14,8 +14,8 @@ use crate::operator::{self, NewVolume, Request, VolumeUpdate};
 use crate::revision::StateRevision;
 use crate::state::{
     Adoption, ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, Format, HostChange,
-    KeySet, KeyType, Keys, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey, SnapshotUsage,
-    VolumeChange, VolumeRecord,
+    KeySet, KeyType, Keys, PendingBackup, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey,
+    SnapshotRef, SnapshotUsage, VolumeBackup, VolumeChange, VolumeRecord,
 };
 use crate::{Command, Entry, FeatureLevel, apply};
 
@@ -106,6 +106,16 @@ fn snapshot(number: u128, name: &str) -> Command {
     Command::ChangeSnapshots { change }
 }
 
+/// Gives volume 1 a primary, which snapshots need.
+fn promote(state: &mut State) -> Primary {
+    let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+    let cause = PrimaryChangeCause::Requested;
+    let promotion =
+        PrimaryChange { volume: volume(1), epoch: PrimaryEpoch::ZERO, primary: Some(primary), cause };
+    apply_ok(state, Command::ChangePrimaries { moves: vec![promotion] });
+    primary
+}
+
 #[test]
 fn names_are_unique_within_a_project_that_exists() {
     let mut state = tenants(0);
@@ -150,11 +160,7 @@ fn quota_limits_every_way_to_grow() {
 fn project_over_its_quota_can_write_back_up_and_shrink() {
     let mut state = tenants(1);
     apply_ok(&mut state, rename(1, "a/v1"));
-    let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
-    let cause = PrimaryChangeCause::Requested;
-    let promotion =
-        PrimaryChange { volume: volume(1), epoch: PrimaryEpoch::ZERO, primary: Some(primary), cause };
-    apply_ok(&mut state, Command::ChangePrimaries { moves: vec![promotion] });
+    let primary = promote(&mut state);
     set_quota(&mut state, "a", 1);
     assert_over_limit(submit(&mut state, snapshot(1, "manual")));
     submit(&mut state, snapshot(2, "backup:1")).expect("take the snapshot of a backup");
@@ -169,6 +175,46 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
         submit(&mut state, command).expect("request needs no space");
     }
     assert_eq!(state.project_usage("a").bytes, SEGMENT_BYTES, "the snapshot outlasts the trash");
+}
+
+#[test]
+fn project_over_its_quota_gets_one_pending_backup_per_volume_and_target() {
+    let mut state = tenants(1);
+    apply_ok(&mut state, rename(1, "a/v1"));
+    promote(&mut state);
+    let source = SnapshotRef { volume: volume(1), snapshot: SnapshotId(id(9)) };
+    let backup = VolumeBackup {
+        name: "first".to_owned(),
+        snapshot: source,
+        created_ms: 0,
+        bytes: SEGMENT_BYTES,
+        group_size: 1,
+        schedule: None,
+        upload: None,
+        verified_ms: None,
+    };
+    let mut series = Series::new(SeriesId(id(1)), "a/v1".to_owned(), 0);
+    series.pending.push(PendingBackup {
+        number: 1,
+        backup,
+        is_claimed: false,
+        block_size: Default::default(),
+        is_encrypted: false,
+        replica_count: 2,
+        labels: BTreeMap::new(),
+        filesystem: None,
+        interval_s: None,
+        description: None,
+    });
+    state.backups.series.insert(SeriesKey { volume: volume(1), target: "slow".to_owned() }, series);
+    let take = |quota_bytes, name| {
+        let mut state = state.clone();
+        state.projects.get_or_default("a".to_owned()).quota_bytes = Some(quota_bytes);
+        apply(&mut state, &Entry { now_ms: 0, request: None, command: snapshot(1, name) }).map(drop)
+    };
+    assert_over_limit(take(1, "backup:slow:1"));
+    take(1, "backup:other:1").expect("back up to another target");
+    take(10 * VOLUME_BYTES, "backup:slow:1").expect("queue a backup within the quota");
 }
 
 #[test]
