@@ -12,6 +12,7 @@ use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 use crate::client::{Client, Workflows};
+use crate::scope::Scope;
 use crate::trash::Trial;
 
 /// Maximum number of attempts when a proposal loses a race.
@@ -56,7 +57,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
     let reason = match rejection {
         Rejection::AlreadyExists(_) => Reason::NameTaken,
         Rejection::NotFound(_) => Reason::NoSuchResource,
-        Rejection::InUse(_) => Reason::VolumeInUse,
+        Rejection::InUse(_) | Rejection::ForeignHost { .. } => Reason::VolumeInUse,
         Rejection::TooFrequent(_) => Reason::RateLimited,
         Rejection::Incomplete(_) => Reason::VolumeIncomplete,
         Rejection::Protected(_) => Reason::VolumeProtected,
@@ -89,6 +90,18 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         _ => Reason::InvalidField,
     };
     reason.status(rejection.to_string())
+}
+
+/// Like [`rejection_status`], and adds what only a caller who can see all projects may know.
+fn scoped_status(scope: &Scope, rejection: &Rejection) -> Status {
+    match rejection {
+        Rejection::ForeignHost { nqn, project } if scope.limit().is_none() => Reason::VolumeInUse.status(format!(
+            "host {nqn} is in use in project {project}; see `ashlar host list --project {project}`. To free the NQN, \
+             run `ashlar volume revoke` for its volumes there, and `ashlar host delete` if it has keys. To share it, \
+             then create it in the default project before you grant it access"
+        )),
+        _ => rejection_status(rejection),
+    }
 }
 
 /// Starts the refusal of a request with how much would fit, if capacity is insufficient.
@@ -138,7 +151,11 @@ impl<C: Client> Workflows<'_, C> {
     ) -> Status {
         let observation = self.observe(live_nodes.clone()).await;
         let view = observation.view(state);
-        add_what_fits(view, request, plan_status(error))
+        let status = match error {
+            PlanError::Rejected(rejection) => scoped_status(self.0.scope(), &rejection),
+            error => plan_status(error),
+        };
+        add_what_fits(view, request, status)
     }
 
     /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. The
@@ -193,7 +210,11 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if the command is rejected or there is no quorum.
     pub async fn submit(&self, command: Command) -> Result<(), Status> {
-        self.0.propose(command).await?.map(drop).map_err(|rejection| rejection_status(&rejection))
+        self.0
+            .propose(command)
+            .await?
+            .map(drop)
+            .map_err(|rejection| scoped_status(self.0.scope(), &rejection))
     }
 
     /// Returns the state that would result from a request that does not depend on node liveness.
@@ -228,6 +249,20 @@ impl<C: Client> Workflows<'_, C> {
     /// Applies a command to a copy of the state.
     pub(crate) fn simulate_command(&self, state: &mut State, command: Command) -> Result<(), Status> {
         let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
-        apply(state, &entry).map(drop).map_err(|rejection| rejection_status(&rejection))
+        apply(state, &entry).map(drop).map_err(|rejection| scoped_status(self.0.scope(), &rejection))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unlimited_caller_learns_which_project_holds_an_nqn() {
+        let rejection = Rejection::ForeignHost { nqn: "h".to_owned(), project: "shop".to_owned() };
+        let names_holder = |scope| scoped_status(&scope, &rejection).message().contains("shop");
+        assert!(names_holder(Scope::Cluster));
+        assert!(names_holder(Scope::Selected("blog".to_owned())));
+        assert!(!names_holder(Scope::Limited("blog".to_owned())));
     }
 }

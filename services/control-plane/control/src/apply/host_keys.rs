@@ -155,13 +155,9 @@ fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
     )))
 }
 
-/// Returns the rejection of an NQN that belongs to another project.
-pub(super) fn foreign_host(nqn: &str) -> Rejection {
-    Rejection::InUse(format!(
-        "host {} is in use in another project; use a different NQN. Only the hosts of the default project can serve \
-         several projects, if they get their keys before their grants",
-        redact_host_nqn(nqn)
-    ))
+/// Returns the rejection of an NQN that belongs to `holder`, which is not the project of the request.
+pub(super) fn foreign_host(nqn: &str, holder: &str) -> Rejection {
+    Rejection::ForeignHost { nqn: redact_host_nqn(nqn), project: holder.to_owned() }
 }
 
 /// Registers a host that its project does not have yet.
@@ -175,8 +171,9 @@ pub(super) fn create(
     check(keys)?;
     check_not_revoked(state, keys)?;
     // The keys would apply to the other project's volumes, and lock its host out.
-    if state.host(nqn).is_some_and(|host| host.project != project) || state.is_listed_outside(nqn, project) {
-        return Err(foreign_host(nqn));
+    let owner = state.host(nqn).map(|host| host.project.as_str()).filter(|owner| *owner != project);
+    if let Some(holder) = owner.or_else(|| state.other_project_listing(nqn, project)) {
+        return Err(foreign_host(nqn, holder));
     }
     let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral, uses_tls: false };
     host_registry::add_host(state, nqn, host_with(project, version, Keys::Active(keys.clone())))?;

@@ -95,13 +95,14 @@ fn check_hosts(state: &State, old: Option<&Volume>, volume: &Volume) -> Result<(
     let project = volume.project();
     let is_new = |nqn: &&String| old.is_none_or(|old| old.project() != project || !old.hosts.contains(*nqn));
     for nqn in volume.hosts.iter().filter(is_new) {
-        let is_foreign = match state.host(nqn) {
-            Some(host) => !host.serves(project),
+        let holder = match state.host(nqn) {
+            Some(host) if !host.serves(project) => Some(host.project.as_str()),
             // The grant would keep the attachment from getting keys later.
-            None => is_attachment(nqn) && state.is_listed_outside(nqn, project),
+            None if is_attachment(nqn) => state.other_project_listing(nqn, project),
+            Some(_) | None => None,
         };
-        if is_foreign {
-            return Err(host_keys::foreign_host(nqn));
+        if let Some(holder) = holder {
+            return Err(host_keys::foreign_host(nqn, holder));
         }
     }
     Ok(())

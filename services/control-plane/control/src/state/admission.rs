@@ -57,10 +57,12 @@ impl State {
         candidates.find(|volume| volume.hosts.contains(nqn))
     }
 
-    /// Returns whether a volume outside `project` lists the host.
-    pub(crate) fn is_listed_outside(&self, nqn: &str, project: &str) -> bool {
-        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]);
-        candidates.any(|(_, volume)| volume.project() != project && volume.hosts.contains(nqn))
+    /// Returns a project other than `project` in which a volume lists the host.
+    pub fn other_project_listing(&self, nqn: &str, project: &str) -> Option<&str> {
+        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
+        candidates
+            .find(|volume| volume.project() != project && volume.hosts.contains(nqn))
+            .map(Volume::project)
     }
 
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is

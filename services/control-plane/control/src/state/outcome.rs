@@ -58,6 +58,17 @@ pub enum Rejection {
     /// The project cannot be deleted, because it is not empty.
     #[error("{0}")]
     ProjectInUse(String),
+    /// Another project has the keys of an NQN, or a volume that lists it. The message does not name that project.
+    #[error(
+        "host {nqn} is in use in another project; use a different NQN, or ask a cluster administrator. Only the hosts \
+         of the default project can serve several projects, if they get their keys before their grants"
+    )]
+    ForeignHost {
+        /// The redacted NQN.
+        nqn: String,
+        /// Only for callers that are not limited to a project.
+        project: String,
+    },
     /// The resource is still in use.
     #[error("{0}")]
     InUse(String),

@@ -257,14 +257,14 @@ fn project_can_neither_change_nor_use_the_host_of_another() {
     let attach =
         || HostChange::Attach { volume: volume(2), exclusive: false, read_only: false, keys: keys() };
     for command in [change_host("b", HostChange::Create(keys())), change_host(DEFAULT_PROJECT, attach())] {
-        assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN)));
+        assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN, "a")));
     }
     apply_ok(&mut state, change_host("a", HostChange::Create(keys())));
     for change in [HostChange::Rotate(keys()), HostChange::Revoke, HostChange::Delete] {
         assert!(matches!(submit(&mut state, change_host("b", change)), Err(Rejection::NotFound(_))));
     }
     for command in [grant(2, NQN), change_host(DEFAULT_PROJECT, attach()), rename(1, "b/v1")] {
-        assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN)));
+        assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN, "a")));
     }
 }
 
