@@ -41,6 +41,11 @@ struct RemoteCaller {
     project: Option<String>,
 }
 
+/// Returns the DER-encoded certificate of a remote client.
+pub(crate) fn client_certificate<T>(request: &tonic::Request<T>) -> Option<&[u8]> {
+    request.extensions().get::<RemoteCaller>().map(|caller| &*caller.certificate)
+}
+
 /// A slot for one watch stream, with the caller's credential if the call is remote.
 #[derive(Debug)]
 pub(crate) struct WatchPermit {

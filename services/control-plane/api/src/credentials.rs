@@ -25,6 +25,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
 use crate::attachments::check_own_nqn;
+use crate::authorization::client_certificate;
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::hosts::redact;
@@ -270,7 +271,12 @@ impl CredentialService for Api {
     ) -> Result<Response<DeleteCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let state = self.plane.read(State::clone).await?;
-        let (name, _) = find(&state, &self.scope, resource_id("credentials", &request.get_ref().name)?)?;
+        let (name, credential) =
+            find(&state, &self.scope, resource_id("credentials", &request.get_ref().name)?)?;
+        // Unlike a cluster administrator, a tenant cannot get a new credential on a node.
+        if client_certificate(&request).is_some_and(|own| fingerprint(own) == credential.certificate) {
+            self.scope.check_unlimited(&format!("delete credential {name} in a call that uses it"))?;
+        }
         self.commit(Command::RemoveCredential { name }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }

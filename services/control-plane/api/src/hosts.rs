@@ -134,6 +134,22 @@ pub(crate) fn host_in<'a>(state: &'a State, scope: &Scope, nqn: &str) -> Option<
     state.host(nqn).filter(|host| scope.contains(&host.project))
 }
 
+/// Checks that the caller may read or change the keys of a host. Those of a shared host also protect the volumes of
+/// other projects, so no limited credential may (CONTROL C65).
+fn check_not_shared(state: &State, scope: &Scope, nqn: &str) -> Result<(), Status> {
+    match host_in(state, scope, nqn) {
+        Some(host) if state.other_project_listing(nqn, &host.project).is_some() => scope.check_unlimited(
+            &format!("read or change the keys of host {}, which other projects use", redact_host_nqn(nqn)),
+        ),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Tells an NQN from a CSI node ID. The latter has no colon, but an NQN need not have one either.
+fn is_host_nqn(state: &State, scope: &Scope, name: &str) -> bool {
+    name.contains(':') || host_in(state, scope, name).is_some()
+}
+
 fn host_not_found(nqn: &str) -> Status {
     let name = redact_host_nqn(nqn);
     Reason::NoSuchResource.status(format!("host {name} not found; `ashlar host create` registers a host"))
@@ -157,6 +173,9 @@ impl Api {
     async fn commit_host_change(&self, nqn: &str, change: HostChange) -> Result<(), Status> {
         Nqn::parse(nqn).map_err(|error| Reason::InvalidField.status(format!("host_nqn: {error}")))?;
         let state = self.plane.read(State::clone).await?;
+        if !matches!(change, HostChange::Create(_)) {
+            check_not_shared(&state, &self.scope, nqn)?;
+        }
         let project = match host_in(&state, &self.scope, nqn) {
             Some(host) => host.project.as_str(),
             None => self.scope.home(),
@@ -219,6 +238,7 @@ impl HostService for Api {
         let is_csi_node = request.extensions().get() == Some(&CredentialRole::CsiNode);
         let host = host_in(&state, &self.scope, nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
         let host = host.ok_or_else(|| host_not_found(nqn))?;
+        check_not_shared(&state, &self.scope, nqn)?;
         let keys = host.keys.current().ok_or_else(|| {
             Reason::NoKeys.status(format!(
                 "the keys of host {} are revoked or lost; run `ashlar host rotate`, or on Kubernetes detach \
@@ -293,8 +313,7 @@ impl HostService for Api {
     ) -> Result<Response<DeleteHostResponse>, Status> {
         let name = &request.get_ref().host_nqn;
         let state = self.plane.read(State::clone).await?;
-        // A CSI node ID has no colon, but an NQN need not have one either.
-        if name.contains(':') || host_in(&state, &self.scope, name).is_some() {
+        if is_host_nqn(&state, &self.scope, name) {
             self.commit_host_change(name, HostChange::Delete).await?;
         } else {
             self.delete_registration(name).await?;
@@ -336,5 +355,18 @@ mod tests {
         let mut names = Vec::from_iter(first.hosts.into_iter().chain(second.hosts).map(|host| host.nqn));
         names.sort();
         assert_eq!(names, ["a", "b", "c", "d"]);
+    }
+
+    #[test]
+    fn registered_nqn_without_a_colon_is_not_taken_for_a_csi_node() {
+        const NQN: &str = "nqn.2014-08.org.example";
+        let mut state = State::new(Uuid::nil());
+        let host =
+            state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
+        state.registered_hosts.insert(NQN.to_owned(), Registration::Keyed(host));
+        state.registered_hosts.insert("worker".to_owned(), Registration::CsiNode(0));
+        assert!(is_host_nqn(&state, &Scope::Cluster, NQN));
+        assert!(!is_host_nqn(&state, &Scope::Cluster, "worker"));
+        assert!(!is_host_nqn(&state, &Scope::Limited("shop".to_owned()), NQN));
     }
 }

@@ -241,3 +241,25 @@ fn names_capacity_and_groups_are_per_project() {
     assert_eq!(seen["volume"]["origin"]["volume"], Value::Null, "{seen}");
     assert_eq!(seen["volume"]["origin"]["volumeUid"], Value::Null, "{seen}");
 }
+
+#[test]
+fn limited_administrator_can_lock_out_neither_other_projects_nor_itself() {
+    let fixture = Fixture::start(&["red"]);
+    let limited = fixture.limited("default", Role::Admin, "");
+    let host = json!({ "host_nqn": "nqn.2014-08.org.example:shared" });
+    fixture.call(&limited, "HostService/CreateHost", host.clone()).expect("create host");
+    fixture.call(&limited, "HostService/GetHostKeys", host.clone()).expect("read keys that are not shared");
+    let volume = json!({
+        "display_name": "red/db", "size_bytes": 8 << 20, "replica_count": 1, "allowed_hosts": [host["host_nqn"]]
+    });
+    fixture.run("VolumeService/CreateVolume", volume);
+    for method in ["GetHostKeys", "RotateHostKeys", "FinishKeyRotation", "RevokeHostKeys", "DeleteHost"] {
+        let result = fixture.call(&limited, &format!("HostService/{method}"), host.clone());
+        assert!(is_refused(&result), "{method}: {result:?}");
+    }
+    fixture.run("HostService/RotateHostKeys", host);
+
+    let own = json!({ "name": format!("credentials/default-{}", Role::Admin) });
+    assert!(is_refused(&fixture.call(&limited, "CredentialService/DeleteCredential", own.clone())));
+    fixture.run("CredentialService/DeleteCredential", own);
+}
