@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_backup::{BackupError, Bucket, Repository, SeriesName};
+use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{DEFAULT_PROJECT, KUBERNETES_PROJECT, QualifiedName, State, is_claim_name};
+use tonic::Status;
 use uuid::Uuid;
 
 use crate::scope::Scope;
@@ -16,6 +18,20 @@ const SHORT_ID_DIGITS: usize = 8;
 
 pub(super) fn project_of(series: &SeriesName) -> &str {
     QualifiedName::parse(series.display_name()).project
+}
+
+/// Returns the project that owns the data in a backup of `volume`. That is the project of the series, unless this is
+/// foreign, as after a restore of the control plane, and thus could not be renamed when the volume moved.
+pub(super) fn owner_of<'a>(state: &'a State, series: &'a SeriesName, volume: Uuid) -> &'a str {
+    state.known_volume(VolumeId(volume)).map_or_else(|| project_of(series), |volume| volume.project())
+}
+
+/// Checks that a caller who can see a backup may also read its data, which belongs to `owner`.
+pub(super) fn check_owner(scope: &Scope, owner: &str) -> Result<(), Status> {
+    if scope.contains(owner) {
+        return Ok(());
+    }
+    scope.check_unlimited("restore a backup whose volume has moved to another project")
 }
 
 /// Gives a series in a target the name that an upgrade of its cluster would, if version 0.4 made it for a claim.
@@ -110,5 +126,22 @@ mod tests {
         ] {
             assert_eq!(stored_selector(selector, "shop"), stored);
         }
+    }
+
+    #[test]
+    fn former_project_cannot_restore_the_foreign_backups_of_a_moved_volume() {
+        let series = SeriesName { volume: "shop/db".to_owned(), id: Uuid::nil(), renamed_to: None };
+        let id = Uuid::from_u128(1);
+        let mut state = State::new(Uuid::nil());
+        assert_eq!(owner_of(&state, &series, id), "shop");
+        let moved = serde_json::json!({
+            "name": "blog/db", "bytes": 0, "segment_bytes": 1, "shards": 1, "replica_count": 1, "domain": "node",
+            "hosts": [], "primary_epoch": 0, "primary": null, "segments": []
+        });
+        state.volumes.insert(VolumeId(id), serde_json::from_value(moved).expect("decode volume"));
+        let owner = owner_of(&state, &series, id);
+        assert_eq!(owner, "blog");
+        assert!(check_owner(&Scope::Limited("shop".to_owned()), owner).is_err());
+        assert!(check_owner(&Scope::Selected("shop".to_owned()), owner).is_ok());
     }
 }

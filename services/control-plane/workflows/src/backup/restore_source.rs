@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::catalog::LocatedBackup;
 use super::damage::{intact_backups, own_series};
-use super::projects::project_of;
+use super::projects::{check_owner, owner_of, project_of};
 use super::restore::restore_goal;
 use super::{SeriesRef, target_status};
 use crate::client::{DataClient, Workflows};
@@ -201,8 +201,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let damage = match manifest {
             Ok(manifest) => {
                 let original = OriginalSettings::of_manifest(&manifest);
+                let project = owner_of(state, &name.series, manifest.volume).to_owned();
+                check_owner(self.0.scope(), &project)?;
                 let goal = restore_goal(&name, manifest);
-                let protection = latest_protection(state, &repository, &located, &original).await?;
+                let latest = latest_protection(state, &repository, &located, &original).await?;
+                let protection = Protection { project, ..latest };
                 return Ok(RestoreSource { target, name, goal, original, protection, skips_damage });
             }
             Err(error) if error.is_damage() => error,
