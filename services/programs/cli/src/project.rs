@@ -53,9 +53,9 @@ impl Quota {
 /// Options of `ashlar project show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// Project name
+    /// Project name [default: the current project]
     #[arg(value_name = "PROJECT")]
-    name: String,
+    name: Option<String>,
     #[command(flatten)]
     watch: WatchArgs,
     #[command(flatten)]
@@ -145,6 +145,10 @@ pub(crate) fn describe_usage(project: &Project) -> String {
 }
 
 fn show(ShowArgs { name, node, .. }: &ShowArgs, format: Format) -> Outcome<String> {
+    let name = match name {
+        Some(name) => name.clone(),
+        None => node.call("finding the current project", fetch_projects)?.lookup_project,
+    };
     let request = GetProjectRequest { name: format!("projects/{name}") };
     let response = node.call(&format!("getting project {name}"), async |channel| {
         ProjectServiceClient::new(channel).get_project(request).await

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
 use ashlar_control::command::BackupChange;
-use ashlar_control::state::{BackupTarget, BucketAddressing, Secret, State, TargetSecrets, is_project_name};
+use ashlar_control::state::{
+    BackupTarget, BucketAddressing, KUBERNETES_PROJECT, Secret, State, TargetSecrets, is_project_name,
+};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest, UpdateBackupTargetRequest};
@@ -83,7 +85,7 @@ pub fn list_targets(state: &State, scope: &Scope) -> Vec<v1::BackupTarget> {
     all
 }
 
-/// The projects need not exist, so that a recovery can create them.
+/// The projects of a new target need not exist, so that a recovery can create them.
 fn parse_projects(projects: Vec<String>) -> Result<BTreeSet<String>, Status> {
     if projects.len() > PROJECTS_MAX {
         return Err(
@@ -93,6 +95,16 @@ fn parse_projects(projects: Vec<String>) -> Result<BTreeSet<String>, Status> {
     match projects.iter().find(|project| !is_project_name(project)) {
         Some(invalid) => Err(Reason::InvalidField.status(format!("projects: invalid name {invalid:?}"))),
         None => Ok(projects.into_iter().collect()),
+    }
+}
+
+/// Checks that the projects that an update adds exist. A misspelled one would lose access to its backups.
+fn check_added_projects(state: &State, old: &BTreeSet<String>, new: &BTreeSet<String>) -> Result<(), Status> {
+    match new.difference(old).find(|name| *name != KUBERNETES_PROJECT && state.project(name).is_none()) {
+        Some(name) => {
+            Err(Reason::NoSuchResource.status(format!("project {name} not found; see `ashlar project list`")))
+        }
+        None => Ok(()),
     }
 }
 
@@ -318,7 +330,9 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         target.verify_interval_s = request.verify_interval_seconds.or(target.verify_interval_s);
         if let Some(list) = &request.projects {
-            target.projects = parse_projects(list.projects.clone())?;
+            let projects = parse_projects(list.projects.clone())?;
+            check_added_projects(&state, &target.projects, &projects)?;
+            target.projects = projects;
         }
         match request.credentials {
             None => {
@@ -363,5 +377,18 @@ impl<C: DataClient> Workflows<'_, C> {
             }
         }
         Ok(target_to_proto(name, &target))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_adds_only_projects_that_exist() {
+        let state = State::new(uuid::Uuid::nil());
+        let old = BTreeSet::from(["planned".to_owned()]);
+        let check = |name: &str| check_added_projects(&state, &old, &[name.to_owned()].into()).is_ok();
+        assert_eq!(["default", "kubernetes", "planned", "typo"].map(check), [true, true, true, false]);
     }
 }

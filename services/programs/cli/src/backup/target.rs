@@ -262,7 +262,12 @@ fn set(args: &SetArgs) -> Outcome {
             BackupServiceClient::new(channel).update_backup_target(request).await
         })?;
     let target = response.into_inner().target.unwrap_or_default();
-    output::print_updated(&target, &format!("backup target {name} updated{note}"))
+    let warning = if args.projects.is_empty() {
+        ""
+    } else {
+        "; other projects can no longer use it, nor see the backups that they have in it (`--all-projects` undoes this)"
+    };
+    output::print_updated(&target, &format!("backup target {name} updated{note}{warning}"))
 }
 
 fn render(all: &ListBackupTargetsResponse) -> String {
