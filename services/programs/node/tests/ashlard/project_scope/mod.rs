@@ -250,7 +250,7 @@ fn limited_administrator_can_lock_out_neither_other_projects_nor_itself() {
     fixture.call(&limited, "HostService/CreateHost", host.clone()).expect("create host");
     fixture.call(&limited, "HostService/GetHostKeys", host.clone()).expect("read keys that are not shared");
     let volume = json!({
-        "display_name": "red/db", "size_bytes": 8 << 20, "replica_count": 1, "allowed_hosts": [host["host_nqn"]]
+        "display_name": "red/db", "size_bytes": 8 << 20, "replica_count": 1, "host_nqns": [host["host_nqn"]]
     });
     fixture.run("VolumeService/CreateVolume", volume);
     for method in ["GetHostKeys", "RotateHostKeys", "FinishKeyRotation", "RevokeHostKeys", "DeleteHost"] {
