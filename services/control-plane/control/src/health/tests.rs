@@ -79,8 +79,8 @@ fn cut_between_two_followers_is_reported_and_keeps_the_third_node_running() {
     seen.state.members.get_mut(&MemberId(2)).expect("member exists").address = "a2".to_owned();
     report(&mut seen, 2, |report| report.summary.silent_peers = nodes([3]));
     expect(&seen, VolumeHealth::Healthy, &["NetworkPathDown node n2: link to a2 is down from n3"]);
-    expect_blockers(&seen, [1], &["with 1 of 3 voters left that reach each other"]);
-    expect_blockers(&seen, [3], &[]);
+    stop_check::expect_blockers(&seen, [1], &["with 1 of 3 voters left that reach each other"]);
+    stop_check::expect_blockers(&seen, [3], &[]);
     report(&mut seen, 3, |report| report.summary.instance = None);
     expect(&seen, VolumeHealth::Healthy, &["NodeStatusUnknown node n3"]);
 }

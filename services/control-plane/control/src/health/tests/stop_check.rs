@@ -4,7 +4,7 @@ use super::*;
 
 /// Checks that the reasons against stopping these nodes contain the respective texts.
 #[track_caller]
-fn expect_blockers<const N: usize>(seen: &Observation, stopping: [u128; N], expected: &[&str]) {
+pub(super) fn expect_blockers<const N: usize>(seen: &Observation, stopping: [u128; N], expected: &[&str]) {
     let found = seen.stop_blockers(&nodes(stopping));
     assert_eq!(found.len(), expected.len(), "{found:#?}");
     assert!(found.iter().zip(expected).all(|(line, text)| line.contains(text)), "{found:#?}");
