@@ -299,7 +299,9 @@ fn csi_credential_of_the_previous_release_keeps_only_its_claims_and_their_backup
 
     let refused = as_controller("backup restore db@saved stolen").output().expect("run command");
     assert_eq!(refused.status.code(), Some(3), "{}", String::from_utf8_lossy(&refused.stderr));
-    succeed(&mut as_controller("backup restore claim@saved restored --allow-any-host"));
+    // The role cannot watch operations.
+    succeed(&mut as_controller("backup restore claim@saved restored --allow-any-host --no-wait"));
+    run(&cluster, "volume wait kubernetes/restored");
     assert!(read_available(&cluster, "kubernetes/restored") == contents, "the restored claim differs");
     assert!(run(&cluster, "backup create next kubernetes/claim").contains("incremental"));
 }
