@@ -138,6 +138,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-client", &["ashlar-proto", "ashlar-telemetry"]),
+    ("ashlar-console", &["ashlar-client", "ashlar-proto"]),
     (
         "ashlar-host-tools",
         &[
