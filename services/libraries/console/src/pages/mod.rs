@@ -1,0 +1,7 @@
+//! The pages that show the cluster. None of them changes it.
+
+pub(crate) mod activity;
+pub(crate) mod backups;
+pub(crate) mod nodes;
+pub(crate) mod overview;
+pub(crate) mod volumes;
