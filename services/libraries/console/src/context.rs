@@ -58,7 +58,7 @@ impl Context {
 
     /// Decides only what the console offers. The API authorizes each call.
     pub(crate) fn can_change(&self) -> bool {
-        matches!(self.user.role, CredentialRole::Admin | CredentialRole::Operator)
+        self.user.role == CredentialRole::Admin
     }
 
     /// False for a credential that is limited to a project, which sees neither nodes nor devices.
