@@ -20,6 +20,9 @@ use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 
+/// Keeps the names in a response of ListPolicies below 200 KiB.
+const UNPROTECTED_VOLUMES_MAX: usize = 1000;
+
 type Reply<T> = Result<Response<T>, Status>;
 
 fn time(ms: u64) -> Option<Timestamp> {
@@ -129,6 +132,11 @@ fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
             && policies.iter().all(|item| item.policy.target.is_none())
         {
             response.volumes_without_backups += 1;
+            response.unprotected_volumes.push(v1::ObjectReference {
+                r#type: "volume".to_owned(),
+                uid: id.to_string(),
+                display_name: relative_name(&volume.name, converter.implied),
+            });
         }
         for assignment in policies {
             let converted = converter.volume(id, volume, assignment);
@@ -147,6 +155,8 @@ fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
     }
     schedules.sort_by(|a, b| a.volumes.cmp(&b.volumes));
     response.policies.extend(schedules);
+    response.unprotected_volumes.sort_by(|a, b| a.display_name.cmp(&b.display_name));
+    response.unprotected_volumes.truncate(UNPROTECTED_VOLUMES_MAX);
     response
 }
 
