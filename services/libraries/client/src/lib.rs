@@ -6,6 +6,7 @@
 //! | [`reconnecting`] | asynchronous calls for programs that keep running |
 //! | [`requests`], [`credentials`] | requests that several commands make |
 //! | [`project`], [`naming`] | the selected project, and how the names of volumes are spelled |
+//! | [`describe`], [`display`] | the wording of states, settings and times |
 //! | [`exit`] | error messages and exit codes |
 //! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
 //! | [`units`], [`stdio`] | sizes, counts, durations and file names in arguments |
@@ -14,6 +15,8 @@
 pub mod api;
 pub mod contexts;
 pub mod credentials;
+pub mod describe;
+pub mod display;
 pub mod exit;
 pub mod image_format;
 pub mod image_probe;

@@ -7,7 +7,6 @@ mod completion;
 mod context;
 mod credential;
 mod device;
-mod display;
 mod events;
 mod health;
 mod help;

@@ -1,6 +1,7 @@
 //! `ashlar policy`: periodic snapshots and backups of many volumes, with retention.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::{age, format_interval, format_time, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::InvalidValue;
@@ -11,7 +12,6 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
-use crate::display::{age, format_interval, format_time, parse_interval};
 use crate::volume::create::parse_key_value;
 
 /// Maximum number of warnings that `ashlar policy set` prints.

@@ -1,6 +1,7 @@
 //! `ashlar pool`: capacity and contents of storage pools.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::percent;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -16,7 +17,6 @@ use prost_types::FieldMask;
 use serde_json::json;
 use tonic::{Response, Status};
 
-use crate::display::percent;
 use crate::lookup::whole_id;
 use crate::watch::{ListArgs, WatchArgs};
 

@@ -1,6 +1,7 @@
 //! `ashlar project`: the tenants of a cluster, and their quotas.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::percent;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::fetch_projects;
@@ -12,7 +13,6 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 
-use crate::display::percent;
 use crate::watch::{ListArgs, WatchArgs};
 
 /// Manage projects, which separate tenants, and their quotas

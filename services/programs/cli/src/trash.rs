@@ -4,6 +4,8 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::{age, allowed_hosts, format_age, health_name, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::naming::{Naming, argument};
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -20,7 +22,6 @@ use prost_types::FieldMask;
 use tonic::Status;
 
 use crate::backup::claims;
-use crate::display::{age, allowed_hosts, format_age, format_interval, health_name, parse_interval};
 use crate::watch::ListArgs;
 
 /// List and purge deleted volumes, and set how long they are kept
@@ -103,17 +104,6 @@ pub(crate) async fn fetch_trash(channel: Channel) -> Result<ListTrashResponse, S
     Ok(TrashServiceClient::new(channel).list_trash(ListTrashRequest {}).await?.into_inner())
 }
 
-fn describe(settings: TrashSettings) -> String {
-    if settings.retention_seconds == 0 {
-        return "the trash is turned off, so every deletion is permanent".to_owned();
-    }
-    format!(
-        "the trash keeps up to {} volumes for {}, unless their space is needed",
-        settings.max_volumes,
-        format_interval(settings.retention_seconds)
-    )
-}
-
 /// Formats the time until a volume expires, such as `in 23 h`.
 fn remaining_time(volume: &TrashedVolume) -> String {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -154,7 +144,11 @@ fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
         }
         rows.add_row(cells);
     }
-    format!("{}{}\n", render_table(&rows), describe(trash.settings.unwrap_or_default()))
+    format!(
+        "{}{}\n",
+        render_table(&rows),
+        describe::volume::trash_settings(trash.settings.unwrap_or_default())
+    )
 }
 
 fn purge(args: &PurgeArgs) -> Outcome {
@@ -198,7 +192,7 @@ fn set(args: &SetArgs) -> Outcome {
         TrashServiceClient::new(channel).update_trash_settings(request).await
     })?;
     let settings = response.into_inner().settings.unwrap_or_default();
-    output::print_updated(&settings, &describe(settings))
+    output::print_updated(&settings, &describe::volume::trash_settings(settings))
 }
 
 /// Returns the manifests that bind a volume to the Kubernetes claim that it had, if it had one.

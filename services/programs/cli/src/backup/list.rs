@@ -1,5 +1,7 @@
 //! `ashlar backup list|show`.
 
+use ashlar_client::describe;
+use ashlar_client::display::{age, format_time};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -14,7 +16,6 @@ use tonic::Status;
 use super::names::full_name;
 use super::offline;
 use super::target::AccessArgs;
-use crate::display::{age, format_time, percent};
 use crate::qualified::Selection;
 use crate::wait::WaitArgs;
 
@@ -85,22 +86,6 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
     Ok(())
 }
 
-pub(super) fn kind(backup: &Backup) -> &'static str {
-    if backup.full { "full" } else { "incremental" }
-}
-
-fn state(backup: &Backup) -> String {
-    match backup.state() {
-        BackupState::Unspecified => "unknown".to_owned(),
-        BackupState::Pending if !backup.error.is_empty() => "retrying".to_owned(),
-        BackupState::Pending => format!("pending, {}", percent(backup.done_bytes, backup.size_bytes)),
-        BackupState::Complete if backup.foreign => "complete, foreign".to_owned(),
-        BackupState::Complete => "complete".to_owned(),
-        BackupState::Failed => "failed".to_owned(),
-        BackupState::Damaged => "damaged".to_owned(),
-    }
-}
-
 fn render(backups: &[Backup], naming: &Naming) -> String {
     let name = |backup: &Backup| naming.name(&backup.project, &full_name(backup));
     let mut rows = table(&[
@@ -115,7 +100,14 @@ fn render(backups: &[Backup], naming: &Naming) -> String {
         let size = format_bytes(backup.size_bytes);
         let stored = format_bytes(backup.stored_bytes);
         let created = format_time(backup.create_time);
-        rows.add_row([name(backup), backup.target.clone(), state(backup), created, size, stored]);
+        rows.add_row([
+            name(backup),
+            backup.target.clone(),
+            describe::backup::state(backup),
+            created,
+            size,
+            stored,
+        ]);
     }
     let mut text = render_table(&rows);
     for backup in backups.iter().filter(|backup| !backup.error.is_empty()) {
@@ -132,7 +124,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("ID", backup.uid.clone()),
         ("project", if backup.project == DEFAULT_PROJECT { String::new() } else { backup.project.clone() }),
         ("series", backup.series_uid.clone()),
-        ("type", complete(kind(backup).to_owned())),
+        ("type", complete(describe::backup::kind(backup).to_owned())),
         ("restore downloads", complete(format_bytes(backup.restore_bytes))),
         ("group", if backup.group_size > 1 { group } else { String::new() }),
         ("policy or schedule", backup.schedule.clone()),

@@ -14,6 +14,8 @@ mod schedule;
 mod target;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::format_time;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::progress::Progress;
@@ -26,7 +28,6 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 
 use self::names::{TargetArg, full_name};
-use crate::display::format_time;
 use crate::qualified::{Group, Qualified};
 use crate::snapshot;
 use crate::wait::WaitArgs;
@@ -204,7 +205,11 @@ fn create(args: &CreateArgs) -> Outcome {
                 format!("already exists; it was taken at {}", format_time(backup.create_time))
             }
             BackupState::Complete => {
-                format!("completed: {}, {} uploaded", list::kind(backup), format_bytes(backup.stored_bytes))
+                format!(
+                    "completed: {}, {} uploaded",
+                    describe::backup::kind(backup),
+                    format_bytes(backup.stored_bytes)
+                )
             }
             _ => "started".to_owned(),
         };

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_client::display::format_time;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_client::units::format_bytes;
@@ -9,7 +10,6 @@ use ashlar_proto::v1::{
     CreateVolumeRequest, PlanRecoveryResponse, RecoveredGrant, RecoveryAction, RecoveryNote, VolumeRecovery,
 };
 
-use crate::display::format_time;
 use crate::policy::summarize;
 
 /// Number of hexadecimal digits in the ID of a plan: 128 bits, so that a target cannot offer another with the same.

@@ -1,5 +1,6 @@
 //! `ashlar backup restore` and `ashlar volume promote`.
 
+use ashlar_client::display::{describe_population, format_interval, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
@@ -14,7 +15,6 @@ use clap::Args;
 
 use super::names::TargetArg;
 use super::{damage, in_place};
-use crate::display::{describe_population, format_interval, parse_interval};
 use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::wait::WaitArgs;
 

@@ -1,6 +1,7 @@
 //! `ashlar backup schedule`: periodic backups with retention.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::{format_interval, format_time, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
@@ -11,7 +12,6 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 
 use super::names::TargetArg;
-use crate::display::{format_interval, format_time, parse_interval};
 use crate::qualified::Qualified;
 use crate::snapshot::schedule::NamedArgs;
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::{format_interval, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{InvalidValue, format_bytes, parse_size};
@@ -14,7 +15,6 @@ use ashlar_proto::v1::{
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use crate::display::{format_interval, parse_interval};
 use crate::wait::WaitArgs;
 
 /// Manage the directories and buckets that store backups

@@ -1,14 +1,13 @@
 //! `ashlar host connections`: one row per NVMe controller.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::host_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
 use ashlar_proto::CONNECTIONS_BYTES_MAX;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
-
-use crate::display::host_name;
 
 pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let (response, naming) = node.call("listing connections", async |channel| {

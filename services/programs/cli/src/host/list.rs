@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::host_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table, yes_or_no};
@@ -14,7 +15,6 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::keys::state_name;
-use crate::display::host_name;
 
 /// The state of each host's keys, by NQN.
 type KeyStates = BTreeMap<String, KeyState>;

@@ -1,17 +1,18 @@
 //! `ashlar snapshot list|show`: snapshots and their space.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::format_time;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table};
 use ashlar_client::requests::{all_snapshots, fetch_volume};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
-use ashlar_proto::v1::{GetSnapshotRequest, ListSnapshotsRequest, Snapshot, SnapshotState};
+use ashlar_proto::v1::{GetSnapshotRequest, ListSnapshotsRequest, Snapshot};
 use clap::Args;
 
 use super::names::resource_name;
-use crate::display::format_time;
 use crate::qualified::Selection;
 use crate::watch::WatchArgs;
 
@@ -83,11 +84,7 @@ pub(super) fn created(snapshot: &Snapshot) -> String {
 }
 
 fn cells(snapshot: &Snapshot, naming: &Naming) -> [String; 6] {
-    let state = match snapshot.state() {
-        SnapshotState::Unspecified => "unknown",
-        SnapshotState::Pending => "pending",
-        SnapshotState::Ready => "ready",
-    };
+    let state = describe::volume::snapshot_state(snapshot);
     let size = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_bytes);
     let exclusive = size(snapshot.space.map(|space| space.exclusive_bytes));
     let shared = size(snapshot.space.map(|space| space.shared_bytes));

@@ -1,6 +1,7 @@
 //! `ashlar snapshot schedule`: periodic snapshots with retention.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::{format_interval, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -10,7 +11,6 @@ use ashlar_proto::v1::{DeleteSnapshotScheduleRequest, SetSnapshotScheduleRequest
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::display::{format_interval, parse_interval};
 use crate::qualified::Qualified;
 use crate::watch::WatchArgs;
 

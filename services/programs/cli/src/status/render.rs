@@ -1,11 +1,11 @@
 //! The text of `ashlar status`. Its length does not depend on the size of the cluster.
 
+use ashlar_client::display::percent;
 use ashlar_client::output::wrap;
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
 use ashlar_proto::v1::{Health, Operation};
 
 use super::summary::{Capacity, ControlPlane, Nodes, Section, Summary, Trash, Volumes};
-use crate::display::percent;
 use crate::health::severity;
 use crate::project::describe_usage;
 use crate::top::IoRates;

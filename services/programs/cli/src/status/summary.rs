@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, Project, TrashedVolume, Volume};
@@ -9,7 +10,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Fetched, Responses, Samples};
-use crate::display::health_name;
 use crate::node::list::state as node_state;
 use crate::top::{IoRates, total_rates};
 

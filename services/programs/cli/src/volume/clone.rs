@@ -185,31 +185,6 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
     output::print_updated(&volume, &summary)
 }
 
-/// Returns a line about the source of a clone, or a revert in progress.
-pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
-    if !volume.reverting_to.is_empty() {
-        return Some(format!(
-            "{}: being reverted to snapshot {}\n",
-            volume.display_name, volume.reverting_to
-        ));
-    }
-    let origin = volume.origin.as_ref()?;
-    let source = match (origin.volume.as_str(), origin.snapshot.as_str()) {
-        ("", _) => "a deleted volume".to_owned(),
-        (volume, "") => format!("an earlier state of {volume}"),
-        (volume, snapshot) => format!("{volume}@{snapshot}"),
-    };
-    let relation = if volume.read_only { "read-only clone of" } else { "clone of" };
-    let dependency = if !origin.dependent {
-        "independent"
-    } else if origin.flattening {
-        "being flattened"
-    } else {
-        "shares its data"
-    };
-    Some(format!("{}: {relation} {source} ({dependency})\n", volume.display_name))
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;

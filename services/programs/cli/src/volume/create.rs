@@ -1,6 +1,8 @@
 //! `ashlar volume create|connect`: creates volumes and prints their connect commands.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::describe_population;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Format};
@@ -14,7 +16,6 @@ use clap::Args;
 use super::limits::LimitArgs;
 use super::locality::{self, Locality};
 use super::security::{self, Mechanism};
-use crate::display::describe_population;
 
 /// Introduces the `nvme connect` commands of a new volume.
 const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
@@ -130,10 +131,6 @@ pub(super) enum WriteCache {
     WriteThrough,
 }
 
-pub(super) fn describe_write_cache(volume: &Volume) -> &'static str {
-    if volume.write_through { "write-through" } else { "write-back" }
-}
-
 /// Value of `--snapshot-provisioning`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Provisioning {
@@ -214,7 +211,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
 fn placement(volume: &Volume) -> String {
     let pools = Vec::from_iter(volume.replicas.iter().map(|replica| replica.pool.as_str()));
     let encrypted = if volume.encrypted { ", encrypted" } else { "" };
-    let write_cache = describe_write_cache(volume);
+    let write_cache = describe::volume::write_cache(volume);
     format!("{}{encrypted}, {write_cache}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
 }
 

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::{age, host_name, percent};
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
 use ashlar_client::requests::all_snapshots;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{GetVolumeRequest, ListSnapshotsRequest, Snapshot, Volume, VolumeHealth};
-
-use super::create::describe_write_cache;
-use super::locality;
-use crate::display::{age, host_name, percent};
 
 /// Time for listing the snapshots, which unlike the volume needs a quorum.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,11 +43,11 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &
         ("ID", volume.uid.clone()),
         ("NQN", volume.subsystem_nqn.clone()),
         ("block size", format!("{} bytes", volume.block_size)),
-        ("write cache", describe_write_cache(volume).to_owned()),
+        ("write cache", describe::volume::write_cache(volume).to_owned()),
         ("used", volume.used_bytes.map_or_else(unknown, used)),
         ("latency", latency.to_owned()),
         ("snapshots", snapshots.unwrap_or_else(unknown)),
-        ("locality", locality::describe(volume)),
+        ("locality", describe::volume::locality(volume)),
         ("hosts", hosts(volume).join(&format!("\n{:13}", ""))),
     ];
     let mut text = "\n".to_owned();

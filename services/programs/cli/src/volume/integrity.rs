@@ -1,6 +1,7 @@
 //! `ashlar volume scrub|accept-lost-blocks`, and the parts of `ashlar volume show` about them.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::display::{age, percent};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, render_table, table};
 use ashlar_client::requests::fetch_volume;
@@ -12,7 +13,6 @@ use ashlar_proto::v1::{
 };
 use clap::Args;
 
-use crate::display::{age, percent};
 use crate::operation;
 
 /// Size of the blocks that lost ranges count.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::latency::{by_operation, format_part, location};
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -86,20 +87,6 @@ pub(super) fn summary(api: &ApiArgs, volume: &Volume) -> String {
     format!("{text}; see `ashlar volume latency {}`", argument(volume))
 }
 
-/// Names those of reads, writes and flushes that have occurred.
-fn by_operation(breakdowns: [Option<LatencyBreakdown>; 3]) -> Vec<(&'static str, LatencyBreakdown)> {
-    let named = ["read", "write", "flush"].into_iter().zip(breakdowns);
-    named.filter_map(|(name, breakdown)| Some((name, breakdown?))).collect()
-}
-
-fn format_part(ns: Option<u64>) -> String {
-    match ns {
-        None => "unknown".to_owned(),
-        Some(0) => "0".to_owned(),
-        Some(ns) => format_ns(ns as f64),
-    }
-}
-
 fn render(response: &MeasureLatencyResponse) -> String {
     let mut text = String::new();
     let commands = by_operation([response.reads, response.writes, response.flushes]);
@@ -136,8 +123,7 @@ fn replica_table(replicas: &[ReplicaLatency]) -> String {
     columns.extend(["IOPS", "total", "queue", "network", "device"].map(Column::Number));
     let mut rendered = table(&columns);
     for replica in replicas {
-        let ReplicaLatency { node, pool, path, .. } = replica;
-        let location = if path.is_empty() { pool.clone() } else { format!("{node}:{path}") };
+        let location = location(replica);
         let requests = by_operation([replica.reads, replica.writes, replica.flushes]);
         if requests.is_empty() {
             let state = if replica.in_sync { "none" } else { "out of sync" };

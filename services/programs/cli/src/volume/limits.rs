@@ -1,6 +1,6 @@
 //! The I/O limit options of `ashlar volume create|set`.
 
-use ashlar_client::units::{format_bytes, parse_count, parse_size};
+use ashlar_client::units::{parse_count, parse_size};
 use ashlar_proto::v1::IoLimits;
 use clap::Args;
 
@@ -38,37 +38,5 @@ impl LimitArgs {
             self.bandwidth_limit.map(|_| "io_limits.bytes_per_second"),
             self.bandwidth_burst.map(|_| "io_limits.burst_bytes"),
         ]
-    }
-}
-
-/// Describes the limits and bursts that are set, if any.
-pub(super) fn describe(limits: Option<IoLimits>) -> Option<String> {
-    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits?;
-    let describe = |rate, burst, name, unit, format: fn(u64) -> String| match (rate, burst) {
-        (0, 0) => None,
-        (0, _) => Some(format!("none on {name} (burst {} has no effect)", format(burst))),
-        (_, 0) => Some(format!("{}{unit}", format(rate))),
-        _ => Some(format!("{}{unit} (burst {})", format(rate), format(burst))),
-    };
-    let iops = describe(iops, burst_ios, "IOPS", " IOPS", |count| count.to_string());
-    let bandwidth = describe(bytes_per_second, burst_bytes, "bandwidth", "/s", format_bytes);
-    match (iops, bandwidth) {
-        (Some(iops), Some(bandwidth)) => Some(format!("{iops} and {bandwidth}")),
-        (iops, bandwidth) => iops.or(bandwidth),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn burst_without_a_limit_is_shown_as_ineffective() {
-        assert_eq!(describe(Some(IoLimits::default())), None);
-        let limits = IoLimits { burst_ios: 500, bytes_per_second: 1 << 20, ..IoLimits::default() };
-        assert_eq!(
-            describe(Some(limits)).as_deref(),
-            Some("none on IOPS (burst 500 has no effect) and 1 MiB/s")
-        );
     }
 }

@@ -1,14 +1,14 @@
 //! `ashlar volume list`: one row per volume.
 
+use ashlar_client::describe::volume::{activity, claim};
+use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
 use ashlar_client::requests::all_volumes_with_usage;
 use ashlar_client::units::format_bytes;
-use ashlar_proto::v1::{ListVolumesResponse, PopulationType, Volume};
-use ashlar_proto::volume_claim;
+use ashlar_proto::v1::{ListVolumesResponse, Volume};
 
-use crate::display::health_name;
 use crate::watch::ListArgs;
 
 /// Runs `ashlar volume list`.
@@ -20,25 +20,6 @@ pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
         })?;
         let response = ListVolumesResponse { volumes, ..Default::default() };
         format.render(&response, |all| render(&all.volumes, &naming))
-    })
-}
-
-/// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
-fn claim(volume: &Volume) -> Option<String> {
-    let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
-    Some(format!("{}/{}", claim.namespace, claim.name))
-}
-
-/// Returns what keeps hosts from a volume, if anything does.
-fn activity(volume: &Volume) -> Option<&'static str> {
-    if !volume.reverting_to.is_empty() {
-        return Some("reverting");
-    }
-    let population = volume.population.as_ref()?;
-    Some(match population.r#type() {
-        PopulationType::Import => "importing",
-        PopulationType::Restore | PopulationType::Unspecified => "restoring",
-        PopulationType::Standby => "standby",
     })
 }
 

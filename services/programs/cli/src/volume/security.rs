@@ -34,16 +34,6 @@ pub(super) fn required(mechanisms: &[Mechanism]) -> Outcome<Option<RequiredSecur
     Ok(Some(required))
 }
 
-/// Names the required mechanisms, if there are any.
-pub(super) fn describe(required: Option<RequiredSecurity>) -> Option<&'static str> {
-    match required? {
-        RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
-        RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
-        RequiredSecurity { authentication: false, tls: true } => Some("TLS"),
-        RequiredSecurity { authentication: false, tls: false } => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,8 @@
 //! `ashlar volume show`: the tables of volumes, replicas and scrubs.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::{age, describe_population, health_name, percent};
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -10,9 +12,8 @@ use ashlar_proto::v1::{Replica, ScrubStage, Volume};
 use clap::Args;
 use serde_json::json;
 
-use super::{clone, details, integrity, latency, limits, reservation, security};
+use super::{details, integrity, latency, reservation};
 use crate::backup::damage;
-use crate::display::{age, describe_population, health_name, percent};
 use crate::health::render_conditions;
 use crate::watch::WatchArgs;
 
@@ -117,7 +118,11 @@ fn notes(all: &[Volume]) -> String {
         text += &render_conditions(&volume.conditions);
     }
     text.extend(all.iter().filter_map(describe_population));
-    text.extend(all.iter().filter_map(clone::describe_origin));
+    for volume in all {
+        if let Some(origin) = describe::volume::origin(volume) {
+            text += &format!("{}: {origin}\n", volume.display_name);
+        }
+    }
     for volume in all.iter().filter(|volume| volume.encrypted) {
         text += &format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id);
     }
@@ -129,12 +134,12 @@ fn notes(all: &[Volume]) -> String {
     }
     text.extend(all.iter().filter_map(integrity::describe_scrub));
     for volume in all {
-        if let Some(mechanisms) = security::describe(volume.required_security) {
+        if let Some(mechanisms) = describe::volume::required_security(volume.required_security) {
             text += &format!("{}: requires {mechanisms}\n", volume.display_name);
         }
     }
     for volume in all {
-        if let Some(limit) = limits::describe(volume.io_limits) {
+        if let Some(limit) = describe::volume::io_limits(volume.io_limits) {
             text += &format!("{}: I/O limit is {limit}\n", volume.display_name);
         }
     }
@@ -184,12 +189,7 @@ fn scrub_row(volume: &Volume) -> [String; 9] {
 }
 
 fn replica_row(volume: &str, replica: &Replica) -> [String; 6] {
-    let state = match (replica.segments_offline, replica.segments_resyncing) {
-        (0, 0) => "in sync".to_owned(),
-        (0, _) => "resyncing".to_owned(),
-        _ if replica.reason.is_empty() => "offline".to_owned(),
-        _ => format!("offline: {}", replica.reason),
-    };
+    let state = describe::volume::replica_state(replica);
     let [done, rate, eta] = match replica.resync {
         Some(resync) => [
             percent(resync.done_bytes, resync.total_bytes),

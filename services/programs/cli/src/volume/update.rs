@@ -1,6 +1,8 @@
 //! `ashlar volume set|rename|resize|grant|revoke|move|recover`: updates to a volume.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::display::allowed_hosts;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output;
@@ -13,11 +15,10 @@ use ashlar_proto::v1::{
 use clap::Args;
 use prost_types::FieldMask;
 
-use super::create::{Provisioning, WriteCache, describe_write_cache, parse_key_value};
-use super::limits::{self, LimitArgs};
+use super::create::{Provisioning, WriteCache, parse_key_value};
+use super::limits::LimitArgs;
 use super::locality::{self, Locality};
 use super::security::{self, Mechanism};
-use crate::display::allowed_hosts;
 
 /// Options of `ashlar volume rename`.
 #[derive(Debug, Clone, Args)]
@@ -291,20 +292,20 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         0 => "no resync limit".to_owned(),
         limit => format!("resync limit {}/s", format_bytes(limit)),
     };
-    if let Some(io_limit) = limits::describe(volume.io_limits) {
+    if let Some(io_limit) = describe::volume::io_limits(volume.io_limits) {
         limit += &format!(", I/O limit {io_limit}");
     }
-    if let Some(mechanisms) = security::describe(volume.required_security) {
+    if let Some(mechanisms) = describe::volume::required_security(volume.required_security) {
         limit += &format!(", requires {mechanisms}");
     }
     if snapshot_provisioning.is_some() {
         limit += if volume.thick_snapshots { ", thick snapshots" } else { ", thin snapshots" };
     }
     if write_cache.is_some() {
-        limit += &format!(", {}", describe_write_cache(&volume));
+        limit += &format!(", {}", describe::volume::write_cache(&volume));
     }
     if locality.is_some() || pin.is_some() || *unpin {
-        limit += &format!(", {}", locality::describe_setting(&volume));
+        limit += &format!(", {}", describe::volume::locality_setting(&volume));
     }
     if *protect || *unprotect {
         limit += if volume.delete_protection { ", protected from deletion" } else { ", not protected" };

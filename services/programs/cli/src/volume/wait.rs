@@ -1,5 +1,6 @@
 //! `ashlar volume wait`: blocks until a volume reaches a health state.
 
+use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
@@ -7,7 +8,6 @@ use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::{PopulationType, Replica, Volume, VolumeHealth};
 use clap::{Args, ValueEnum};
 
-use crate::display::health_name;
 use crate::wait::{WaitArgs, Waiter};
 
 /// Options of `ashlar volume wait`.

@@ -1,14 +1,15 @@
-//! How times, intervals, fractions, hosts and volume states appear in the output of several commands.
+//! How times, intervals, fractions, hosts and volume states appear in the CLI and the console.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_client::units::{InvalidValue, parse_duration};
 use ashlar_proto::names::ATTACHMENT_NQN_PREFIX;
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use prost_types::Timestamp;
 
+use crate::units::{InvalidValue, parse_duration};
+
 /// Returns the name in the NQN of an attachment, or else the NQN. `ashlar volume revoke` accepts both.
-pub(crate) fn host_name(nqn: &str) -> &str {
+pub fn host_name(nqn: &str) -> &str {
     match nqn.strip_prefix(ATTACHMENT_NQN_PREFIX).and_then(|rest| rest.split_once('.')) {
         Some((name, _)) => name,
         None => nqn,
@@ -16,7 +17,7 @@ pub(crate) fn host_name(nqn: &str) -> &str {
 }
 
 /// Lists the hosts that have access to a volume, or says `any` or `none`.
-pub(crate) fn allowed_hosts(volume: &Volume) -> String {
+pub fn allowed_hosts(volume: &Volume) -> String {
     if volume.allow_any_host {
         "any".to_owned()
     } else if volume.host_nqns.is_empty() {
@@ -27,19 +28,19 @@ pub(crate) fn allowed_hosts(volume: &Volume) -> String {
 }
 
 /// Formats a time in whole seconds.
-pub(crate) fn format_time(time: Option<Timestamp>) -> String {
+pub fn format_time(time: Option<Timestamp>) -> String {
     time.map(|time| Timestamp { nanos: 0, ..time }.to_string()).unwrap_or_default()
 }
 
 /// Formats the time since an event, such as `3 min ago`.
-pub(crate) fn age(time: Option<prost_types::Timestamp>) -> String {
+pub fn age(time: Option<prost_types::Timestamp>) -> String {
     let Some(time) = time else { return "never".to_owned() };
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     format!("{} ago", format_age(now_s.saturating_sub(u64::try_from(time.seconds).unwrap_or(0))))
 }
 
 /// Formats an age in the largest whole unit.
-pub(crate) fn format_age(seconds: u64) -> String {
+pub fn format_age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{} min", seconds / 60),
@@ -48,11 +49,11 @@ pub(crate) fn format_age(seconds: u64) -> String {
     }
 }
 
-pub(crate) fn percent(done: u64, total: u64) -> String {
+pub fn percent(done: u64, total: u64) -> String {
     format!("{:.1} %", done as f64 * 100.0 / total.max(1) as f64)
 }
 
-pub(crate) fn health_name(health: VolumeHealth) -> &'static str {
+pub fn health_name(health: VolumeHealth) -> &'static str {
     match health {
         VolumeHealth::Unspecified | VolumeHealth::Unknown => "unknown",
         VolumeHealth::Healthy => "healthy",
@@ -62,13 +63,13 @@ pub(crate) fn health_name(health: VolumeHealth) -> &'static str {
     }
 }
 
-pub(crate) fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
+pub fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
     u32::try_from(parse_duration(text)?.as_secs())
         .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
 }
 
 /// Formats an interval in the units that options take, such as `1d 12h`.
-pub(crate) fn format_interval(seconds: u32) -> String {
+pub fn format_interval(seconds: u32) -> String {
     if seconds == 0 {
         return "0s".to_owned();
     }
@@ -79,7 +80,7 @@ pub(crate) fn format_interval(seconds: u32) -> String {
 }
 
 /// Returns a line about the import or restore of a volume.
-pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
+pub fn describe_population(volume: &Volume) -> Option<String> {
     let restore = volume.population.as_ref()?;
     let mut parts = Vec::new();
     if restore.r#type() == PopulationType::Import {

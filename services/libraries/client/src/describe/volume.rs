@@ -1,0 +1,160 @@
+//! The settings and states of a volume, its replicas and its snapshots.
+
+use ashlar_proto::v1::{
+    IoLimits, Locality, LocalityState, PopulationType, Replica, RequiredSecurity, Snapshot, SnapshotState,
+    TrashSettings, Volume,
+};
+use ashlar_proto::volume_claim;
+
+use crate::display::format_interval;
+use crate::units::format_bytes;
+
+/// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
+pub fn claim(volume: &Volume) -> Option<String> {
+    let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
+    Some(format!("{}/{}", claim.namespace, claim.name))
+}
+
+/// Returns what keeps hosts from a volume, if anything does.
+pub fn activity(volume: &Volume) -> Option<&'static str> {
+    if !volume.reverting_to.is_empty() {
+        return Some("reverting");
+    }
+    let population = volume.population.as_ref()?;
+    Some(match population.r#type() {
+        PopulationType::Import => "importing",
+        PopulationType::Restore | PopulationType::Unspecified => "restoring",
+        PopulationType::Standby => "standby",
+    })
+}
+
+pub fn write_cache(volume: &Volume) -> &'static str {
+    if volume.write_through { "write-through" } else { "write-back" }
+}
+
+/// Describes the limits and bursts that are set, if any.
+pub fn io_limits(limits: Option<IoLimits>) -> Option<String> {
+    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits?;
+    let describe = |rate, burst, name, unit, format: fn(u64) -> String| match (rate, burst) {
+        (0, 0) => None,
+        (0, _) => Some(format!("none on {name} (burst {} has no effect)", format(burst))),
+        (_, 0) => Some(format!("{}{unit}", format(rate))),
+        _ => Some(format!("{}{unit} (burst {})", format(rate), format(burst))),
+    };
+    let iops = describe(iops, burst_ios, "IOPS", " IOPS", |count| count.to_string());
+    let bandwidth = describe(bytes_per_second, burst_bytes, "bandwidth", "/s", format_bytes);
+    match (iops, bandwidth) {
+        (Some(iops), Some(bandwidth)) => Some(format!("{iops} and {bandwidth}")),
+        (iops, bandwidth) => iops.or(bandwidth),
+    }
+}
+
+/// Names the required mechanisms, if there are any.
+pub fn required_security(required: Option<RequiredSecurity>) -> Option<&'static str> {
+    match required? {
+        RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
+        RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
+        RequiredSecurity { authentication: false, tls: true } => Some("TLS"),
+        RequiredSecurity { authentication: false, tls: false } => None,
+    }
+}
+
+/// Describes the locality setting, as the predicate of a sentence about the volume.
+pub fn locality_setting(volume: &Volume) -> String {
+    if !volume.pinned_node.is_empty() {
+        return format!("is pinned to node {}", volume.pinned_node);
+    }
+    match volume.locality() {
+        Locality::Unspecified | Locality::Follow => "follows its host".to_owned(),
+        Locality::Off => "does not follow its host".to_owned(),
+    }
+}
+
+/// Says whether I/O is local, and if not, why.
+pub fn locality(volume: &Volume) -> String {
+    let status = volume.locality_status.clone().unwrap_or_default();
+    let verdict = match status.state() {
+        LocalityState::Unspecified => return "unknown".to_owned(),
+        LocalityState::NoHost => {
+            return format!("no host is connected; the volume {}", locality_setting(volume));
+        }
+        LocalityState::Local if !volume.pinned_node.is_empty() => {
+            return format!("I/O is local to node {}, to which the volume is pinned", status.host_node);
+        }
+        LocalityState::Local => return format!("I/O is local to node {}", status.host_node),
+        LocalityState::Pending => "I/O is not local yet",
+        LocalityState::Blocked | LocalityState::Remote => "I/O is not local",
+    };
+    if status.host_node.is_empty() && !volume.pinned_node.is_empty() {
+        format!("{verdict}: {}; the volume {}", status.reason, locality_setting(volume))
+    } else if status.host_node.is_empty() {
+        format!("{verdict}: {}", status.reason)
+    } else {
+        format!("{verdict}: the host runs on node {}; {}", status.host_node, status.reason)
+    }
+}
+
+/// Describes the source of a clone, or a revert in progress.
+pub fn origin(volume: &Volume) -> Option<String> {
+    if !volume.reverting_to.is_empty() {
+        return Some(format!("being reverted to snapshot {}", volume.reverting_to));
+    }
+    let origin = volume.origin.as_ref()?;
+    let source = match (origin.volume.as_str(), origin.snapshot.as_str()) {
+        ("", _) => "a deleted volume".to_owned(),
+        (volume, "") => format!("an earlier state of {volume}"),
+        (volume, snapshot) => format!("{volume}@{snapshot}"),
+    };
+    let relation = if volume.read_only { "read-only clone of" } else { "clone of" };
+    let dependency = if !origin.dependent {
+        "independent"
+    } else if origin.flattening {
+        "being flattened"
+    } else {
+        "shares its data"
+    };
+    Some(format!("{relation} {source} ({dependency})"))
+}
+
+pub fn replica_state(replica: &Replica) -> String {
+    match (replica.segments_offline, replica.segments_resyncing) {
+        (0, 0) => "in sync".to_owned(),
+        (0, _) => "resyncing".to_owned(),
+        _ if replica.reason.is_empty() => "offline".to_owned(),
+        _ => format!("offline: {}", replica.reason),
+    }
+}
+
+pub fn snapshot_state(snapshot: &Snapshot) -> &'static str {
+    match snapshot.state() {
+        SnapshotState::Unspecified => "unknown",
+        SnapshotState::Pending => "pending",
+        SnapshotState::Ready => "ready",
+    }
+}
+
+pub fn trash_settings(settings: TrashSettings) -> String {
+    if settings.retention_seconds == 0 {
+        return "the trash is turned off, so every deletion is permanent".to_owned();
+    }
+    format!(
+        "the trash keeps up to {} volumes for {}, unless their space is needed",
+        settings.max_volumes,
+        format_interval(settings.retention_seconds)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_without_a_limit_is_shown_as_ineffective() {
+        assert_eq!(io_limits(Some(IoLimits::default())), None);
+        let limits = IoLimits { burst_ios: 500, bytes_per_second: 1 << 20, ..IoLimits::default() };
+        assert_eq!(
+            io_limits(Some(limits)).as_deref(),
+            Some("none on IOPS (burst 500 has no effect) and 1 MiB/s")
+        );
+    }
+}
