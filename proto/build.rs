@@ -25,6 +25,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/policy.proto",
     "ashlar/v1/project.proto",
     "ashlar/v1/snapshot.proto",
+    "ashlar/v1/statistics.proto",
     "ashlar/v1/trash.proto",
     "ashlar/v1/volume.proto",
     "ashlar/control/v1/layer.proto",

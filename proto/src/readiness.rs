@@ -37,7 +37,7 @@ pub async fn node_readiness(channel: Channel) -> Result<Readiness<Cluster>, Stat
     if let Some(reason) = membership_blocker(&cluster) {
         return Ok(Readiness::Pending(reason));
     }
-    let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?;
+    let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest::default()).await?;
     let node = nodes.get_ref().nodes.iter().find(|node| node.member_id == cluster.contacted_id);
     let request = ListDevicesRequest { local_only: true };
     let devices = DeviceServiceClient::new(channel).list_devices(request).await?.into_inner().devices;

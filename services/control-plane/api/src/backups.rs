@@ -51,7 +51,7 @@ impl BackupService for Api {
     ) -> Reply<v1::ListBackupTargetsResponse> {
         let state = self.plane.read(State::clone).await?;
         let targets = list_targets(&state, &self.scope);
-        Ok(Response::new(v1::ListBackupTargetsResponse { targets }))
+        Ok(Response::new(v1::ListBackupTargetsResponse { targets, stale: false }))
     }
 
     async fn delete_backup_target(
@@ -192,7 +192,7 @@ impl BackupService for Api {
         _: Request<v1::ListBackupSchedulesRequest>,
     ) -> Reply<v1::ListBackupSchedulesResponse> {
         let schedules = backup_schedules(&self.plane.read(State::clone).await?, &self.scope);
-        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules }))
+        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules, stale: false }))
     }
 
     async fn delete_backup_schedule(

@@ -42,7 +42,7 @@ impl EventService for Api {
         request: Request<ListEventsRequest>,
     ) -> Result<Response<ListEventsResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let ListEventsRequest { page_size, page_token } = request.into_inner();
+        let ListEventsRequest { page_size, page_token, .. } = request.into_inner();
         let before = match page_token.as_str() {
             "" => u64::MAX,
             token => token.parse().map_err(|_| Reason::InvalidField.status("invalid page_token"))?,
@@ -59,6 +59,7 @@ impl EventService for Api {
                 next_page_token,
                 events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
                 revision: state.revision.0,
+                stale: false,
             }
         });
         Ok(Response::new(response.await?))

@@ -52,7 +52,7 @@ impl NodeService for Api {
         if delivery == Delivery::Direct {
             self.add_node_conditions(&mut nodes).await;
         }
-        Ok(Response::new(ListNodesResponse { nodes }))
+        Ok(Response::new(ListNodesResponse { nodes, stale: false }))
     }
 
     async fn cordon_node(

@@ -272,7 +272,7 @@ fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperati
     all.retain(|operation| operation.name > request.page_token);
     let last = truncate_page(&mut all, page_size(request.page_size, PAGE_MAX));
     let next_page_token = last.map_or_else(String::new, |last| last.name.clone());
-    ListOperationsResponse { operations: all, next_page_token }
+    ListOperationsResponse { operations: all, next_page_token, stale: false }
 }
 
 impl Api {
@@ -475,10 +475,16 @@ mod tests {
     fn pagination_resumes_after_token() {
         let all: Vec<_> =
             ["1", "2", "3"].iter().filter_map(|uid| sync_operation(&volume(uid, None))).collect();
-        let first = page(all.clone(), &ListOperationsRequest { page_size: 2, page_token: String::new() });
+        let first = page(
+            all.clone(),
+            &ListOperationsRequest { page_size: 2, page_token: String::new(), allow_stale: false },
+        );
         assert_eq!(first.operations.len(), 2);
         assert_ne!(first.next_page_token, "");
-        let rest = page(all, &ListOperationsRequest { page_size: 2, page_token: first.next_page_token });
+        let rest = page(
+            all,
+            &ListOperationsRequest { page_size: 2, page_token: first.next_page_token, allow_stale: false },
+        );
         assert_eq!(rest.operations.len(), 1);
         assert_eq!(rest.next_page_token, "");
     }

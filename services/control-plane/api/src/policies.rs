@@ -195,7 +195,7 @@ fn get(state: &State, scope: &Scope, name: &str, now_ms: u64) -> Result<v1::GetP
         volumes.extend(assignment.map(|assignment| converter.volume(id, volume, assignment)));
     }
     volumes.sort_by(|a, b| a.volume.cmp(&b.volume));
-    Ok(v1::GetPolicyResponse { policy: Some(converter.policy(policy, &volumes)), volumes })
+    Ok(v1::GetPolicyResponse { policy: Some(converter.policy(policy, &volumes)), volumes, stale: false })
 }
 
 #[tonic::async_trait]
@@ -204,7 +204,7 @@ impl PolicyService for Api {
         let policy = request.into_inner().policy.unwrap_or_default();
         let key = self.workflows().set_policy(policy).await?;
         let state = self.plane.read(State::clone).await?;
-        let v1::GetPolicyResponse { policy, volumes } = get(&state, &self.scope, &key, self.now_ms())?;
+        let v1::GetPolicyResponse { policy, volumes, .. } = get(&state, &self.scope, &key, self.now_ms())?;
         Ok(Response::new(v1::SetPolicyResponse { policy, volumes }))
     }
 

@@ -78,7 +78,7 @@ impl SnapshotService for Api {
         if *include_space {
             self.add_space(&state, &entries, &mut snapshots).await;
         }
-        Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token }))
+        Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token, stale: false }))
     }
 
     async fn get_snapshot(

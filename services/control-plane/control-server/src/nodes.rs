@@ -20,7 +20,7 @@ impl ControlPlane {
     /// Lists all nodes through the leader, which knows their reachability.
     pub async fn nodes(&self, delivery: Delivery) -> Result<Vec<Node>, Status> {
         self.call_leader(delivery, |leader| {
-            let request = self.peer_request(ListNodesRequest {});
+            let request = self.peer_request(ListNodesRequest::default());
             Box::pin(async move {
                 match leader {
                     Leader::Local(raft) => raft.read(nodes).await.map_err(raft_error_status),

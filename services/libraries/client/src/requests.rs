@@ -28,7 +28,7 @@ pub fn fetch_health(node: &ApiArgs) -> Outcome<Health> {
 }
 
 pub async fn fetch_nodes(channel: Channel) -> Result<ListNodesResponse, Status> {
-    Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
+    Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?.into_inner())
 }
 
 /// Fetches the projects that the caller may see.

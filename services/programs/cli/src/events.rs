@@ -59,7 +59,10 @@ pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListE
     loop {
         // Request a page even if `count` is 0, to get the revision to watch from.
         let page_size = u32::try_from(count - all.events.len()).unwrap_or(u32::MAX).max(1);
-        let page = client.list_events(ListEventsRequest { page_size, page_token }).await?.into_inner();
+        let page = client
+            .list_events(ListEventsRequest { page_size, page_token, allow_stale: false })
+            .await?
+            .into_inner();
         // Keep the first page's revision, so that a watch includes events that occur while paging.
         if all.revision == 0 {
             all.revision = page.revision;

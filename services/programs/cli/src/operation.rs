@@ -158,7 +158,7 @@ pub(crate) async fn all_operations(channel: Channel) -> Result<Vec<Operation>, S
     let mut operations = Vec::new();
     let mut page_token = String::new();
     loop {
-        let request = ListOperationsRequest { page_size: 0, page_token };
+        let request = ListOperationsRequest { page_size: 0, page_token, allow_stale: false };
         let page = client.list_operations(request).await?.into_inner();
         operations.extend(page.operations);
         page_token = page.next_page_token;

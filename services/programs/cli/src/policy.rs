@@ -133,12 +133,12 @@ pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
     match command {
         PolicyCommand::List(node) => {
             let all = node.call("listing policies", async |channel| {
-                PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest {}).await
+                PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest::default()).await
             })?;
             output::print(&format.render(all.get_ref(), render_list)?)
         }
         PolicyCommand::Show(NamedArgs { name, node }) => {
-            let request = GetPolicyRequest { name: format!("policies/{name}") };
+            let request = GetPolicyRequest { name: format!("policies/{name}"), allow_stale: false };
             let found = node.call(&format!("getting policy {name}"), async |channel| {
                 PolicyServiceClient::new(channel).get_policy(request).await
             })?;

@@ -16,7 +16,7 @@ const EVENTS_MAX: u32 = 1000;
 
 /// Returns whether the restore of a volume has ended in a revert.
 fn was_canceled(action: &str, node: &ApiArgs, volume: &Volume) -> Outcome<bool> {
-    let request = ListEventsRequest { page_size: EVENTS_MAX, page_token: String::new() };
+    let request = ListEventsRequest { page_size: EVENTS_MAX, page_token: String::new(), allow_stale: false };
     let page =
         node.call(action, async |channel| EventServiceClient::new(channel).list_events(request).await)?;
     let newest = page

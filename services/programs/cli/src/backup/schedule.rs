@@ -55,7 +55,9 @@ pub(super) fn run(command: &ScheduleCommand, format: Format) -> Outcome {
     match command {
         ScheduleCommand::List(node) => {
             let all = node.call("listing backup schedules", async |channel| {
-                BackupServiceClient::new(channel).list_backup_schedules(ListBackupSchedulesRequest {}).await
+                BackupServiceClient::new(channel)
+                    .list_backup_schedules(ListBackupSchedulesRequest::default())
+                    .await
             })?;
             output::print(&format.render(all.get_ref(), render)?)
         }

@@ -196,7 +196,9 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
     match command {
         TargetCommand::List(node) => {
             let all = node.call("listing backup targets", async |channel| {
-                BackupServiceClient::new(channel).list_backup_targets(ListBackupTargetsRequest {}).await
+                BackupServiceClient::new(channel)
+                    .list_backup_targets(ListBackupTargetsRequest::default())
+                    .await
             })?;
             output::print(&format.render(all.get_ref(), render)?)
         }

@@ -210,7 +210,8 @@ async fn registration_readiness(
         Readiness::Ready(cluster) => cluster,
         Readiness::Pending(reason) => return Ok(Readiness::Pending(reason)),
     };
-    let nodes = NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
+    let nodes =
+        NodeServiceClient::new(channel).list_nodes(ListNodesRequest::default()).await?.into_inner().nodes;
     let id = cluster.contacted_id;
     let has_portals = nodes.iter().any(|node| node.member_id == id && node.addresses == expected.portals);
     let has_addresses = cluster.members.iter().any(|member| {

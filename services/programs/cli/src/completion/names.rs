@@ -152,13 +152,14 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
             all.into_inner().hosts.into_iter().map(|host| host.nqn).chain(granted).collect()
         }
         Kind::Policy => {
-            let all = PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest {}).await?;
+            let all = PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest::default()).await?;
             let policies = all.into_inner().policies.into_iter().filter(|policy| !policy.schedule);
             policies.map(|policy| policy.display_name).collect()
         }
         Kind::Target => {
-            let all =
-                BackupServiceClient::new(channel).list_backup_targets(ListBackupTargetsRequest {}).await?;
+            let all = BackupServiceClient::new(channel)
+                .list_backup_targets(ListBackupTargetsRequest::default())
+                .await?;
             all.into_inner().targets.into_iter().map(|target| target.display_name).collect()
         }
         Kind::Operation => {

@@ -130,7 +130,11 @@ impl Member {
 
     pub(crate) fn nodes(&self) -> Result<Vec<Node>, Status> {
         api(&self.dir, async |channel| {
-            Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().nodes)
+            Ok(NodeServiceClient::new(channel)
+                .list_nodes(ListNodesRequest::default())
+                .await?
+                .into_inner()
+                .nodes)
         })
     }
 

@@ -11,7 +11,7 @@ use crate::replication::{Overwrite, cluster, create, use_volume};
 use crate::volumes::temp_dir;
 
 pub(crate) fn list(member: &Member, page_size: u32, page_token: String) -> ListEventsResponse {
-    let request = ListEventsRequest { page_size, page_token };
+    let request = ListEventsRequest { page_size, page_token, allow_stale: false };
     let listed = api(&member.dir, async |channel| {
         Ok(EventServiceClient::new(channel).list_events(request).await?.into_inner())
     });
