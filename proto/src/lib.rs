@@ -2,6 +2,7 @@
 //! reasons, client connections, readiness checks and trace propagation.
 
 pub mod credential;
+pub mod delegation;
 pub mod device_path;
 mod json;
 pub mod names;

@@ -35,6 +35,8 @@ static WATCHERS: ProjectSlots = ProjectSlots::new(WATCHERS_MAX);
 struct RemoteCaller {
     /// The DER-encoded client certificate.
     certificate: Arc<[u8]>,
+    /// The name of the credential whose role applies.
+    name: String,
     /// The gRPC method path.
     path: Arc<str>,
     /// The project to which the credential was limited when the call started.
@@ -44,6 +46,11 @@ struct RemoteCaller {
 /// Returns the DER-encoded certificate of a remote client.
 pub(crate) fn client_certificate<T>(request: &tonic::Request<T>) -> Option<&[u8]> {
     request.extensions().get::<RemoteCaller>().map(|caller| &*caller.certificate)
+}
+
+/// Returns the name of a remote client's credential. In a delegated call, it is that of the user.
+pub(crate) fn credential_name<T>(request: &tonic::Request<T>) -> Option<&str> {
+    request.extensions().get::<RemoteCaller>().map(|caller| caller.name.as_str())
 }
 
 /// A slot for one watch stream, with the caller's credential if the call is remote.
@@ -73,7 +80,7 @@ impl WatchPermit {
     /// # Errors
     /// Fails if the credential has expired or was deleted.
     pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
-        let Some(RemoteCaller { certificate, path, project }) = &self.caller else { return Ok(()) };
+        let Some(RemoteCaller { certificate, path, project, .. }) = &self.caller else { return Ok(()) };
         let (_, credential) = authenticate(plane, certificate).await?;
         if credential.project != *project {
             return Err(Status::unavailable("the credential's project has changed; start the watch again"));
@@ -144,12 +151,12 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
     // Some handlers apply further role-specific restrictions.
     extensions.insert(role);
     if role == CredentialRole::Host {
-        extensions.insert(HostCredential(name));
+        extensions.insert(HostCredential(name.clone()));
     }
     if let Some(project) = &project {
         extensions.insert(ProjectLimit(project.clone()));
     }
-    extensions.insert(RemoteCaller { certificate: certificate.as_ref().into(), path, project });
+    extensions.insert(RemoteCaller { certificate: certificate.as_ref().into(), name, path, project });
     Ok(request)
 }
 

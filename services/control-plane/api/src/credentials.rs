@@ -14,8 +14,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_server::CredentialService;
 use ashlar_proto::v1::{
     CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
-    CredentialVolume, DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest,
-    ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
+    CredentialVolume, DeleteCredentialRequest, DeleteCredentialResponse, GetCallerRequest, GetCallerResponse,
+    ListCredentialsRequest, ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
 };
 use ashlar_workflows::lookup::{resolve_in, resource_id};
 use ashlar_workflows::scope::{Scope, bare_name};
@@ -25,7 +25,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
 use crate::attachments::check_own_nqn;
-use crate::authorization::client_certificate;
+use crate::authorization::{client_certificate, credential_name};
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::hosts::redact;
@@ -56,6 +56,17 @@ fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Result<(String, &'a 
     found.ok_or_else(|| Reason::NoSuchResource.status(format!("credential {name} not found")))
 }
 
+fn role_to_proto(role: CredentialRole) -> ProtoRole {
+    match role {
+        CredentialRole::Admin => ProtoRole::Admin,
+        CredentialRole::Viewer => ProtoRole::Viewer,
+        CredentialRole::CsiController => ProtoRole::CsiController,
+        CredentialRole::CsiNode => ProtoRole::CsiNode,
+        CredentialRole::Host => ProtoRole::Host,
+        CredentialRole::Console => ProtoRole::Console,
+    }
+}
+
 fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Credential {
     let scope = volume_scope(&Scope::Cluster, credential.project.as_ref());
     let describe = |id: &VolumeId| {
@@ -73,14 +84,7 @@ fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Creden
     Credential {
         name: format!("credentials/{name}"),
         display_name: name.to_owned(),
-        role: match credential.role {
-            CredentialRole::Admin => ProtoRole::Admin,
-            CredentialRole::Viewer => ProtoRole::Viewer,
-            CredentialRole::CsiController => ProtoRole::CsiController,
-            CredentialRole::CsiNode => ProtoRole::CsiNode,
-            CredentialRole::Host => ProtoRole::Host,
-        }
-        .into(),
+        role: role_to_proto(credential.role).into(),
         expire_time: Some(timestamp(credential.expires_at_ms / 1000)),
         host_nqn: credential.host.as_ref().map(|scope| scope.nqn.clone()).unwrap_or_default(),
         volumes,
@@ -166,6 +170,7 @@ fn parse_request(
         ProtoRole::CsiController => CredentialRole::CsiController,
         ProtoRole::CsiNode => CredentialRole::CsiNode,
         ProtoRole::Host => CredentialRole::Host,
+        ProtoRole::Console => CredentialRole::Console,
         ProtoRole::Unspecified => return Err(invalid("role: field is required".to_owned())),
     };
     if !(1..=CERTIFICATE_BYTES_MAX).contains(&request.certificate.len()) {
@@ -229,7 +234,10 @@ impl CredentialService for Api {
         let request = request.into_inner();
         let state = self.plane.read(State::clone).await?;
         let credential = parse_request(&state, &self.scope, &request)?;
-        if credential.host.is_some() || credential.project.is_some() {
+        if credential.host.is_some()
+            || credential.project.is_some()
+            || credential.role == CredentialRole::Console
+        {
             self.check_upgrade_is_finalized().await?;
         }
         self.plane.wait_for_certificate().await?;
@@ -279,6 +287,20 @@ impl CredentialService for Api {
         }
         self.commit(Command::RemoveCredential { name }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
+    }
+
+    async fn get_caller(
+        &self,
+        request: Request<GetCallerRequest>,
+    ) -> Result<Response<GetCallerResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        // Callers on the local socket have no credential.
+        let role = request.extensions().get().copied().unwrap_or(CredentialRole::Admin);
+        Ok(Response::new(GetCallerResponse {
+            display_name: credential_name(&request).unwrap_or("local").to_owned(),
+            role: role_to_proto(role).into(),
+            project: self.scope.limit().unwrap_or_default().to_owned(),
+        }))
     }
 }
 

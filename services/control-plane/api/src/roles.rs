@@ -1,7 +1,7 @@
 //! Role-based access control for the management API.
 
 use ashlar_control::state::CredentialRole;
-use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Host, Viewer};
+use ashlar_control::state::CredentialRole::{Admin, Console, CsiController, CsiNode, Host, Viewer};
 
 use self::Reach::{Cluster, Project};
 
@@ -64,6 +64,7 @@ pub const METHODS: &[Method] = &[
     ("ClusterService/RotateCa", Cluster, &[Admin]),
     ("CredentialService/CreateCredential", Project, &[Admin]),
     ("CredentialService/DeleteCredential", Project, &[Admin]),
+    ("CredentialService/GetCaller", Project, &[Admin, Viewer, Console]),
     ("CredentialService/ListCredentials", Project, &[Admin, Viewer]),
     ("CredentialService/UpdateCredential", Project, &[Admin]),
     ("DeviceService/AddDevice", Cluster, &[Admin]),

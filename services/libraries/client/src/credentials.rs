@@ -27,6 +27,8 @@ pub enum Role {
     CsiController,
     /// Access for the CSI node plugin.
     CsiNode,
+    /// For `ashlar console --listen`: acts only for the users who log in.
+    Console,
 }
 
 /// Fetches all credentials.
@@ -84,6 +86,7 @@ pub fn register(
         Permissions::Role(Role::Viewer) => request.set_role(CredentialRole::Viewer),
         Permissions::Role(Role::CsiController) => request.set_role(CredentialRole::CsiController),
         Permissions::Role(Role::CsiNode) => request.set_role(CredentialRole::CsiNode),
+        Permissions::Role(Role::Console) => request.set_role(CredentialRole::Console),
         Permissions::Host { nqn, volumes } => {
             request.set_role(CredentialRole::Host);
             request.host_nqn = nqn;

@@ -114,6 +114,7 @@ fn role_name(credential: &Credential) -> &'static str {
         CredentialRole::CsiController => "csi-controller",
         CredentialRole::CsiNode => "csi-node",
         CredentialRole::Host => "host",
+        CredentialRole::Console => "console",
         CredentialRole::Unspecified => "?",
     }
 }

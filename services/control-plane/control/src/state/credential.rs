@@ -33,6 +33,8 @@ pub enum CredentialRole {
     CsiNode,
     /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`]. Needs feature level 14.
     Host,
+    /// For `ashlar console`: calls the API only with a user's delegation. Needs feature level 14.
+    Console,
 }
 
 impl CredentialRole {
@@ -40,7 +42,7 @@ impl CredentialRole {
     pub fn default_project(self) -> Option<&'static str> {
         match self {
             Self::CsiController | Self::CsiNode => Some(KUBERNETES_PROJECT),
-            Self::Admin | Self::Viewer | Self::Host => None,
+            Self::Admin | Self::Viewer | Self::Host | Self::Console => None,
         }
     }
 }
@@ -53,6 +55,7 @@ impl fmt::Display for CredentialRole {
             Self::CsiController => "csi-controller",
             Self::CsiNode => "csi-node",
             Self::Host => "host",
+            Self::Console => "console",
         })
     }
 }

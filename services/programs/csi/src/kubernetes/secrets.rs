@@ -63,6 +63,7 @@ impl CredentialSecret<'_> {
             Role::Viewer => "helm-managed-viewer-",
             Role::CsiController => "helm-managed-controller-",
             Role::CsiNode => "helm-managed-node-",
+            Role::Console => "helm-managed-console-",
         }
     }
 

@@ -75,6 +75,7 @@ impl Fixture {
             Role::CsiController => CredentialRole::CsiController,
             Role::CsiNode => CredentialRole::CsiNode,
             Role::Host => CredentialRole::Host,
+            Role::Console => CredentialRole::Console,
         });
         if role == Role::Host {
             request.host_nqn = CLIENT_NQN.to_owned();
