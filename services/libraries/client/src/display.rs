@@ -49,6 +49,11 @@ pub fn format_age(seconds: u64) -> String {
     }
 }
 
+/// Formats a count with a noun whose plural ends in `s`.
+pub fn counted(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
 pub fn percent(done: u64, total: u64) -> String {
     format!("{:.1} %", done as f64 * 100.0 / total.max(1) as f64)
 }

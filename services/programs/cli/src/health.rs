@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::health::{object_name, severity};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::fetch_health;
@@ -30,15 +31,6 @@ pub(crate) fn check(node: &ApiArgs, format: Format) -> Outcome {
     }
 }
 
-pub(crate) fn severity(severity: Severity) -> &'static str {
-    match severity {
-        Severity::Unspecified => "unknown",
-        Severity::Ok => "ok",
-        Severity::Warning => "warning",
-        Severity::Critical => "critical",
-    }
-}
-
 /// Renders conditions under one heading per kind. Consecutive conditions share an identical remedy.
 pub(crate) fn render_conditions(conditions: &[Condition]) -> String {
     let mut text = String::new();
@@ -46,11 +38,8 @@ pub(crate) fn render_conditions(conditions: &[Condition]) -> String {
         text += &format!("[{}] {}\n", severity(same_kind[0].severity()), same_kind[0].kind);
         for same_remedy in same_kind.chunk_by(|a, b| a.remedy == b.remedy) {
             for Condition { object, cause, .. } in same_remedy {
-                let object = object.as_ref().map(|object| match object.r#type.as_str() {
-                    "member" => format!("node number {}", object.display_name),
-                    kind => format!("{kind} {}", object.display_name),
-                });
-                text += &format!("  {}: {cause}\n", object.unwrap_or_default().trim_end());
+                let object = object.as_ref().map(object_name);
+                text += &format!("  {}: {cause}\n", object.unwrap_or_default());
             }
             text += &format!("  remedy: {}\n", same_remedy[0].remedy);
         }

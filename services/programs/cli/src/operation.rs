@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::operation::progress;
 use ashlar_client::exit::{Exit, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::progress::Progress;
-use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
@@ -218,15 +218,8 @@ pub(crate) fn wait(
 pub(crate) fn render(operation: &Operation) -> String {
     let id = operation.name.trim_start_matches(COLLECTION);
     let mut text = format!("{}\n  {id}", operation.message);
-    // Otherwise the size is unknown, or the operation copies no data.
-    if operation.remaining_bytes > 0 || operation.total_bytes.is_some() {
-        text.push_str(&format!("  {} left", format_bytes(operation.remaining_bytes)));
-    }
-    if let Some(total) = operation.total_bytes {
-        text.push_str(&format!(" of {}", format_bytes(total)));
-    }
-    if operation.bytes_per_second > 0 {
-        text.push_str(&format!(", {}/s", format_bytes(operation.bytes_per_second)));
+    if let Some(progress) = progress(operation) {
+        text.push_str(&format!("  {progress}"));
     }
     if let Some(remaining) = operation.remaining {
         text.push_str(&format!(", ETA {} s", remaining.seconds));

@@ -1,12 +1,13 @@
 //! The text of `ashlar status`. Its length does not depend on the size of the cluster.
 
-use ashlar_client::display::percent;
+use ashlar_client::describe::capacity::Capacity;
+use ashlar_client::describe::health::severity;
+use ashlar_client::display::{counted, percent};
 use ashlar_client::output::wrap;
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
 use ashlar_proto::v1::{Health, Operation};
 
-use super::summary::{Capacity, ControlPlane, Nodes, Section, Summary, Trash, Volumes};
-use crate::health::severity;
+use super::summary::{ControlPlane, Nodes, Section, Summary, Trash, Volumes};
 use crate::project::describe_usage;
 use crate::top::IoRates;
 
@@ -87,10 +88,6 @@ fn labeled(label: &str, text: &str) -> String {
         label.clear();
     }
     lines
-}
-
-fn counted(count: usize, noun: &str) -> String {
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 /// Shows the first condition of the most severe kinds, and the numbers of the others. The lines are long, so they are

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
@@ -55,19 +56,6 @@ pub(super) struct Nodes {
     pub(super) by_state: BTreeMap<&'static str, Vec<String>>,
 }
 
-/// Sums over all pools, so each replica counts.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct Capacity {
-    pub(super) pools: usize,
-    pub(super) total_bytes: u64,
-    pub(super) provisioned_bytes: u64,
-    /// What can still be provisioned on reachable nodes.
-    pub(super) available_bytes: u64,
-    /// Without the `unmeasured_pools`.
-    pub(super) used_bytes: u64,
-    pub(super) unmeasured_pools: usize,
-}
-
 #[derive(Debug, Serialize)]
 pub(super) struct Volumes {
     pub(super) total: usize,
@@ -108,7 +96,7 @@ impl Summary {
                 Ok(nodes) => Section::Known(summarize_nodes(nodes)),
                 Err(_) => Section::new(&cluster, summarize_members),
             },
-            capacity: Section::new(&nodes, |nodes| summarize_capacity(nodes)),
+            capacity: Section::new(&nodes, |nodes| Capacity::of(nodes)),
             volumes: Section::new(&volumes, |samples| summarize_volumes(&samples.later.volumes)),
             trash: Section::new(&trash, |volumes| summarize_trash(volumes)),
             io: Section::new(&volumes, |Samples { earlier, later }| total_rates(earlier, later)),
@@ -185,25 +173,6 @@ fn summarize_members(cluster: &Cluster) -> Nodes {
         by_state.entry(state).or_default().push(name.clone());
     }
     Nodes { total: cluster.members.len(), by_state }
-}
-
-fn summarize_capacity(nodes: &[Node]) -> Capacity {
-    let mut sum = Capacity::default();
-    for node in nodes {
-        for pool in &node.pools {
-            sum.pools += 1;
-            sum.total_bytes = sum.total_bytes.saturating_add(pool.capacity_bytes);
-            sum.provisioned_bytes = sum.provisioned_bytes.saturating_add(pool.provisioned_bytes);
-            if !node.unreachable {
-                sum.available_bytes = sum.available_bytes.saturating_add(pool.available_bytes);
-            }
-            match pool.used_bytes {
-                Some(bytes) => sum.used_bytes = sum.used_bytes.saturating_add(bytes),
-                None => sum.unmeasured_pools += 1,
-            }
-        }
-    }
-    sum
 }
 
 fn summarize_trash(volumes: &[TrashedVolume]) -> Trash {

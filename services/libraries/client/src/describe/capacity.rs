@@ -1,0 +1,38 @@
+//! The capacity of a cluster.
+
+use ashlar_proto::v1::Node;
+use serde::Serialize;
+
+/// Sums over all pools, so each replica counts.
+#[derive(Debug, Default, Serialize)]
+pub struct Capacity {
+    pub pools: usize,
+    pub total_bytes: u64,
+    pub provisioned_bytes: u64,
+    /// What can still be provisioned on reachable nodes.
+    pub available_bytes: u64,
+    /// Without the `unmeasured_pools`.
+    pub used_bytes: u64,
+    pub unmeasured_pools: usize,
+}
+
+impl Capacity {
+    pub fn of(nodes: &[Node]) -> Self {
+        let mut sum = Self::default();
+        for node in nodes {
+            for pool in &node.pools {
+                sum.pools += 1;
+                sum.total_bytes = sum.total_bytes.saturating_add(pool.capacity_bytes);
+                sum.provisioned_bytes = sum.provisioned_bytes.saturating_add(pool.provisioned_bytes);
+                if !node.unreachable {
+                    sum.available_bytes = sum.available_bytes.saturating_add(pool.available_bytes);
+                }
+                match pool.used_bytes {
+                    Some(bytes) => sum.used_bytes = sum.used_bytes.saturating_add(bytes),
+                    None => sum.unmeasured_pools += 1,
+                }
+            }
+        }
+        sum
+    }
+}
