@@ -1,0 +1,97 @@
+//! The health of the cluster, and conditions with their remedies.
+
+use ashlar_client::describe::health::{object_name, severity as severity_name};
+use ashlar_proto::v1::{Condition, Health, ObjectReference, Severity};
+use maud::{Markup, html};
+
+use super::status::{Tone, badge};
+use super::text::{capitalize, prose};
+use super::url;
+use crate::cluster::{Freshness, Reading};
+
+/// Number of objects that are shown above a remedy. The others are folded, so that the remedy stays in view.
+const UNFOLDED_MAX: usize = 3;
+
+pub(crate) fn health_badge(health: &Reading<Health>) -> Markup {
+    let severity = health.value().map_or(Severity::Unspecified, Health::status);
+    match (severity, health.freshness()) {
+        (Severity::Ok, Freshness::Fresh) => badge(Tone::Good, "healthy", Freshness::Fresh),
+        (Severity::Ok, Freshness::Stale) => badge(Tone::Unknown, "unknown", Freshness::Stale),
+        (_, freshness) => badge(tone(severity), severity_name(severity), freshness),
+    }
+}
+
+fn tone(severity: Severity) -> Tone {
+    match severity {
+        Severity::Unspecified => Tone::Unknown,
+        Severity::Ok => Tone::Good,
+        Severity::Warning => Tone::Warning,
+        Severity::Critical => Tone::Critical,
+    }
+}
+
+/// Renders conditions under one heading per kind, or nothing if there are none.
+pub(crate) fn conditions(conditions: &[Condition], freshness: Freshness) -> Markup {
+    html! {
+        @if !conditions.is_empty() {
+            ul.conditions {
+                @for same_kind in conditions.chunk_by(|a, b| a.kind == b.kind) { (kind(same_kind, freshness)) }
+            }
+        }
+    }
+}
+
+fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
+    let first = &conditions[0];
+    let (unfolded, folded) = conditions.split_at(conditions.len().min(UNFOLDED_MAX));
+    html! {
+        li.condition data-key=(first.kind) {
+            div.row {
+                (badge(tone(first.severity()), severity_name(first.severity()), freshness))
+                strong { (first.kind) }
+            }
+            (causes(unfolded))
+            @if !folded.is_empty() {
+                details { summary { (folded.len()) " more" } (causes(folded)) }
+            }
+        }
+    }
+}
+
+/// Consecutive conditions share an identical remedy.
+fn causes(conditions: &[Condition]) -> Markup {
+    html! {
+        @for same_remedy in conditions.chunk_by(|a, b| a.remedy == b.remedy) {
+            @for condition in same_remedy {
+                p {
+                    @if let Some(reference) = &condition.object { (object(reference)) ": " }
+                    (prose(&condition.cause))
+                }
+            }
+            p.remedy { strong { "Remedy" } span { (prose(&capitalize(&same_remedy[0].remedy))) } }
+        }
+    }
+}
+
+fn object(object: &ObjectReference) -> Markup {
+    let name = capitalize(&object_name(object));
+    match object.r#type.as_str() {
+        "volume" => html! { a href=(url::volume(&object.uid)) { (name) } },
+        "node" => html! { a href=(url::node(&object.uid)) { (name) } },
+        _ => html! { (name) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remedy_precedes_the_folded_conditions() {
+        let condition = Condition { remedy: "add a disk".to_owned(), ..Condition::default() };
+        let markup = conditions(&vec![condition; UNFOLDED_MAX + 2], Freshness::Fresh).into_string();
+        let (unfolded, folded) = markup.split_once("<details>").expect("some conditions are folded");
+        assert_eq!(unfolded.matches("Add a disk").count(), 1);
+        assert!(folded.contains("2 more"));
+    }
+}

@@ -1,0 +1,270 @@
+//! The frame of every page: navigation, the health of the cluster, and banners.
+//!
+//! `assets/console.js` keeps the elements with `data-live` up to date.
+
+use ashlar_proto::v1::{Cluster, Health};
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+
+use super::components::empty_state;
+use super::health::health_badge;
+use super::icon::Icon;
+use super::status::{Tone, callout};
+use super::text::{capitalize, prose};
+use crate::assets;
+use crate::cluster::{Reading, query};
+use crate::context::Context;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Section {
+    Overview,
+    Volumes,
+    Nodes,
+    Backups,
+    Activity,
+}
+
+impl Section {
+    const ALL: [Self; 5] = [Self::Overview, Self::Volumes, Self::Nodes, Self::Backups, Self::Activity];
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Overview => "Overview",
+            Self::Volumes => "Volumes",
+            Self::Nodes => "Nodes",
+            Self::Backups => "Backups",
+            Self::Activity => "Activity",
+        }
+    }
+
+    fn path(self) -> &'static str {
+        match self {
+            Self::Overview => "/",
+            Self::Volumes => "/volumes",
+            Self::Nodes => "/nodes",
+            Self::Backups => "/backups",
+            Self::Activity => "/activity",
+        }
+    }
+
+    fn icon(self) -> Icon {
+        match self {
+            Self::Overview => Icon::Overview,
+            Self::Volumes => Icon::Volume,
+            Self::Nodes => Icon::Node,
+            Self::Backups => Icon::Backup,
+            Self::Activity => Icon::Activity,
+        }
+    }
+}
+
+struct Breadcrumb {
+    label: String,
+    url: String,
+}
+
+/// A page for a user who has logged in.
+pub(crate) struct Page {
+    section: Section,
+    title: String,
+    body: Markup,
+    parents: Vec<Breadcrumb>,
+    status: Option<Markup>,
+    subtitle: Option<Markup>,
+    actions: Option<Markup>,
+    is_live: bool,
+    http_status: StatusCode,
+}
+
+impl Page {
+    /// The elements of `body` are stacked, with a gap between them.
+    pub(crate) fn new(section: Section, title: impl Into<String>, body: Markup) -> Self {
+        Self {
+            section,
+            title: title.into(),
+            body,
+            parents: Vec::new(),
+            status: None,
+            subtitle: None,
+            actions: None,
+            is_live: true,
+            http_status: StatusCode::OK,
+        }
+    }
+
+    /// Adds a link to the trail above the title.
+    pub(crate) fn parent(mut self, label: impl Into<String>, url: impl Into<String>) -> Self {
+        self.parents.push(Breadcrumb { label: label.into(), url: url.into() });
+        self
+    }
+
+    /// Sets the badges beside the title.
+    pub(crate) fn status(self, status: Markup) -> Self {
+        Self { status: Some(status), ..self }
+    }
+
+    pub(crate) fn subtitle(self, subtitle: Markup) -> Self {
+        Self { subtitle: Some(subtitle), ..self }
+    }
+
+    /// Sets the buttons beside the title. Viewers do not get them.
+    pub(crate) fn actions(self, actions: Markup) -> Self {
+        Self { actions: Some(actions), ..self }
+    }
+
+    /// Keeps the body as it was loaded, as a form needs. The frame is still updated.
+    pub(crate) fn fixed(self) -> Self {
+        Self { is_live: false, ..self }
+    }
+
+    pub(crate) fn http_status(self, http_status: StatusCode) -> Self {
+        Self { http_status, ..self }
+    }
+
+    pub(crate) async fn render(self, cx: &Context) -> Response {
+        let cluster = async { if cx.sees_cluster() { Some(cx.read(query::Cluster).await) } else { None } };
+        let (health, cluster) = tokio::join!(cx.read(query::Health), cluster);
+        let body = html! {
+            a.skip-link href="#main" { "Skip to content" }
+            div.shell {
+                (sidebar(cx, self.section, &health))
+                main id="main" tabindex="-1" {
+                    div.banners role="alert" {
+                        div id="offline-banner" hidden { (offline_banner()) }
+                        div id="banner" data-live { (banner(&health, cluster.as_ref())) }
+                    }
+                    div.stack id="content" data-live[self.is_live] { (self.heading(cx)) (self.body) }
+                }
+            }
+            div.visually-hidden id="announcement" role="status" {}
+        };
+        document(self.http_status, &self.title, body)
+    }
+
+    fn heading(&self, cx: &Context) -> Markup {
+        html! {
+            div.page-head {
+                div.page-title {
+                    @if !self.parents.is_empty() {
+                        nav.breadcrumbs aria-label="Breadcrumbs" {
+                            @for parent in &self.parents { a href=(parent.url) { (parent.label) } }
+                        }
+                    }
+                    div.row {
+                        h1 { (self.title) }
+                        @if let Some(status) = &self.status { (status) }
+                    }
+                    @if let Some(subtitle) = &self.subtitle { div.subtitle { (subtitle) } }
+                }
+                @if cx.can_change() {
+                    @if let Some(actions) = &self.actions { div.row.page-actions { (actions) } }
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn not_found(section: Section, reason: &str) -> Page {
+    let back = html! { a.button href=(section.path()) { "Go to " (section.label()) } };
+    let body =
+        html! { div.card { (empty_state("There is nothing at this address", &capitalize(reason), back)) } };
+    Page::new(section, "Not found", body).http_status(StatusCode::NOT_FOUND)
+}
+
+/// Renders a page without navigation or data from the cluster, for a user who may not have logged in.
+pub(crate) fn standalone_page(status: StatusCode, title: &str, body: Markup) -> Response {
+    let body = html! {
+        main.standalone {
+            div.brand { (brand()) }
+            div.card { div.card-body { h1 { (title) } (body) } }
+        }
+    };
+    document(status, title, body)
+}
+
+fn document(status: StatusCode, title: &str, body: Markup) -> Response {
+    let document = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="color-scheme" content="light dark";
+                title { (title) " · Ashlar" }
+                link rel="icon" type="image/svg+xml" href=(assets::icon_url());
+                link rel="stylesheet" href=(assets::stylesheet_url());
+                // Not deferred, so that the chosen theme applies before the first paint.
+                script src=(assets::script_url()) {}
+            }
+            body { (body) }
+        }
+    };
+    (status, Html(document.into_string())).into_response()
+}
+
+fn brand() -> Markup {
+    html! { img src=(assets::icon_url()) alt="" width="24" height="24"; span { "Ashlar" } }
+}
+
+fn sidebar(cx: &Context, current: Section, health: &Reading<Health>) -> Markup {
+    let sections = Section::ALL.into_iter().filter(|section| *section != Section::Nodes || cx.sees_cluster());
+    let access = if cx.can_change() { "Administrator" } else { "Read-only" };
+    html! {
+        header.sidebar {
+            a.brand href="/" { (brand()) }
+            nav.sections aria-label="Sections" {
+                @for section in sections {
+                    a href=(section.path()) aria-current=[(section == current).then_some("page")] {
+                        (section.icon()) span { (section.label()) }
+                    }
+                }
+            }
+            a.cluster-health id="cluster-health" href="/" data-live {
+                span.muted { "Health" }
+                (health_badge(health))
+            }
+            div.account {
+                div.account-name {
+                    strong { (cx.user.name) }
+                    span.muted { (access) @if let Some(project) = &cx.user.project { " in " (project) } }
+                }
+                button.icon-button.needs-script type="button" data-theme-toggle
+                    aria-label="Switch between light and dark" title="Switch between light and dark" {
+                    (Icon::Theme)
+                }
+                form method="post" action="/logout" {
+                    input type="hidden" name="csrf_token" value=(cx.csrf_token);
+                    button.icon-button aria-label="Log out" title="Log out" { (Icon::LogOut) }
+                }
+            }
+        }
+    }
+}
+
+/// The script reveals this banner when its polls fail.
+fn offline_banner() -> Markup {
+    let message = html! {
+        strong { "The console is not responding." }
+        " This page shows the last known state, and updates when the connection is back."
+    };
+    callout(Tone::Critical, message)
+}
+
+fn banner(health: &Reading<Health>, cluster: Option<&Reading<Cluster>>) -> Markup {
+    let is_quorum_lost = cluster.and_then(Reading::value).is_some_and(|cluster| cluster.leader_id == 0);
+    if is_quorum_lost {
+        let message = html! {
+            strong { "The control plane has no quorum." }
+            " Changes and failovers are blocked until a majority of the voters is back. This page may be out of date."
+        };
+        return callout(Tone::Critical, message);
+    }
+    match health {
+        Reading::Stale { reason, .. } | Reading::Unknown { reason } => {
+            let message = html! { strong { "The current state of the cluster is unknown." } " " (prose(&capitalize(reason))) };
+            callout(Tone::Warning, message)
+        }
+        Reading::Fresh(_) | Reading::NotFound { .. } | Reading::Forbidden { .. } => html! {},
+    }
+}
