@@ -1,5 +1,6 @@
 //! Client connections to the API, over a node's Unix socket or over TLS with a credential.
 
+use std::fmt;
 use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -13,6 +14,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Request, Status};
 
+use crate::delegation::Delegation;
 use crate::names::Name;
 use crate::project::PROJECT_HEADER;
 use crate::trace;
@@ -20,10 +22,11 @@ use crate::trace;
 /// A connection to the API.
 pub type Channel = InterceptedService<tonic::transport::Channel, RequestHeaders>;
 
-/// Adds the trace context and the selected project to every request.
+/// Adds the trace context, the selected project and any delegation to every request.
 #[derive(Debug, Clone)]
 pub struct RequestHeaders {
     project: Option<Name>,
+    delegation: Option<Delegation>,
 }
 
 impl Interceptor for RequestHeaders {
@@ -32,6 +35,10 @@ impl Interceptor for RequestHeaders {
         if let Some(project) = &self.project {
             let value = project.as_str().parse().expect("a name is a valid header value");
             request.metadata_mut().insert(PROJECT_HEADER, value);
+        }
+        if let Some(delegation) = &self.delegation {
+            let (key, value) = delegation.header();
+            request.metadata_mut().insert(key, value);
         }
         Ok(request)
     }
@@ -57,13 +64,37 @@ pub struct Credential {
     pub key: String,
 }
 
-/// A channel, and what it is connected to.
+impl Credential {
+    /// Reads a credential file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is not a credential.
+    pub fn read(path: &Path) -> Result<Self, ConnectError> {
+        Ok(serde_json::from_slice(&fs::read(path)?)?)
+    }
+}
+
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credential").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+/// A connection to one node.
 #[derive(Debug, Clone)]
 pub struct Connection {
-    /// Carries the calls.
-    pub channel: Channel,
+    transport: tonic::transport::Channel,
+    project: Option<Name>,
     /// The member's `HOST:PORT` or the path of the socket, for error messages.
     pub address: String,
+}
+
+impl Connection {
+    /// Returns a channel whose calls are made as the signer of `delegation`, or else as the connection's own client.
+    pub fn channel(&self, delegation: Option<&Delegation>) -> Channel {
+        let headers = RequestHeaders { project: self.project.clone(), delegation: delegation.cloned() };
+        InterceptedService::new(self.transport.clone(), headers)
+    }
 }
 
 /// Failure to connect to the API.
@@ -101,13 +132,11 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
 async fn connect_endpoint(
     endpoint: Result<Endpoint, tonic::transport::Error>,
     timeout: Duration,
-    project: Option<&Name>,
-) -> Result<Channel, ConnectError> {
+) -> Result<tonic::transport::Channel, ConnectError> {
     let unreachable = |error| ConnectError::Unreachable(root_cause(&error));
     let endpoint = endpoint.map_err(unreachable)?.connect_timeout(timeout);
-    let headers = RequestHeaders { project: project.cloned() };
     match tokio::time::timeout(timeout, endpoint.connect()).await {
-        Ok(connected) => Ok(InterceptedService::new(connected.map_err(unreachable)?, headers)),
+        Ok(connected) => connected.map_err(unreachable),
         Err(_) => Err(ConnectError::Unreachable(format!("timed out after {timeout:?}"))),
     }
 }
@@ -117,7 +146,7 @@ async fn connect_endpoint(
 /// # Errors
 /// Fails if `path` is neither, or if no member is reachable.
 pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectError> {
-    Ok(connect_from(path, timeout, 0, None).await?.channel)
+    Ok(connect_from(path, timeout, 0, None).await?.channel(None))
 }
 
 /// Like [`connect`], but starts at the credential's address with index `first`, wrapping around. All calls select
@@ -136,10 +165,22 @@ pub async fn connect_from(
 ) -> Result<Connection, ConnectError> {
     if fs::metadata(path)?.file_type().is_socket() {
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display()));
-        let channel = connect_endpoint(endpoint, timeout, project).await?;
-        return Ok(Connection { channel, address: path.display().to_string() });
+        let transport = connect_endpoint(endpoint, timeout).await?;
+        return Ok(Connection { transport, project: project.cloned(), address: path.display().to_string() });
     }
-    let credential: Credential = serde_json::from_slice(&fs::read(path)?)?;
+    connect_with(&Credential::read(path)?, timeout, first, project).await
+}
+
+/// Like [`connect_from`], for a credential in memory.
+///
+/// # Errors
+/// Fails if no member is reachable.
+pub async fn connect_with(
+    credential: &Credential,
+    timeout: Duration,
+    first: usize,
+    project: Option<&Name>,
+) -> Result<Connection, ConnectError> {
     let tls = ClientTlsConfig::new()
         .domain_name(SERVER_NAME)
         .ca_certificate(Certificate::from_pem(&credential.ca_certificate))
@@ -150,8 +191,10 @@ pub async fn connect_from(
     for address in tail.iter().chain(head) {
         let endpoint = Endpoint::from_shared(format!("https://{address}"));
         let endpoint = endpoint.and_then(|endpoint| endpoint.tls_config(tls.clone()));
-        match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT), project).await {
-            Ok(channel) => return Ok(Connection { channel, address: address.clone() }),
+        match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT)).await {
+            Ok(transport) => {
+                return Ok(Connection { transport, project: project.cloned(), address: address.clone() });
+            }
             Err(error) => errors.push(format!("{address}: {error}")),
         }
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, ConnectError, Connection, connect_from};
+use ashlar_proto::credential::{Channel, ConnectError, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::SpanKind;
 use clap::Args;
@@ -135,14 +135,15 @@ impl EndpointArgs {
                 )
             };
             let connected = connect_from(&api, timeout, 0, project::selected()).await;
-            let Connection { channel, address } = connected.map_err(|error| match error {
+            let connection = connected.map_err(|error| match error {
                 ConnectError::InvalidCredential(_) | ConnectError::NoAddress => {
                     let reason = format!("{path} is not an API socket or a credential file: {error}");
                     Failure::usage(action, reason).hint("create a credential with `ashlar credential create`")
                 }
                 _ => unreachable(error.to_string()),
             })?;
-            let response = tokio::time::timeout(timeout, work(channel)).await;
+            let address = &connection.address;
+            let response = tokio::time::timeout(timeout, work(connection.channel(None))).await;
             let timed_out = |_| {
                 Failure::new(
                     Exit::Unavailable,
@@ -150,7 +151,7 @@ impl EndpointArgs {
                     format!("no response from {address} within {timeout:?}"),
                 )
             };
-            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, &address, &status))
+            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, address, &status))
         };
         let error = |outcome: &Outcome<()>| outcome.as_ref().err().map(Failure::to_string);
         runtime.block_on(ashlar_telemetry::in_span(action, SpanKind::Client, work, error))

@@ -40,7 +40,7 @@ pub fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Credential>> {
 }
 
 /// Generates a key pair and a self-signed client certificate.
-fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
+pub fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Error> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, Connection, connect_from};
+use ashlar_proto::credential::{Channel, Connection, Credential, connect_from, connect_with};
+use ashlar_proto::delegation::Delegation;
+use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
@@ -17,10 +19,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request. Longer than the ten seconds that revoking a host can take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Where a client connects to, and as whom.
+#[derive(Debug)]
+pub enum Endpoint {
+    /// A socket, or a credential file, which is read again for each connection.
+    Path(PathBuf),
+    Credential(Credential),
+}
+
 /// A management API client that connects on demand.
 #[derive(Debug)]
 pub struct ReconnectingClient {
-    api: PathBuf,
+    endpoint: Endpoint,
+    project: Option<Name>,
     /// Reused until a call fails.
     channel: Mutex<Option<Connection>>,
     /// Number of connection attempts. Each attempt starts with a different member.
@@ -52,9 +63,35 @@ fn is_request_error(status: &Status) -> bool {
 }
 
 impl ReconnectingClient {
-    /// Creates a client for a socket or credential file, without connecting.
+    /// Creates a client for a socket or credential file, without connecting. Its calls select the project that this
+    /// process has selected.
     pub fn new(api: PathBuf) -> Self {
-        Self { api, channel: Mutex::default(), connect_attempts: AtomicUsize::new(0) }
+        Self { project: project::selected().cloned(), ..Self::for_all_projects(Endpoint::Path(api)) }
+    }
+
+    /// Creates a client whose calls select no project, without connecting.
+    pub fn for_all_projects(endpoint: Endpoint) -> Self {
+        Self { endpoint, project: None, channel: Mutex::default(), connect_attempts: AtomicUsize::new(0) }
+    }
+
+    async fn connection(&self) -> Result<Connection, Status> {
+        let mut cached = self.channel.lock().await;
+        if let Some(connection) = &*cached {
+            return Ok(connection.clone());
+        }
+        let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
+        let project = self.project.as_ref();
+        let connected = match &self.endpoint {
+            Endpoint::Path(api) => {
+                connect_from(api, CONNECT_TIMEOUT, first, project).await.map_err(|error| {
+                    format!("failed to connect to the cluster using {}: {error}", api.display())
+                })
+            }
+            Endpoint::Credential(credential) => connect_with(credential, CONNECT_TIMEOUT, first, project)
+                .await
+                .map_err(|error| format!("failed to connect to the cluster: {error}")),
+        };
+        Ok(cached.insert(connected.map_err(Status::unavailable)?).clone())
     }
 
     /// Makes one call, and connects first if necessary.
@@ -62,35 +99,40 @@ impl ReconnectingClient {
         &self,
         rpc: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
-        let Connection { channel, address } = {
-            let mut cached = self.channel.lock().await;
-            match &*cached {
-                Some(connection) => connection.clone(),
-                None => {
-                    let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
-                    let connected =
-                        connect_from(&self.api, CONNECT_TIMEOUT, first, project::selected()).await;
-                    let connection = connected.map_err(|error| {
-                        Status::unavailable(format!(
-                            "failed to connect to the cluster using {}: {error}",
-                            self.api.display()
-                        ))
-                    })?;
-                    cached.insert(connection).clone()
-                }
-            }
-        };
+        let connection = self.connection().await?;
+        self.complete(&connection.address, REQUEST_TIMEOUT, rpc(connection.channel(None)))
+            .await
+            .map(Response::into_inner)
+    }
+
+    /// Like [`Self::call`], with a timeout of the caller's choice, and as the signer of `delegation` if there is one.
+    pub async fn call_as<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        delegation: Option<&Delegation>,
+        timeout: Duration,
+        rpc: impl FnOnce(Channel) -> F,
+    ) -> Result<T, Status> {
+        let connection = self.connection().await?;
+        self.complete(&connection.address, timeout, rpc(connection.channel(delegation))).await
+    }
+
+    async fn complete<T>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let mut guard = ReconnectGuard { client: self, keep_channel: false };
-        let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await else {
+        let Ok(result) = tokio::time::timeout(timeout, call).await else {
             return Err(Status::deadline_exceeded(format!(
-                "the cluster at {address} did not respond within {REQUEST_TIMEOUT:?}"
+                "the cluster at {address} did not respond within {timeout:?}"
             )));
         };
         guard.keep_channel = match &result {
             Ok(_) => true,
             Err(status) => is_request_error(status),
         };
-        result.map(Response::into_inner).map_err(|status| {
+        result.map_err(|status| {
             // Only transport errors have a source.
             if std::error::Error::source(&status).is_none() {
                 return status;
