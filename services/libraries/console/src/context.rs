@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::{CredentialRole, GetCallerResponse};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::cluster::{self, Query, Reading};
