@@ -13,6 +13,9 @@ pub(super) const LAG_ENTRIES_MAX: u64 = 100;
 /// Days before its expiry from which a credential is reported.
 const EXPIRY_WARNING_DAYS: u64 = 14;
 
+/// Starts the names of credentials that are meant to expire, such as those that a web console creates for itself.
+const TEMPORARY_PREFIX: &str = "temporary-";
+
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
@@ -40,6 +43,9 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         ));
     }
     for (name, credential) in &view.state.credentials {
+        if name.starts_with(TEMPORARY_PREFIX) {
+            continue;
+        }
         let cause = match credential.expires_at_ms.saturating_sub(view.now_ms).div_ceil(DAY_MS) {
             0 => "expired".to_owned(),
             days @ 1..=EXPIRY_WARNING_DAYS => format!("expires within {days} d"),

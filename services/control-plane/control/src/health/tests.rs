@@ -611,7 +611,7 @@ fn member_node_and_credential_problems_are_reported() {
         report.summary.clock_offset_ms = -5000;
     });
     set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
-    for (name, days) in [("old", 0), ("soon", 3), ("late", 300)] {
+    for (name, days) in [("old", 0), ("soon", 3), ("late", 300), ("temporary-console", 0)] {
         let role = CredentialRole::Viewer;
         let expires_at_ms = days * 86_400_000;
         seen.state.credentials.insert(
