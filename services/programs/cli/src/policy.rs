@@ -1,6 +1,8 @@
 //! `ashlar policy`: periodic snapshots and backups of many volumes, with retention.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
+use ashlar_client::describe::policy::{count_volumes, full_name};
 use ashlar_client::display::{age, format_interval, format_time, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -204,48 +206,8 @@ fn set(args: &SetArgs) -> Outcome {
     output::print_updated(&policy, &summary)
 }
 
-/// Returns the name by which any caller can select a policy.
-fn full_name(policy: &Policy) -> String {
-    if policy.project.is_empty() {
-        return policy.display_name.clone();
-    }
-    format!("{}/{}", policy.project, policy.display_name)
-}
-
-fn count_volumes(count: u32) -> String {
-    if count == 1 { "1 volume".to_owned() } else { format!("{count} volumes") }
-}
-
 fn problem(volume: &PolicyVolume) -> Option<String> {
     volume.condition.as_ref().map(|condition| format!("volume {}: {}", volume.volume, condition.cause))
-}
-
-fn describe_scope(policy: &Policy) -> String {
-    if policy.cluster_default {
-        return "default".to_owned();
-    }
-    let mut labels = Vec::from_iter(policy.labels.iter().map(|(key, value)| format!("{key}={value}")));
-    labels.sort();
-    let text = [policy.volumes.clone(), labels].concat().join(", ");
-    if policy.schedule { format!("{text} (schedule)") } else { text }
-}
-
-fn describe_action(policy: &Policy) -> String {
-    match policy.target.strip_prefix("backupTargets/") {
-        Some(target) => format!("backups to {target}"),
-        None => "snapshots".to_owned(),
-    }
-}
-
-fn describe_timing(policy: &Policy) -> String {
-    if policy.cron.is_empty() {
-        return format!("every {}", format_interval(policy.interval_seconds));
-    }
-    let daily = policy.cron.strip_suffix(" * * *").and_then(|time| time.split_once(' '));
-    match daily.map(|(minute, hour)| (hour.parse::<u8>(), minute.parse::<u8>())) {
-        Some((Ok(hour), Ok(minute))) => format!("daily at {hour:02}:{minute:02} ({})", policy.time_zone),
-        _ => format!("cron {} ({})", policy.cron, policy.time_zone),
-    }
 }
 
 /// A window ends at the policy's next time, which only the nodes can work out for a cron expression.
@@ -256,24 +218,14 @@ fn describe_window(policy: &Policy) -> String {
     format!("up to {}", format_interval(policy.window_seconds()))
 }
 
-fn describe_retention(policy: &Policy) -> String {
-    let Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
-    let rules = [(last, "newest"), (daily, "daily"), (weekly, "weekly"), (monthly, "monthly")];
-    let used = rules.into_iter().filter(|(count, _)| *count > 0);
-    let text = Vec::from_iter(used.map(|(count, rule)| format!("{count} {rule}"))).join(", ");
-    let has_periods = [daily, weekly, monthly] != [0; 3];
-    // The timing of an interval does not show the zone.
-    if has_periods && policy.cron.is_empty() { format!("{text} ({})", policy.time_zone) } else { text }
-}
-
 /// Describes a policy in one line. A schedule need not name its volume.
 pub(crate) fn summarize(policy: &Policy) -> String {
-    let mut parts = vec![describe_action(policy), describe_timing(policy)];
-    parts.push(format!("keeps {}", describe_retention(policy)));
+    let mut parts = vec![describe::policy::action(policy), describe::policy::timing(policy)];
+    parts.push(format!("keeps {}", describe::policy::retention(policy)));
     parts.push(if policy.schedule {
         "a schedule".to_owned()
     } else {
-        format!("selects {}", describe_scope(policy))
+        format!("selects {}", describe::policy::scope(policy))
     });
     if !policy.group_by.is_empty() {
         parts.push(format!("groups by {}", policy.group_by));
@@ -293,8 +245,8 @@ fn render_list(all: &ListPoliciesResponse) -> String {
     for policy in &all.policies {
         rows.add_row([
             full_name(policy),
-            describe_scope(policy),
-            describe_action(policy),
+            describe::policy::scope(policy),
+            describe::policy::action(policy),
             policy.volume_count.to_string(),
             policy.behind_count.to_string(),
             format_time(policy.next_time),
@@ -311,11 +263,11 @@ fn render_one(found: &GetPolicyResponse) -> String {
     let policy = found.policy.clone().unwrap_or_default();
     let fields = [
         ("policy", full_name(&policy)),
-        ("selects", describe_scope(&policy)),
-        ("takes", describe_action(&policy)),
-        ("runs", describe_timing(&policy)),
+        ("selects", describe::policy::scope(&policy)),
+        ("takes", describe::policy::action(&policy)),
+        ("runs", describe::policy::timing(&policy)),
         ("window", describe_window(&policy)),
-        ("keeps", describe_retention(&policy)),
+        ("keeps", describe::policy::retention(&policy)),
         ("groups by", policy.group_by.clone()),
         ("next window", format_time(policy.next_time)),
     ];
@@ -355,8 +307,9 @@ mod tests {
 
     #[test]
     fn time_of_day_is_shown_as_it_was_given() {
-        let describe =
-            |cron| describe_timing(&Policy { cron, time_zone: "UTC".to_owned(), ..Policy::default() });
+        let describe = |cron| {
+            describe::policy::timing(&Policy { cron, time_zone: "UTC".to_owned(), ..Policy::default() })
+        };
         assert_eq!(describe(daily_cron("02:30").expect("time is valid")), "daily at 02:30 (UTC)");
         assert_eq!(describe("0 */4 * * *".to_owned()), "cron 0 */4 * * * (UTC)");
     }

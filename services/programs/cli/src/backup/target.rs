@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::display::{format_interval, parse_interval};
+use ashlar_client::describe::backup_target;
+use ashlar_client::display::parse_interval;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::units::{InvalidValue, format_bytes, parse_size};
+use ashlar_client::units::{InvalidValue, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, BackupTargetProjects, BucketAddressing, DeleteBackupTargetRequest,
@@ -282,29 +283,14 @@ fn render(all: &ListBackupTargetsResponse) -> String {
         Column::Text("key"),
     ]);
     for target in &all.targets {
-        let access = if target.secrets_lost {
-            "secrets lost; add it again with --replace"
-        } else if target.read_only {
-            "read-only"
-        } else {
-            "read-write"
-        };
         let location = format!("{} {}", target.url, target.endpoint);
         let key = if target.key_id.is_empty() { "none" } else { &target.key_id };
-        let limit = match target.bandwidth_limit_bytes_per_second {
-            0 => "none".to_owned(),
-            bytes => format!("{}/s", format_bytes(bytes)),
-        };
-        let verify = match target.verify_interval_seconds() {
-            seconds if seconds == 0 || target.read_only => "off".to_owned(),
-            seconds => format_interval(seconds),
-        };
         rows.add_row([
             target.display_name.as_str(),
             location.trim_end(),
-            access,
-            limit.as_str(),
-            verify.as_str(),
+            backup_target::access(target),
+            backup_target::bandwidth_limit(target).as_str(),
+            backup_target::verify_interval(target).as_str(),
             key,
         ]);
     }

@@ -7,15 +7,14 @@ mod setup;
 mod wait;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::fetch_health;
 use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
-use ashlar_proto::v1::{
-    Cluster, FinalizeUpgradeRequest, GetClusterRequest, Member, MemberRole, RecoverClusterRequest,
-};
+use ashlar_proto::v1::{Cluster, FinalizeUpgradeRequest, GetClusterRequest, Member, RecoverClusterRequest};
 use clap::{Args, Subcommand};
 
 use crate::health;
@@ -160,17 +159,11 @@ fn render(cluster: &Cluster) -> String {
         Column::Text("state"),
     ]);
     for member in &cluster.members {
-        let role = match member.role() {
-            MemberRole::Unspecified => "?",
-            MemberRole::Voter if member.id == cluster.leader_id => "leader",
-            MemberRole::Voter => "voter",
-            MemberRole::Learner => "learner",
-        };
         members.add_row([
             member.id.to_string(),
             member.node.clone(),
             [std::slice::from_ref(&member.address), &member.fallback_addresses[..]].concat().join(" "),
-            role.to_owned(),
+            describe::node::role(cluster, member).to_owned(),
             member_state(cluster, member),
         ]);
     }
@@ -225,6 +218,8 @@ fn member_state(cluster: &Cluster, member: &Member) -> String {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::MemberRole;
+
     use super::*;
     use crate::width_checks::{assert_fits_with_names, long_name};
 

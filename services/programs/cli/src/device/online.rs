@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
@@ -345,22 +346,14 @@ fn details(device: &Device) -> Table {
     details.add_row(["device", &device.uid]);
     details.add_row(["pool", &pool_name(device)]);
     details.add_row(["path", &device.path]);
-    let health = match device.health() {
-        DeviceHealth::Unspecified => "unknown",
-        DeviceHealth::Healthy => "healthy",
-        DeviceHealth::Damaged => "damaged",
-        DeviceHealth::Missing => "missing",
-        DeviceHealth::AtRisk => "at risk",
-    };
-    details.add_row(["health", health]);
+    details.add_row(["health", describe::device::health(device.health())]);
     if !device.reason.is_empty() {
         details.add_row(["reason", &device.reason]);
     }
     if let Some(since) = &device.missing_since {
         details.add_row(["missing since", &since.to_string()]);
     }
-    if let Some(removal) = &device.removal {
-        let left = if removal.replicas == 0 { device.used_bytes } else { removal.replica_bytes };
+    if let Some(left) = describe::device::bytes_to_move(device) {
         details.add_row(["draining", &format!("{} left", format_bytes(left))]);
     }
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
@@ -393,11 +386,7 @@ fn format_write_cache(device: &Device) -> &'static str {
 
 /// Formats `bytes`, or returns "-" if the device's usage is unknown.
 fn format_usage(device: &Device, bytes: u64) -> String {
-    let is_known = device.used_bytes + device.free_bytes > 0;
-    match device.health() {
-        DeviceHealth::Unspecified | DeviceHealth::Missing if !is_known => "-".to_owned(),
-        _ => format_bytes(bytes),
-    }
+    if describe::device::has_usage(device) { format_bytes(bytes) } else { "-".to_owned() }
 }
 
 /// Builds a table with one row per device.

@@ -1,6 +1,7 @@
 //! `ashlar node list`: one row per pool.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::node::State;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{Column, Format, render_table, table};
 use ashlar_client::requests::fetch_nodes;
@@ -21,7 +22,8 @@ pub(super) fn render(nodes: &[Node]) -> String {
     columns.extend([Column::Text("pool"), Column::Number("capacity"), Column::Number("provisioned")]);
     let mut rows = table(&columns);
     for node in nodes {
-        let mut first = vec![node.display_name.clone(), state(node).to_owned(), node.addresses.join(" ")];
+        let mut first =
+            vec![node.display_name.clone(), State::of(node).name().to_owned(), node.addresses.join(" ")];
         if has_fallbacks {
             first.push(node.cluster_addresses.join(" "));
         }
@@ -39,22 +41,6 @@ pub(super) fn render(nodes: &[Node]) -> String {
         }
     }
     render_table(&rows)
-}
-
-pub(crate) fn state(node: &Node) -> &'static str {
-    if node.unreachable {
-        return "unreachable";
-    }
-    if !node.maintenance_reason.is_empty() {
-        return "maintenance";
-    }
-    match &node.drain {
-        Some(drain) if drain.done => "drained",
-        Some(_) => "draining",
-        None if node.cordoned => "cordoned",
-        None if node.flapping => "flapping",
-        None => "ready",
-    }
 }
 
 #[cfg(test)]

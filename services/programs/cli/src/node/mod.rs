@@ -1,7 +1,7 @@
 //! `ashlar node`: lists, cordons, drains, maintains and removes nodes.
 
 mod drain;
-pub(crate) mod list;
+mod list;
 mod maintenance;
 mod show;
 

@@ -1,6 +1,7 @@
 //! `ashlar node show`: a node, its pools and its volumes.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::node::State;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
@@ -8,7 +9,7 @@ use ashlar_proto::v1::{Node, Volume};
 use clap::Args;
 use serde_json::json;
 
-use super::list::{render, state};
+use super::list::render;
 use crate::health::render_conditions;
 use crate::lookup::find_node;
 use crate::pool::nodes_and_volumes;
@@ -55,7 +56,7 @@ fn uses_node(volume: &Volume, node: &Node) -> bool {
 }
 
 fn render_details(node: &Node, volumes: &[&Volume]) -> String {
-    let mut summary = format!("node {}, {}\n{}", node.display_name, node.uid, state(node));
+    let mut summary = format!("node {}, {}\n{}", node.display_name, node.uid, State::of(node).name());
     let topology: std::collections::BTreeMap<_, _> = node.topology.iter().collect();
     for (key, value) in topology {
         summary.push_str(&format!(", {key} {value}"));

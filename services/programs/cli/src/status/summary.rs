@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_client::describe::capacity::Capacity;
+use ashlar_client::describe::node::State as NodeState;
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{Fetched, Responses, Samples};
-use crate::node::list::state as node_state;
 use crate::top::{IoRates, total_rates};
 
 /// The figures of a section, or why they are unknown.
@@ -159,7 +159,7 @@ fn summarize_control_plane(cluster: &Cluster) -> ControlPlane {
 fn summarize_nodes(nodes: &[Node]) -> Nodes {
     let mut by_state = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
-        by_state.entry(node_state(node)).or_default().push(node.display_name.clone());
+        by_state.entry(NodeState::of(node).name()).or_default().push(node.display_name.clone());
     }
     Nodes { total: nodes.len(), by_state }
 }
