@@ -2,8 +2,8 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::describe;
-use ashlar_client::describe::policy::{count_volumes, full_name};
-use ashlar_client::display::{age, format_interval, format_time, parse_interval};
+use ashlar_client::describe::policy::full_name;
+use ashlar_client::display::{age, counted, format_interval, format_time, parse_interval};
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::InvalidValue;
@@ -193,7 +193,7 @@ fn set(args: &SetArgs) -> Outcome {
     let next = response.volumes.iter().filter_map(|volume| volume.next_time).min_by_key(|time| time.seconds);
     let mut summary = format!(
         "policy {name} set: covers {}, next run due at {}",
-        count_volumes(policy.volume_count),
+        counted(policy.volume_count as usize, "volume"),
         format_time(next.or(policy.next_time))
     );
     let problems = Vec::from_iter(response.volumes.iter().filter_map(problem));
@@ -254,7 +254,10 @@ fn render_list(all: &ListPoliciesResponse) -> String {
     }
     let mut text = render_table(&rows);
     if all.volumes_without_backups > 0 {
-        text += &format!("not backed up by any policy: {}\n", count_volumes(all.volumes_without_backups));
+        text += &format!(
+            "not backed up by any policy: {}\n",
+            counted(all.volumes_without_backups as usize, "volume")
+        );
     }
     text
 }

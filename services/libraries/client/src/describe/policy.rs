@@ -12,10 +12,6 @@ pub fn full_name(policy: &Policy) -> String {
     format!("{}/{}", policy.project, policy.display_name)
 }
 
-pub fn count_volumes(count: u32) -> String {
-    if count == 1 { "1 volume".to_owned() } else { format!("{count} volumes") }
-}
-
 pub fn scope(policy: &Policy) -> String {
     if policy.cluster_default {
         return "default".to_owned();
