@@ -1,0 +1,190 @@
+//! The policies and schedules, and the volumes that none of them backs up.
+
+use std::collections::HashMap;
+
+use ashlar_client::describe::policy as describe;
+use ashlar_client::display::counted;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::{Backup, BackupState, BackupTarget, ListPoliciesResponse, Policy};
+use maud::{Markup, html};
+
+use super::recent::{Sources, age_key};
+use super::rows::Rows;
+use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
+use crate::view::{
+    ButtonStyle, Tone, action_link, badge, card, command, empty_state, reading, table, time, url,
+};
+
+fn writable_target(targets: &Reading<Vec<BackupTarget>>) -> Option<&str> {
+    let target = targets.value()?.iter().find(|target| !target.read_only)?;
+    Some(&target.display_name)
+}
+
+/// Suggests a default policy. Its name differs from those that exist, because `policy set` would replace them.
+fn default_policy_command(all: &ListPoliciesResponse, target: &str) -> String {
+    let mut name = "nightly".to_owned();
+    let mut number = 1;
+    while all.policies.iter().any(|policy| !policy.schedule && policy.display_name == name) {
+        number += 1;
+        name = format!("nightly-{number}");
+    }
+    format!("ashlar policy set {name} --default --target {target} --at 02:00 --keep-daily 14")
+}
+
+pub(super) fn section(
+    cx: &Context,
+    policies: &Reading<ListPoliciesResponse>,
+    targets: &Reading<Vec<BackupTarget>>,
+    rows: Rows,
+) -> Markup {
+    let body = reading(policies, "policies", |all, freshness| {
+        if all.policies.is_empty() {
+            let text =
+                "A policy takes backups or snapshots of many volumes periodically, and deletes the old ones.";
+            let example = match writable_target(targets) {
+                Some(target) => default_policy_command(all, target),
+                None => "ashlar policy set hourly --default --snapshots --every 1h --keep 24".to_owned(),
+            };
+            return empty_state("No policies", text, command(&example));
+        }
+        let mut sorted = Vec::from_iter(&all.policies);
+        // Those that are behind come first, so that the limit never hides one.
+        sorted.sort_by_key(|policy| policy.behind_count == 0);
+        let head = html! {
+            th scope="col" { "Policy" }
+            th scope="col" { "State" }
+            th scope="col" { "Selects" }
+            th scope="col" { "Takes" }
+            th scope="col" { "Keeps" }
+            th scope="col" { "Next run" }
+        };
+        let body = html! {
+            @for policy in sorted.iter().take(rows.limit) {
+                tr {
+                    td { strong { (describe::full_name(policy)) } }
+                    td { (state_badge(policy, freshness)) }
+                    td { (describe::scope(policy)) div.muted { (counted(policy.volume_count as usize, "volume")) } }
+                    td { (describe::action(policy)) div.muted { (describe::timing(policy)) } }
+                    td { (describe::retention(policy)) }
+                    td { @if let Some(next) = &policy.next_time { (time(cx, next)) } @else { "unknown" } }
+                }
+            }
+        };
+        html! { (table("Policies and schedules", head, body)) (rows.footer(sorted.len())) }
+    });
+    html! { div id=(rows.id) { (card("Policies and schedules", body)) } }
+}
+
+fn state_badge(policy: &Policy, freshness: Freshness) -> Markup {
+    if policy.behind_count > 0 {
+        badge(
+            Tone::Warning,
+            &format!("behind for {}", counted(policy.behind_count as usize, "volume")),
+            freshness,
+        )
+    } else if policy.volume_count == 0 {
+        badge(Tone::Neutral, "no volumes", freshness)
+    } else {
+        badge(Tone::Good, "on time", freshness)
+    }
+}
+
+/// The newest backup that can be restored, by the UID of its volume.
+fn newest_complete(backups: &[Backup]) -> HashMap<&str, &Backup> {
+    let mut newest = HashMap::<&str, &Backup>::new();
+    for backup in backups.iter().filter(|backup| backup.state() == BackupState::Complete) {
+        let entry = newest.entry(backup.volume_uid.as_str()).or_insert(backup);
+        if age_key(backup) < age_key(entry) {
+            *entry = backup;
+        }
+    }
+    newest
+}
+
+pub(super) fn unprotected(
+    cx: &Context,
+    policies: &Reading<ListPoliciesResponse>,
+    sources: &Sources<'_>,
+    targets: &Reading<Vec<BackupTarget>>,
+    rows: Rows,
+) -> Markup {
+    let body = reading(policies, "policies", |all, _| {
+        if all.volumes_without_backups == 0 {
+            return html! { p.muted { "No writable volume lacks a backup policy or schedule." } };
+        }
+        let volumes = sources.volumes_by_uid();
+        let newest = sources.own.value().map(|own| newest_complete(&own.backups));
+        let target = writable_target(targets);
+        let can_back_up = cx.can_change() && target.is_some();
+        let head = html! {
+            th scope="col" { "Volume" }
+            th.num scope="col" { "Size" }
+            th scope="col" { "Last backup" }
+            @if can_back_up { th scope="col" { span.visually-hidden { "Actions" } } }
+        };
+        let body = html! {
+            @for object in all.unprotected_volumes.iter().take(rows.limit) {
+                @let uid = object.uid.as_str();
+                tr id={ "unprotected-" (uid) } {
+                    td { a href=(url::volume(uid)) { (object.display_name) } }
+                    td.num { @if let Some(volume) = volumes.get(uid) { (format_bytes(volume.size_bytes)) } }
+                    td {
+                        @match newest.as_ref().map(|newest| newest.get(uid).and_then(|backup| backup.create_time)) {
+                            Some(Some(created)) => { (time(cx, &created)) }
+                            Some(None) => { "never" }
+                            None => { span.muted { "unknown" } }
+                        }
+                    }
+                    @if can_back_up {
+                        @let form = url::action("back-up", &[("volume", uid)]);
+                        td.num { (action_link(cx, "Back up", &form, ButtonStyle::Plain)) }
+                    }
+                }
+            }
+        };
+        html! {
+            (table("Volumes that no policy or schedule backs up", head, body))
+            (rows.footer(all.volumes_without_backups as usize))
+            @if let Some(target) = target {
+                p.muted.small {
+                    "A default policy covers these and all future volumes, except those labeled "
+                    code { "policies=none" } ":"
+                }
+                (command(&default_policy_command(all, target)))
+            }
+        }
+    });
+    html! { div id=(rows.id) { (card("Unprotected volumes", body)) } }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn suggested_policy_replaces_no_existing_one() {
+        let policy = |name: &str| Policy { display_name: name.to_owned(), ..Policy::default() };
+        let policies = vec![policy("nightly"), policy("nightly-2")];
+        let all = ListPoliciesResponse { policies, ..ListPoliciesResponse::default() };
+        assert!(default_policy_command(&all, "offsite").starts_with("ashlar policy set nightly-3 --default"));
+    }
+
+    #[test]
+    fn failed_backup_is_not_the_last_backup() {
+        let backup = |seconds, state: BackupState| Backup {
+            volume_uid: "v".to_owned(),
+            create_time: Some(Timestamp { seconds, nanos: 0 }),
+            state: state.into(),
+            ..Backup::default()
+        };
+        let all = [
+            backup(1, BackupState::Complete),
+            backup(2, BackupState::Complete),
+            backup(3, BackupState::Failed),
+        ];
+        assert_eq!(newest_complete(&all).get("v").copied(), Some(&all[1]));
+    }
+}

@@ -1,0 +1,200 @@
+//! The newest backups of all volumes, including deleted volumes and those of other clusters.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use ashlar_client::describe;
+use ashlar_client::naming::Naming;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::{Backup, BackupState, ListBackupsResponse, Volume};
+use maud::{Markup, html};
+
+use super::rows::Rows;
+use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
+use crate::view::{
+    ButtonStyle, Tone, action_link, badge, callout, card_with, command, empty_state, prose, reading, table,
+    time, url,
+};
+
+/// Each damaged manifest can add an error of its own.
+const TARGET_ERRORS_MAX: usize = 5;
+
+pub(super) struct Sources<'a> {
+    /// The backups of this cluster, which needs no target to list them.
+    pub(super) own: &'a Reading<ListBackupsResponse>,
+    /// Also the foreign ones, which are read from the targets.
+    pub(super) all: &'a Reading<ListBackupsResponse>,
+    pub(super) volumes: &'a Reading<Vec<Volume>>,
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn volumes_by_uid(&self) -> HashMap<&'a str, &'a Volume> {
+        self.volumes.value().into_iter().flatten().map(|volume| (volume.uid.as_str(), volume)).collect()
+    }
+
+    /// Returns the backups whose `VOLUME@NAME` contains `search`, newest first.
+    fn matching(&self, search: &str) -> Vec<&'a Backup> {
+        let backups = |reading: &'a Reading<ListBackupsResponse>| {
+            reading.value().into_iter().flat_map(|all| &all.backups)
+        };
+        let mut found =
+            Vec::from_iter(backups(self.own).chain(backups(self.all).filter(|backup| backup.foreign)));
+        if !search.is_empty() {
+            let search = search.to_lowercase();
+            found.retain(|backup| {
+                let name = format!("{}/{}@{}", backup.project, backup.volume, backup.display_name);
+                name.to_lowercase().contains(&search)
+            });
+        }
+        found.sort_by_key(|backup| age_key(backup));
+        found
+    }
+
+    /// Why foreign backups may be missing from the list.
+    fn target_errors(&self) -> Vec<&'a str> {
+        match self.all {
+            Reading::Fresh(all) => Vec::from_iter(all.target_errors.iter().map(String::as_str)),
+            Reading::Stale { reason, .. }
+            | Reading::Unknown { reason }
+            | Reading::NotFound { reason }
+            | Reading::Forbidden { reason } => vec![reason],
+        }
+    }
+}
+
+/// Orders the newest backup first.
+pub(super) fn age_key(backup: &Backup) -> Reverse<Option<(i64, i32)>> {
+    Reverse(backup.create_time.map(|time| (time.seconds, time.nanos)))
+}
+
+pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: Rows) -> Markup {
+    let rows = if search.is_empty() { rows } else { rows.expanded() };
+    let body = reading(sources.own, "backups", |_, freshness| {
+        let found = sources.matching(search);
+        html! {
+            @for error in sources.target_errors().into_iter().take(TARGET_ERRORS_MAX) {
+                (callout(Tone::Unknown, html! { "Backups of other clusters may be missing: " (prose(error)) }))
+            }
+            @if !found.is_empty() {
+                (backup_table(cx, sources, &found[..found.len().min(rows.limit)], freshness))
+                (rows.footer(found.len()))
+            } @else if search.is_empty() {
+                @let text = "The first backup of a volume uploads its data, and later ones only the changes.";
+                (empty_state("No backups yet", text, command("ashlar backup create VOLUME@first")))
+            } @else {
+                @let all = html! { a.button href="/backups" { "Show all backups" } };
+                (empty_state("No matching backups", "No volume or backup has such a name.", all))
+            }
+        }
+    });
+    let form = html! {
+        form.toolbar method="get" action="/backups" role="search" data-filter {
+            input type="search" name="q" value=(search) placeholder="Volume or backup" aria-label="Volume or backup";
+            button.button.no-script type="submit" { "Search" }
+        }
+    };
+    html! { div id=(rows.id) { (card_with("Recent backups", form, body)) } }
+}
+
+fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshness: Freshness) -> Markup {
+    let volumes = sources.volumes_by_uid();
+    let naming = cx.user.project.as_deref().map_or_else(Naming::default, Naming::within);
+    let head = html! {
+        th scope="col" { "Volume" }
+        th scope="col" { "Backup" }
+        th scope="col" { "State" }
+        th scope="col" { "Created" }
+        th scope="col" { "Target" }
+        th.num scope="col" { "Uploaded" }
+        @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
+    };
+    let rows = html! {
+        @for backup in backups {
+            tr id={ "backup-" (backup.target) "-" (backup.uid) } {
+                td {
+                    @let name = naming.name(&backup.project, &backup.volume);
+                    @if volumes.contains_key(backup.volume_uid.as_str()) {
+                        a href=(url::volume(&backup.volume_uid)) { (name) }
+                    } @else {
+                        (name)
+                        @if !backup.foreign && matches!(sources.volumes, Reading::Fresh(_)) {
+                            " " span.tag { "deleted" }
+                        }
+                    }
+                }
+                td { (backup.display_name) }
+                td { (state(backup, if backup.foreign { sources.all.freshness() } else { freshness })) }
+                td { @if let Some(created) = &backup.create_time { (time(cx, created)) } }
+                td { (backup.target) }
+                td.num { (format_bytes(backup.stored_bytes)) }
+                @if cx.can_change() {
+                    td.num {
+                        @if backup.state() == BackupState::Complete {
+                            @let form = url::action("restore-backup", &[("backup", backup.name.as_str())]);
+                            (action_link(cx, "Restore", &form, ButtonStyle::Plain))
+                        }
+                    }
+                }
+            }
+        }
+    };
+    table("Backups, newest first", head, rows)
+}
+
+fn state(backup: &Backup, freshness: Freshness) -> Markup {
+    let tone = match backup.state() {
+        BackupState::Unspecified => Tone::Unknown,
+        BackupState::Pending if backup.error.is_empty() => Tone::Info,
+        BackupState::Pending => Tone::Warning,
+        BackupState::Complete => Tone::Good,
+        BackupState::Failed | BackupState::Damaged => Tone::Critical,
+    };
+    html! {
+        (badge(tone, &describe::backup::state(backup), freshness))
+        @if !backup.error.is_empty() { div.muted.backup-error { (prose(&backup.error)) } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use prost_types::Timestamp;
+
+    use super::*;
+
+    fn backup(volume: &str, seconds: i64) -> Backup {
+        Backup {
+            volume: volume.to_owned(),
+            create_time: Some(Timestamp { seconds, nanos: 0 }),
+            ..Backup::default()
+        }
+    }
+
+    fn fresh(backups: Vec<Backup>) -> Reading<ListBackupsResponse> {
+        Reading::Fresh(Arc::new(ListBackupsResponse { backups, ..ListBackupsResponse::default() }))
+    }
+
+    fn names(sources: &Sources<'_>, search: &str) -> Vec<String> {
+        Vec::from_iter(sources.matching(search).iter().map(|backup| backup.volume.clone()))
+    }
+
+    #[test]
+    fn own_backups_are_listed_while_a_target_does_not_answer() {
+        let own = fresh(vec![backup("db", 1)]);
+        let all = Reading::Unknown { reason: "timed out".to_owned() };
+        let sources = Sources { own: &own, all: &all, volumes: &Reading::Fresh(Arc::default()) };
+        assert_eq!(names(&sources, ""), ["db"]);
+        assert_eq!(sources.target_errors(), ["timed out"]);
+    }
+
+    #[test]
+    fn foreign_backups_are_merged_by_age_and_searched() {
+        let own = fresh(vec![backup("db", 1), backup("logs", 3)]);
+        let all = fresh(vec![backup("db", 1), Backup { foreign: true, ..backup("old-db", 2) }]);
+        let sources = Sources { own: &own, all: &all, volumes: &Reading::Fresh(Arc::default()) };
+        assert_eq!(names(&sources, ""), ["logs", "old-db", "db"]);
+        assert_eq!(names(&sources, "DB"), ["old-db", "db"]);
+    }
+}

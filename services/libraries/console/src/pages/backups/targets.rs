@@ -1,0 +1,100 @@
+//! The directories and buckets that store backups.
+
+use ashlar_client::describe::backup_target;
+use ashlar_proto::v1::BackupTarget;
+use maud::{Markup, html};
+
+use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
+use crate::view::{Tone, badge, card, command, empty_state, reading, table};
+
+pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Markup {
+    let body = reading(targets, "backup targets", |targets, freshness| {
+        if targets.is_empty() {
+            return no_targets(cx);
+        }
+        let head = html! {
+            th scope="col" { "Target" }
+            th scope="col" { "Location" }
+            th scope="col" { "Access" }
+            th scope="col" { "Encryption" }
+            th scope="col" { "Bandwidth limit" }
+            th scope="col" { "Verify interval" }
+        };
+        table("Backup targets", head, html! { @for target in targets { (row(target, freshness)) } })
+    });
+    html! { div id="targets" { (card("Targets", body)) } }
+}
+
+fn no_targets(cx: &Context) -> Markup {
+    if !cx.sees_cluster() {
+        let text = "Your project may not use any target yet. An administrator of the cluster can add one.";
+        return empty_state("No backup target", text, html! {});
+    }
+    let text = "Backups go to an S3 bucket, or to a directory that all nodes share. Create a key, keep a copy of it \
+                outside the cluster, and add a target.";
+    let commands = html! {
+        div.stack {
+            (command("openssl rand -hex 32 > backup.key"))
+            (command("ashlar backup target add offsite s3://BUCKET/ashlar --key-file backup.key"))
+        }
+    };
+    empty_state("No backup target", text, commands)
+}
+
+fn row(target: &BackupTarget, freshness: Freshness) -> Markup {
+    html! {
+        tr id={ "target-" (target.display_name) } {
+            td {
+                strong { (target.display_name) }
+                @if !target.projects.is_empty() { div.muted { "only for " (target.projects.join(", ")) } }
+            }
+            td.mono.device-path {
+                (without_secrets(&target.url))
+                @if !target.endpoint.is_empty() { div.muted { (without_secrets(&target.endpoint)) } }
+            }
+            td {
+                @let access = backup_target::access(target);
+                @if target.secrets_lost { (badge(Tone::Critical, access, freshness)) } @else { (access) }
+            }
+            td { @if target.key_id.is_empty() { "not encrypted" } @else { "encrypted" } }
+            td { (backup_target::bandwidth_limit(target)) }
+            td { (backup_target::verify_interval(target)) }
+        }
+    }
+}
+
+/// Drops the parts of a URL that can hold a password or a token. The path of a directory is returned as it is.
+fn without_secrets(location: &str) -> String {
+    if location.starts_with('/') {
+        return location.to_owned();
+    }
+    match url::Url::parse(location) {
+        Ok(url) if url.has_host() => {
+            format!("{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
+        }
+        _ => "invalid URL".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_in_urls_are_not_shown() {
+        let target = BackupTarget {
+            url: "s3://key:hunter2@backups/ashlar".to_owned(),
+            endpoint: "https://s3.example.com:9000/?token=hunter2#hunter2".to_owned(),
+            ..BackupTarget::default()
+        };
+        let text = row(&target, Freshness::Fresh).into_string();
+        assert!(!text.contains("hunter2"), "{text}");
+        assert!(
+            text.contains("s3://backups/ashlar") && text.contains("https://s3.example.com:9000"),
+            "{text}"
+        );
+        assert_eq!(without_secrets("key:hunter2@s3.example.com"), "invalid URL");
+        assert_eq!(without_secrets("/mnt/backups"), "/mnt/backups");
+    }
+}
