@@ -1,12 +1,15 @@
 //! Authorization of network requests. Clients are limited by their credential's role and project; cluster members can
 //! call all member services.
 
+use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use ashlar_control::ids::DiskId;
 use ashlar_control::state::{Credential, CredentialRole};
+use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
+use ashlar_proto::delegation::Delegation;
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
 use ashlar_workflows::scope::Scope;
@@ -20,6 +23,7 @@ use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
 use crate::audit::{set_principal, set_project};
+use crate::delegation::{self, Delegated};
 use crate::host_scope::HostCredential;
 use crate::project_slots::{ProjectSlots, Slot};
 use crate::roles::{self, Reach};
@@ -30,17 +34,35 @@ const WATCHERS_MAX: usize = 256;
 
 static WATCHERS: ProjectSlots = ProjectSlots::new(WATCHERS_MAX);
 
-/// A remote caller's certificate and method, kept so that long-running calls can be reauthorized.
+/// What a remote caller has presented, kept so that long-running calls can be reauthorized.
 #[derive(Debug, Clone)]
 struct RemoteCaller {
     /// The DER-encoded client certificate.
     certificate: Arc<[u8]>,
+    delegation: Option<Delegation>,
     /// The name of the credential whose role applies.
     name: String,
     /// The gRPC method path.
     path: Arc<str>,
-    /// The project to which the credential was limited when the call started.
+    /// The project to which the caller was limited when the call started.
     project: Option<String>,
+}
+
+/// The credential whose role and project apply to a call.
+struct Principal {
+    name: String,
+    credential: Credential,
+    /// The name of the console's credential, if the call is delegated.
+    via: Option<String>,
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.via {
+            Some(console) => write!(f, "credential:{} via {console}", self.name),
+            None => write!(f, "credential:{}", self.name),
+        }
+    }
 }
 
 /// Returns the DER-encoded certificate of a remote client.
@@ -78,37 +100,63 @@ impl WatchPermit {
     /// Checks that the caller is still authorized.
     ///
     /// # Errors
-    /// Fails if the credential has expired or was deleted.
+    /// Fails if a credential or the delegation has expired, or a credential was deleted.
     pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
-        let Some(RemoteCaller { certificate, path, project, .. }) = &self.caller else { return Ok(()) };
-        let (_, credential) = authenticate(plane, certificate).await?;
-        if credential.project != *project {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        let mut principal = authenticate(plane, &caller.certificate).await?;
+        if let Some(delegation) = &caller.delegation {
+            principal = authenticate_user(plane, &principal, delegation).await?;
+        }
+        if principal.credential.project != caller.project {
             return Err(Status::unavailable("the credential's project has changed; start the watch again"));
         }
-        authorize(&credential, path)
+        authorize(&principal, &caller.path)
     }
 }
 
-/// Returns the credential that has a client certificate, with its name.
+/// Returns the credential that has a client certificate.
 ///
 /// # Errors
 /// Fails if the credential is unknown or has expired.
-async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(String, Credential), Status> {
-    plane.credential(certificate).await?.ok_or_else(|| {
+async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<Principal, Status> {
+    let (name, credential) = plane.credential(certificate).await?.ok_or_else(|| {
         Reason::BadCredential.status(
             "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
         )
-    })
+    })?;
+    Ok(Principal { name, credential, via: None })
 }
 
-/// Checks that a credential may call the method at `path`.
+/// Returns the user for whom `console` acts.
 ///
 /// # Errors
-/// Fails if its role or project does not allow the method, or the method does not exist.
-fn authorize(credential: &Credential, path: &str) -> Result<(), Status> {
+/// Fails if the caller is not a console, the delegation is not valid, or the user may not use this console.
+async fn authenticate_user(
+    plane: &ControlPlane,
+    console: &Principal,
+    delegation: &Delegation,
+) -> Result<Principal, Status> {
+    if console.credential.role != CredentialRole::Console {
+        return Err(delegation::not_a_console());
+    }
+    // First, so that a forged delegation does not reveal whether its certificate is registered.
+    delegation::verify(delegation, SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms()))?;
+    let (name, user) = plane.credential(&delegation.terms().certificate).await?.ok_or_else(|| {
+        delegation::invalid("its credential has expired, was deleted or belongs to another cluster")
+    })?;
+    let credential = delegation::restrict(user, &console.credential)?;
+    Ok(Principal { name, credential, via: Some(console.name.clone()) })
+}
+
+/// Checks that a principal may call the method at `path`.
+///
+/// # Errors
+/// Fails if its role or project does not allow the method, a console may not call it, or it does not exist.
+fn authorize(principal: &Principal, path: &str) -> Result<(), Status> {
     let Some((name, reach, roles)) = roles::lookup(path) else {
         return Err(Status::unimplemented(format!("method {path} is not implemented in this version")));
     };
+    let credential = &principal.credential;
     let role = credential.role;
     if !roles.contains(&role) {
         return Err(Reason::NotAllowed.status(match role {
@@ -116,8 +164,14 @@ fn authorize(credential: &Credential, path: &str) -> Result<(), Status> {
                 "a host's credential can only attach and detach its volumes; run other commands on a node"
                     .to_owned()
             }
+            CredentialRole::Console => {
+                "a console's credential can only be used by `ashlar console`".to_owned()
+            }
             _ => format!("role {role} is not allowed to call this method"),
         }));
+    }
+    if principal.via.is_some() && !roles::is_delegable(name) {
+        return Err(delegation::refusal(&format!("call {name}")));
     }
     match (&credential.project, reach) {
         (Some(project), Reach::Cluster) => {
@@ -139,14 +193,20 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
     let certificate = certificates.as_ref().and_then(|all| all.first());
     let certificate =
         certificate.ok_or_else(|| Reason::BadCredential.status("client certificate required"))?;
-    let (name, credential) = authenticate(plane, certificate).await?;
-    set_principal(&request, || format!("credential:{name}"));
-    if let Some(project) = &credential.project {
+    let mut principal = authenticate(plane, certificate).await?;
+    let delegation = delegation::from_headers(request.headers());
+    let delegation = delegation.inspect_err(|_| set_principal(&request, || principal.to_string()))?;
+    if let Some(delegation) = &delegation {
+        let user = authenticate_user(plane, &principal, delegation).await;
+        principal = user.inspect_err(|_| set_principal(&request, || principal.to_string()))?;
+    }
+    set_principal(&request, || principal.to_string());
+    if let Some(project) = &principal.credential.project {
         set_project(&request, project);
     }
     let path: Arc<str> = request.uri().path().into();
-    authorize(&credential, &path)?;
-    let Credential { role, project, .. } = credential;
+    authorize(&principal, &path)?;
+    let Principal { name, credential: Credential { role, project, .. }, .. } = principal;
     let extensions = request.extensions_mut();
     // Some handlers apply further role-specific restrictions.
     extensions.insert(role);
@@ -156,7 +216,16 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
     if let Some(project) = &project {
         extensions.insert(ProjectLimit(project.clone()));
     }
-    extensions.insert(RemoteCaller { certificate: certificate.as_ref().into(), name, path, project });
+    if delegation.is_some() {
+        extensions.insert(Delegated);
+    }
+    extensions.insert(RemoteCaller {
+        certificate: certificate.as_ref().into(),
+        delegation,
+        name,
+        path,
+        project,
+    });
     Ok(request)
 }
 

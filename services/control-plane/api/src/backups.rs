@@ -10,6 +10,7 @@ use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
+use crate::delegation;
 use crate::policies::backup_schedules;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -119,6 +120,7 @@ impl BackupService for Api {
         &self,
         request: Request<v1::RestoreBackupRequest>,
     ) -> Reply<v1::RestoreBackupResponse> {
+        delegation::check_copy(&request, request.get_ref().volume.as_ref())?;
         let authority = self.authority(&request);
         let request = request.into_inner();
         let id = self

@@ -38,6 +38,7 @@ use uuid::Uuid;
 use crate::context::{Api, RequestOrigin};
 use crate::convert::{timestamp, to_status};
 use crate::default_pools::{Deployment, default_pool};
+use crate::delegation;
 use crate::device_format::{blocking, check_lanes, prepare_device};
 use crate::overwrite_policy::{Caller, OverwritePolicy};
 
@@ -322,6 +323,9 @@ impl DeviceService for Api {
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
         self.check_caller(request.metadata()).await?;
+        if delegation::is_delegated(&request) && request.get_ref().force {
+            return Err(delegation::refusal("format a disk that is not blank"));
+        }
         let is_local = request.extensions().get::<UdsConnectInfo>().is_some();
         let caller = if is_local { Caller::Socket } else { Caller::Network };
         let device = Some(self.add_on_any_node(request.into_inner(), caller).await?);

@@ -53,6 +53,7 @@ mod context;
 mod convert;
 mod credentials;
 mod default_pools;
+mod delegation;
 mod device_format;
 mod device_probes;
 mod devices;

@@ -163,6 +163,35 @@ pub const METHODS: &[Method] = &[
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Project, &[Admin, Viewer]),
 ];
 
+/// What a console may call for an administrator, besides the methods of viewers. None of these creates a credential,
+/// returns a key or the data of a volume, or sends data to a new place.
+///
+/// The handlers add restrictions: a console may update only a volume's size, may not purge a volume or format a disk that
+/// is not blank, and its copies keep their source's protection and admit no hosts.
+const DELEGATED_CHANGES: &[&str] = &[
+    "BackupService/CreateBackup",
+    "BackupService/RestoreBackup",
+    "DeviceService/AddDevice",
+    "DeviceService/RemoveDevice",
+    "DeviceService/ScanDisks",
+    "NodeService/DrainNode",
+    "NodeService/EndMaintenance",
+    "NodeService/StartMaintenance",
+    "NodeService/UncordonNode",
+    "SnapshotService/CreateSnapshot",
+    "TrashService/UndeleteVolume",
+    "VolumeService/CloneVolume",
+    "VolumeService/CreateVolume",
+    "VolumeService/DeleteVolume",
+    "VolumeService/RevertVolume",
+    "VolumeService/UpdateVolume",
+];
+
+/// Returns whether a console may call a method for a user who may call it.
+pub fn is_delegable(name: &str) -> bool {
+    DELEGATED_CHANGES.contains(&name) || lookup(name).is_some_and(|(_, _, roles)| roles.contains(&Viewer))
+}
+
 /// Returns the method at a gRPC path, or `None` if it is unknown.
 pub fn lookup(path: &str) -> Option<Method> {
     let method = path.strip_prefix(PACKAGE).unwrap_or(path);

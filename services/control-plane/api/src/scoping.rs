@@ -12,6 +12,7 @@ use ashlar_control::state::{
     Authority, CredentialRole, KUBERNETES_PROJECT, State as ClusterState, is_project_name,
 };
 use ashlar_control_server::ControlPlane;
+use ashlar_proto::delegation::DELEGATION_HEADER;
 use ashlar_proto::project::PROJECT_HEADER;
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::scope::Scope;
@@ -27,6 +28,7 @@ use tonic::service::Routes;
 
 use crate::audit::set_project;
 use crate::context::Api;
+use crate::delegation::{Delegated, is_delegated, not_a_console};
 use crate::roles::{self, Reach};
 
 /// The project to which the caller's credential is limited. A request has this extension if, and only if, there is one.
@@ -34,6 +36,11 @@ use crate::roles::{self, Reach};
 pub(crate) struct ProjectLimit(pub(crate) String);
 
 fn scope_of(request: &Request) -> Result<Scope, Status> {
+    // A node's socket verifies no delegations. Ignoring one would give any visitor of a console full access.
+    if request.headers().contains_key(DELEGATION_HEADER) && request.extensions().get::<Delegated>().is_none()
+    {
+        return Err(not_a_console());
+    }
     let header = request.headers().get(PROJECT_HEADER).map(|value| String::from_utf8_lossy(value.as_bytes()));
     let selected = header.filter(|name| !name.is_empty());
     if let Some(name) = &selected
@@ -100,6 +107,9 @@ pub(crate) fn with_scope(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
 impl Api {
     /// Returns the protection that the caller can waive for a copy (CONTROL C70).
     pub(crate) fn authority<T>(&self, request: &tonic::Request<T>) -> Authority {
+        if is_delegated(request) {
+            return Authority::None;
+        }
         // Callers on the local socket have no role.
         match request.extensions().get::<CredentialRole>() {
             None | Some(CredentialRole::Admin) if self.scope.limit().is_some() => Authority::Project,

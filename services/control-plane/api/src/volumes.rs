@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
+use crate::delegation;
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys};
 use crate::operations::{
     accept_operation_name, flatten_operation_name, revert_operation_name, scrub_operation_name,
@@ -164,6 +165,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CloneVolumeRequest>,
     ) -> Result<Response<CloneVolumeResponse>, Status> {
+        delegation::check_copy(&request, request.get_ref().volume.as_ref())?;
         let authority = self.authority(&request);
         let api = self.clone();
         let request = request.into_inner();
@@ -255,9 +257,13 @@ impl VolumeService for Api {
         request: Request<UpdateVolumeRequest>,
     ) -> Result<Response<UpdateVolumeResponse>, Status> {
         let role = request.extensions().get().copied();
+        let is_delegated = delegation::is_delegated(&request);
         let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
         let volume = volume.unwrap_or_default();
         let mask = update_mask.unwrap_or_default();
+        if is_delegated && mask.paths != ["size_bytes"] {
+            return Err(delegation::refusal("update other fields than size_bytes"));
+        }
         let is_csi_field =
             |path: &String| path.split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field));
         if role == Some(CredentialRole::CsiController) && !mask.paths.iter().all(is_csi_field) {
@@ -440,6 +446,9 @@ impl VolumeService for Api {
         let role = request.extensions().get::<CredentialRole>().copied();
         if role == Some(CredentialRole::CsiController) && request.get_ref().purge {
             return Err(Reason::NotAllowed.status("this credential's role cannot purge volumes"));
+        }
+        if delegation::is_delegated(&request) && request.get_ref().purge {
+            return Err(delegation::refusal("purge volumes"));
         }
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
         let DeleteVolumeRequest { force, purge, .. } = request.into_inner();
