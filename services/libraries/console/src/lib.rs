@@ -3,9 +3,14 @@
 //! Imports point one way: `http` -> `pages`, `actions`, `login` -> `view`, `context` -> `cluster`.
 
 mod actions;
+mod assets;
 mod cluster;
 mod context;
 mod http;
 mod login;
 mod pages;
 mod view;
+
+pub use self::http::{
+    Access, Config, Console, PORT_DEFAULT, PublicUrl, StartError, Tls, TlsError, TlsFiles, UrlError,
+};
