@@ -161,6 +161,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-backup",
             "ashlar-volume",
             "ashlar-client",
+            "ashlar-console",
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-io",

@@ -4,6 +4,7 @@ mod attachments;
 mod backup;
 mod cluster;
 mod completion;
+mod console;
 mod context;
 mod credential;
 mod device;
@@ -67,6 +68,8 @@ struct Cli {
 enum Command {
     /// Show health, capacity, nodes, volumes, I/O and running operations
     Status(watch::ListArgs),
+    /// Serve the web console, and print a link to it
+    Console(Box<console::ConsoleArgs>),
     /// Benchmark an NVMe/TCP namespace
     Perf(Box<perf::PerfArgs>),
     /// Discover and inspect NVMe/TCP targets
@@ -162,7 +165,10 @@ fn print_version(format: Format) -> Outcome {
 }
 
 fn run(cli: &Cli) -> Outcome {
-    let _exporter = telemetry::start();
+    let _exporter = match &cli.command {
+        Command::Console(args) if args.is_server() => None,
+        _ => telemetry::start(),
+    };
     let format = cli.output.install();
     // Completion takes the project from the words that it completes.
     if !matches!(cli.command, Command::Complete(_)) {
@@ -170,6 +176,7 @@ fn run(cli: &Cli) -> Outcome {
     }
     match &cli.command {
         Command::Status(args) => status::run(args, format),
+        Command::Console(args) => console::run(args, format),
         Command::Perf(args) => perf::run(args, format),
         Command::Nvme(command) => nvme::run(command, format),
         Command::Io(command) => io::run(command, format),

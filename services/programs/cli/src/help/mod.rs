@@ -23,7 +23,7 @@ struct Section {
 const SECTIONS: [Section; 5] = [
     Section {
         heading: "Everyday commands",
-        commands: &["status", "volume", "snapshot", "backup", "trash", "top", "events"],
+        commands: &["status", "volume", "snapshot", "backup", "trash", "top", "events", "console"],
     },
     Section {
         heading: "Cluster commands",
