@@ -3,6 +3,8 @@
 //! Each node is a separate process. Its configuration, device file and log persist in a directory between runs. While
 //! the cluster runs, `node-N/pid` holds the process ID of node N.
 
+mod console;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -29,6 +31,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use self::console::ConsoleProcess;
 use crate::platform::devices;
 use crate::signals::Signals;
 use crate::state_directory::{DirectoryError, StateDirectory};
@@ -389,10 +392,14 @@ pub async fn run(args: &DevArgs, print: impl Fn(&str)) -> Result<(), DevError> {
     for number in 1..=args.nodes {
         nodes.push(NodeProcess::start(args, number, device_bytes).await?);
     }
+    let mut console = None;
     let outcome = tokio::select! {
-        outcome = supervise(args, &mut nodes, device_bytes, space, print) => outcome,
+        outcome = supervise(args, &mut nodes, &mut console, device_bytes, space, print) => outcome,
         () = signals.stop() => Ok(()),
     };
+    if let Some(console) = console {
+        console.stop().await;
+    }
     stop(&mut nodes).await;
     drop(lock);
     outcome
@@ -401,6 +408,7 @@ pub async fn run(args: &DevArgs, print: impl Fn(&str)) -> Result<(), DevError> {
 async fn supervise(
     args: &DevArgs,
     nodes: &mut [NodeProcess],
+    console: &mut Option<ConsoleProcess>,
     device_bytes: u64,
     space: DiskSpace,
     print: impl Fn(&str),
@@ -413,11 +421,18 @@ async fn supervise(
     let sizes = nodes.iter().filter_map(|node| Some(fs::metadata(node.directory.join("device")).ok()?.len()));
     let sizes: Vec<String> =
         sizes.collect::<BTreeSet<u64>>().into_iter().map(|size| Size(size).to_string()).collect();
+    let console_line = match ConsoleProcess::start(&socket, args.directory.join("console.log")).await {
+        Ok(process) => {
+            let link = &console.insert(process).login_link;
+            format!("Web console: {link}\nThe link works once. For another, run `ashlar console`.")
+        }
+        Err(error) => format!("The web console is not running: {error}"),
+    };
     // Usable capacity is somewhat less than the device size.
     let volume_gib = (device_bytes >> 30).saturating_sub(1).clamp(1, 10);
     print(&format!(
         "{} nodes are running, each with a {} device. Press Ctrl-C to stop; data is kept. A killed node \
-         restarts after {} s.\n{}Logs: {logs}/node-N/log\n\
+         restarts after {} s.\n{}Logs: {logs}/node-N/log\n{console_line}\n\
          In another shell:\n\nexport ASHLAR_API={}\nashlar node list\nashlar \
          volume create db --size {volume_gib}G --replicas {} --allow-any-host\nashlar volume connect db\n",
         nodes.len(),
