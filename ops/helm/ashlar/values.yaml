@@ -105,6 +105,22 @@ fencing:
   # How long Kubernetes must have reported the node as unreachable.
   after: 1m
 
+# The web console. Users log in with `ashlar console login URL` and their own credentials. Its pod follows the
+# `controller` values. Enabling or disabling it restarts the storage pods, one at a time.
+console:
+  enabled: false
+  # The URLs that users open, such as that of your Ingress, which must connect to the Service with HTTPS. The default is
+  # for `kubectl port-forward service/ashlar-console 4480:443`.
+  urls: ['https://localhost:4480']
+  # TLS Secret with a certificate for those URLs. By default, the pod logs the fingerprint of a self-signed one.
+  tlsSecret: ''
+  # Secret that holds a console credential under the key console.json. The storage pods create it, if any run.
+  secret: ashlar-console
+  serviceType: ClusterIP
+  # Use '[::]' if pods have IPv6 addresses.
+  listenAddress: 0.0.0.0
+  resources: { requests: { cpu: 10m, memory: 64Mi } }
+
 # Topology keys for placing a volume near its first pod: any of region, zone and node. The first two require
 # Kubernetes 1.35 or newer, the topology.kubernetes.io/* labels on every Kubernetes node, and matching labels on external
 # storage nodes. Classes with `locality: strict` need node, which requires node names of at most 63 characters.

@@ -79,6 +79,7 @@ test('storage values that would break the pods are rejected', () => {
   refused('storage.network=eth1', /does not match pattern/);
   refused('storage.seeds={$(reboot):1}', /does not match pattern/);
   refused('storage.devices={/dev/a},node.secret=ashlar-admin', /must differ/);
+  refused('storage.devices={/dev/a},console.enabled=true,console.secret=ashlar-admin', /must differ/);
 });
 
 test('storage nodes are selected by a label that kubelets cannot set', () => {

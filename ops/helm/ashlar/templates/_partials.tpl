@@ -31,6 +31,12 @@ app.kubernetes.io/component: {{ . }}
 {{ if or .Values.storage.devices .Values.storage.nodeDevices }}true{{ end }}
 {{- end }}
 
+{{- /* The names of the Secrets that the storage pods maintain, as a JSON list. Argument: the root context */}}
+{{- define "ashlar.credentialSecrets" -}}
+{{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
+{{- .Values.console.enabled | ternary (append $secrets .Values.console.secret) $secrets | toJson }}
+{{- end }}
+
 {{- /* Labels as arguments of `kubectl label`. Argument: a map */}}
 {{- define "ashlar.labelArguments" -}}
 {{ range $key, $value := . }} {{ $key }}={{ $value }}{{ end }}

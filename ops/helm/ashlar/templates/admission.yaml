@@ -89,7 +89,7 @@ spec:
     # Other Secrets could request the token of a service account, or forge a revision of the Helm release.
     - expression: >-
         variables.kind != 'Secret' || variables.object.type == 'Opaque' &&
-        variables.object.metadata.name in {{ list "ashlar-admin" .Values.controller.secret .Values.node.secret | toJson }}
+        variables.object.metadata.name in {{ include "ashlar.credentialSecrets" . }}
       message: Ashlar's storage pods may only create the Secrets with Ashlar's credentials
     - expression: >-
         variables.kind in ['ConfigMap', 'Secret'] ||

@@ -3,8 +3,9 @@
 {{- if include "ashlar.hasStorage" . }}
 {{- $selector := .Values.storage.nodeSelector }}
 
-{{- if ne (list "ashlar-admin" .Values.controller.secret .Values.node.secret | uniq | len) 3 }}
-{{- fail "controller.secret and node.secret must differ from each other and from ashlar-admin" }}
+{{- $secrets := include "ashlar.credentialSecrets" . | fromJsonArray }}
+{{- if ne (uniq $secrets | len) (len $secrets) }}
+{{- fail "controller.secret, node.secret and console.secret must differ from each other and from ashlar-admin" }}
 {{- end }}
 
 {{- $isProtected := false }}

@@ -1,6 +1,6 @@
 {{- /* The storage nodes. See docs/design/decisions/0041-kubernetes-bootstrap.md. */}}
 {{- if include "ashlar.hasStorage" . }}
-{{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
+{{- $secrets := include "ashlar.credentialSecrets" . | fromJsonArray }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -167,6 +167,9 @@ spec:
             - --admin-secret={{ index $secrets 0 }}
             - --controller-secret={{ index $secrets 1 }}
             - --node-secret={{ index $secrets 2 }}
+            {{- if .Values.console.enabled }}
+            - --console-secret={{ index $secrets 3 }}
+            {{- end }}
             - --project={{ .Values.storage.project | default "kubernetes" }}
             - --status-file=/run/ashlar/status
             - --timeout=30s

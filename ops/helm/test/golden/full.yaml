@@ -1,4 +1,20 @@
 ---
+# Source: ashlar/templates/console.yaml
+# Has no permissions: the console does not use the Kubernetes API.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: ashlar-console
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: console
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+
+---
 # Source: ashlar/templates/fencing.yaml
 apiVersion: v1
 kind: ServiceAccount
@@ -348,7 +364,7 @@ rules:
     verbs: [get, update]
   - apiGroups: ['']
     resources: [secrets]
-    resourceNames: ["ashlar-admin","controller-credential","node-credential"]
+    resourceNames: ["ashlar-admin","controller-credential","node-credential","ashlar-console"]
     verbs: [get, update]
   # The drain guards. The admission policy allows no other pods.
   - apiGroups: ['']
@@ -397,6 +413,26 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
 
+---
+# Source: ashlar/templates/console.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: ashlar-console
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: console
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  type: ClusterIP
+  selector:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: console
+  ports: [{ name: https, port: 443, targetPort: https, appProtocol: https }]
 ---
 # Source: ashlar/templates/snapshotmetadata.yaml
 apiVersion: v1
@@ -731,6 +767,7 @@ spec:
             - --admin-secret=ashlar-admin
             - --controller-secret=controller-credential
             - --node-secret=node-credential
+            - --console-secret=ashlar-console
             - --project=kubernetes
             - --status-file=/run/ashlar/status
             - --timeout=30s
@@ -760,6 +797,90 @@ spec:
           hostPath: { path: /dev }
         - name: keyring
           secret: { secretName: master-keys, optional: true, defaultMode: 256 }
+---
+# Source: ashlar/templates/console.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ashlar-console
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: console
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  # Sessions, and the list of used login links, are in the memory of one pod.
+  replicas: 1
+  strategy: { type: Recreate }
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: ashlar
+      app.kubernetes.io/component: console
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: console
+    spec:
+      serviceAccountName: ashlar-console
+      automountServiceAccountToken: false
+      priorityClassName: system-cluster-critical
+      imagePullSecrets:
+        - name: registry
+      # All containers run as the same user, because only its owner can use the CSI socket.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: { type: RuntimeDefault }
+      nodeSelector:
+        node-role.kubernetes.io/control-plane: ""
+      tolerations:
+        - effect: NoSchedule
+          key: node-role.kubernetes.io/control-plane
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: ashlar
+              app.kubernetes.io/component: console
+      containers:
+        - name: console
+          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          command: [ashlar, console]
+          args:
+            - --api=/etc/ashlar/console.json
+            - "--listen=[::]:4480"
+            - "--url=https://ashlar.example"
+            - --tls-certificate=/run/tls/tls.crt
+            - --tls-key=/run/tls/tls.key
+          ports: [{ name: https, containerPort: 4480 }]
+          # The probe does not depend on the Ashlar cluster, because the console is needed most during an outage.
+          readinessProbe:
+            httpGet: { path: /healthz, port: https, scheme: HTTPS }
+            timeoutSeconds: 10
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources:
+            requests:
+              cpu: 10m
+              memory: 64Mi
+          volumeMounts:
+            - { name: credential, mountPath: /etc/ashlar, readOnly: true }
+            - { name: tls, mountPath: /run/tls, readOnly: true }
+      volumes:
+        - name: credential
+          secret: { secretName: ashlar-console }
+        - name: tls
+          secret: { secretName: console-certificate }
 ---
 # Source: ashlar/templates/controller.yaml
 apiVersion: apps/v1
@@ -1344,7 +1465,7 @@ spec:
     # Other Secrets could request the token of a service account, or forge a revision of the Helm release.
     - expression: >-
         variables.kind != 'Secret' || variables.object.type == 'Opaque' &&
-        variables.object.metadata.name in ["ashlar-admin","controller-credential","node-credential"]
+        variables.object.metadata.name in ["ashlar-admin","controller-credential","node-credential","ashlar-console"]
       message: Ashlar's storage pods may only create the Secrets with Ashlar's credentials
     - expression: >-
         variables.kind in ['ConfigMap', 'Secret'] ||

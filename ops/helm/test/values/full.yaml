@@ -29,6 +29,7 @@ node:
   nodeSelector: { storage: 'true' }
   tolerations: []
 fencing: { enabled: true, after: 5m }
+console: { enabled: true, urls: ['https://ashlar.example'], tlsSecret: console-certificate, listenAddress: '[::]' }
 topology: [region, zone]
 storageClasses:
   - name: scratch

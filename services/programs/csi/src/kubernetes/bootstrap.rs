@@ -76,6 +76,9 @@ pub(crate) struct BootstrapArgs {
     /// Secret for the credential of the CSI node plugin
     #[arg(long, value_name = "NAME")]
     node_secret: String,
+    /// Secret for the credential of the web console
+    #[arg(long, value_name = "NAME")]
+    console_secret: Option<String>,
     /// Project to which the credentials of both plugins are limited
     #[arg(long, value_name = "NAME")]
     project: String,
@@ -131,13 +134,17 @@ impl BootstrapArgs {
         CredentialSecret { name: &self.admin_secret, role: Role::Admin, project: None }
     }
 
-    fn secrets(&self) -> [CredentialSecret<'_>; 3] {
+    fn secrets(&self) -> Vec<CredentialSecret<'_>> {
         let project = Some(self.project.as_str());
-        [
+        let mut secrets = vec![
             self.admin_secret(),
             CredentialSecret { name: &self.controller_secret, role: Role::CsiController, project },
             CredentialSecret { name: &self.node_secret, role: Role::CsiNode, project },
-        ]
+        ];
+        if let Some(name) = &self.console_secret {
+            secrets.push(CredentialSecret { name, role: Role::Console, project: None });
+        }
+        secrets
     }
 
     /// Runs one pass. Returns why the pod is not ready, if it is not.

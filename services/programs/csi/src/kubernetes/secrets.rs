@@ -53,7 +53,11 @@ enum Step {
 
 impl CredentialSecret<'_> {
     fn key(self) -> &'static str {
-        if self.role == Role::Admin { "admin.json" } else { "csi.json" }
+        match self.role {
+            Role::Admin => "admin.json",
+            Role::Console => "console.json",
+            _ => "csi.json",
+        }
     }
 
     /// Returns the prefix of the names of all credentials that are issued for this Secret.
