@@ -228,24 +228,45 @@ impl Query for Backups {
     const PACE: Pace = Pace { interval: Duration::from_secs(10), patience: SLOW_PATIENCE };
 
     async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let mut client = BackupServiceClient::new(channel);
-        let mut request =
+        let request =
             v1::ListBackupsRequest { volume: self.volume.unwrap_or_default(), ..Default::default() };
-        let mut all = v1::ListBackupsResponse::default();
-        for _ in 0..PAGES_MAX {
-            let page = client.list_backups(request.clone()).await?.into_inner();
-            all.backups.extend(page.backups);
-            all.target_errors.extend(page.target_errors);
-            all.next_page_token.clone_from(&page.next_page_token);
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break;
-            }
-        }
-        all.target_errors.sort();
-        all.target_errors.dedup();
-        Ok(Basis::Observation.of(all))
+        list_backups(channel, request).await
     }
+}
+
+/// The backups that this cluster has made of all volumes. Unlike [`Backups`], it contacts no target.
+#[derive(Debug, Clone)]
+pub(crate) struct OwnBackups;
+
+impl Query for OwnBackups {
+    type Output = v1::ListBackupsResponse;
+
+    const PACE: Pace = Pace { patience: SLOW_PATIENCE, ..SETTLED };
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        list_backups(channel, v1::ListBackupsRequest { skip_foreign: true, ..Default::default() }).await
+    }
+}
+
+async fn list_backups(
+    channel: Channel,
+    mut request: v1::ListBackupsRequest,
+) -> Fetched<v1::ListBackupsResponse> {
+    let mut client = BackupServiceClient::new(channel);
+    let mut all = v1::ListBackupsResponse::default();
+    for _ in 0..PAGES_MAX {
+        let page = client.list_backups(request.clone()).await?.into_inner();
+        all.backups.extend(page.backups);
+        all.target_errors.extend(page.target_errors);
+        all.next_page_token.clone_from(&page.next_page_token);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    all.target_errors.sort();
+    all.target_errors.dedup();
+    Ok(Basis::Observation.of(all))
 }
 
 #[derive(Debug, Clone)]

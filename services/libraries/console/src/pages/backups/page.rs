@@ -1,6 +1,6 @@
 //! The handler of `/backups`, and the figures at its top.
 
-use ashlar_client::units::{format_bytes, format_count};
+use ashlar_client::units::format_count;
 use ashlar_proto::v1::{BackupState, ListBackupsResponse, ListPoliciesResponse};
 use axum::extract::Query;
 use axum::response::Response;
@@ -50,36 +50,34 @@ pub(super) async fn show(cx: Context, Query(parameters): Query<Parameters>) -> R
     Page::new(Section::Backups, "Backups", body).render(&cx).await
 }
 
-/// A figure such as "0 failed" reads as good news, so it is shown only while it is current.
-fn figure<T>(label: &str, reading: &Reading<T>, detail: &str, value: impl FnOnce(&T) -> String) -> Markup {
-    match reading {
-        Reading::Fresh(current) => stat(label, &value(current), html! { (detail) }),
-        _ => stat(label, "unknown", html! { (detail) }),
-    }
+fn figure(label: &str, count: Option<usize>, detail: &str) -> Markup {
+    let value = count.map_or_else(|| "Unknown".to_owned(), |count| format_count(count as u64));
+    stat(label, &value, html! { (detail) })
 }
 
+/// A figure such as "0 failed" reads as good news, so it is shown only while it is current and complete.
 fn figures(policies: &Reading<ListPoliciesResponse>, own: &Reading<ListBackupsResponse>) -> Markup {
-    let unprotected = figure("Unprotected volumes", policies, "not backed up by any policy", |all| {
-        format_count(all.volumes_without_backups.into())
-    });
-    let behind = figure("Policies behind", policies, "late, or unable to run", |all| {
-        format_count(all.policies.iter().filter(|policy| policy.behind_count > 0).count() as u64)
-    });
-    let count = |all: &ListBackupsResponse, states: &[BackupState]| {
-        format_count(all.backups.iter().filter(|backup| states.contains(&backup.state())).count() as u64)
+    let policies = match policies {
+        Reading::Fresh(policies) => Some(policies),
+        _ => None,
     };
-    let uploaded_bytes =
-        own.value().into_iter().flat_map(|all| &all.backups).map(|backup| backup.stored_bytes);
-    let detail = match own {
-        Reading::Fresh(_) => {
-            format!("{} uploaded", format_bytes(uploaded_bytes.fold(0, u64::saturating_add)))
-        }
-        _ => "made by this cluster".to_owned(),
+    let unprotected = policies.map(|all| all.volumes_without_backups as usize);
+    let unprotected = figure("Unprotected volumes", unprotected, "not backed up by any policy");
+    let behind = policies.map(|all| all.policies.iter().filter(|policy| policy.behind_count > 0).count());
+    let behind = figure("Policies behind", behind, "late, or unable to run");
+    let backups = match own {
+        Reading::Fresh(own) if !recent::is_truncated(own) => Some(&own.backups),
+        _ => None,
     };
-    let complete = figure("Complete backups", own, &detail, |all| count(all, &[BackupState::Complete]));
-    let broken = figure("Failed backups", own, "failed or damaged", |all| {
-        count(all, &[BackupState::Failed, BackupState::Damaged])
-    });
+    let count = |states: &[BackupState]| {
+        Some(backups?.iter().filter(|backup| states.contains(&backup.state())).count())
+    };
+    let complete = figure("Complete backups", count(&[BackupState::Complete]), "made by this cluster");
+    let broken = figure(
+        "Failed backups",
+        count(&[BackupState::Failed, BackupState::Damaged]),
+        "including damaged ones",
+    );
     html! { div.grid-4 { (unprotected) (behind) (complete) (broken) } }
 }
 
@@ -95,6 +93,6 @@ mod tests {
         let policies =
             Reading::Stale { value: Arc::default(), as_of: UNIX_EPOCH, reason: "no quorum".to_owned() };
         let text = figures(&policies, &Reading::Unknown { reason: "no quorum".to_owned() }).into_string();
-        assert_eq!(text.matches(">unknown<").count(), 4, "{text}");
+        assert_eq!(text.matches(">Unknown<").count(), 4, "{text}");
     }
 }

@@ -8,7 +8,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Backup, BackupState, BackupTarget, ListPoliciesResponse, Policy};
 use maud::{Markup, html};
 
-use super::recent::{Sources, age_key};
+use super::recent::{Sources, age_key, is_truncated};
 use super::rows::Rows;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
@@ -114,7 +114,8 @@ pub(super) fn unprotected(
             return html! { p.muted { "No writable volume lacks a backup policy or schedule." } };
         }
         let volumes = sources.volumes_by_uid();
-        let newest = sources.own.value().map(|own| newest_complete(&own.backups));
+        let newest =
+            sources.own.value().filter(|own| !is_truncated(own)).map(|own| newest_complete(&own.backups));
         let target = writable_target(targets);
         let can_back_up = cx.can_change() && target.is_some();
         let head = html! {

@@ -20,6 +20,9 @@ use crate::view::{
 /// Each damaged manifest can add an error of its own.
 const TARGET_ERRORS_MAX: usize = 5;
 
+const TRUNCATED: &str = "There are too many backups to read them all, so this page leaves out some volumes. \
+                         `ashlar backup list VOLUME` lists those of any volume.";
+
 pub(super) struct Sources<'a> {
     /// The backups of this cluster, which needs no target to list them.
     pub(super) own: &'a Reading<ListBackupsResponse>,
@@ -63,6 +66,10 @@ impl<'a> Sources<'a> {
     }
 }
 
+pub(super) fn is_truncated(list: &ListBackupsResponse) -> bool {
+    !list.next_page_token.is_empty()
+}
+
 /// Orders the newest backup first.
 pub(super) fn age_key(backup: &Backup) -> Reverse<Option<(i64, i32)>> {
     Reverse(backup.create_time.map(|time| (time.seconds, time.nanos)))
@@ -70,9 +77,12 @@ pub(super) fn age_key(backup: &Backup) -> Reverse<Option<(i64, i32)>> {
 
 pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: Rows) -> Markup {
     let rows = if search.is_empty() { rows } else { rows.expanded() };
-    let body = reading(sources.own, "backups", |_, freshness| {
+    let body = reading(sources.own, "backups", |own, freshness| {
         let found = sources.matching(search);
         html! {
+            @if is_truncated(own) || sources.all.value().is_some_and(is_truncated) {
+                (callout(Tone::Warning, prose(TRUNCATED)))
+            }
             @for error in sources.target_errors().into_iter().take(TARGET_ERRORS_MAX) {
                 (callout(Tone::Unknown, html! { "Backups of other clusters may be missing: " (prose(error)) }))
             }

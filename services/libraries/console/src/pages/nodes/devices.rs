@@ -175,7 +175,7 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
                 (table("Blank disks", head, rows))
                 (omitted(disks.len()))
             } @else if unscanned.is_empty() {
-                @let text = "A new disk appears here once it is plugged in. This command shows why the others \
+                @let text = "A new disk appears here within a minute. This command shows why the others \
                              cannot be added.";
                 (empty_state("No blank disks", text, command("ashlar device scan --all")))
             }
