@@ -118,6 +118,7 @@ fn authorization_matches_the_role_table() {
         (Role::Viewer, CredentialRole::Viewer),
         (Role::CsiController, CredentialRole::CsiController),
         (Role::CsiNode, CredentialRole::CsiNode),
+        (Role::Console, CredentialRole::Console),
     ] {
         let file = create(&member, &role.to_string(), api_role);
         with_credential(&file, async |channel| {

@@ -1,5 +1,6 @@
 //! Every method with every role, inside and outside the project of the credential (CONTROL C69).
 
+mod delegation;
 mod requests;
 mod tenant;
 
@@ -64,8 +65,13 @@ impl Fixture {
 
     /// Creates a credential that is limited to `project`. That of a host is for the volume `host_volume`.
     fn limited(&self, project: &str, role: Role, host_volume: &str) -> Caller {
+        caller(&self.runtime, self.credential(&format!("{project}-{role}"), project, role, host_volume))
+    }
+
+    /// Creates a credential and returns its file. An empty `project` does not limit it.
+    fn credential(&self, name: &str, project: &str, role: Role, host_volume: &str) -> PathBuf {
         let mut request = CreateCredentialRequest {
-            display_name: format!("{project}-{role}"),
+            display_name: name.to_owned(),
             project: project.to_owned(),
             ..Default::default()
         };
@@ -81,7 +87,7 @@ impl Fixture {
             request.host_nqn = CLIENT_NQN.to_owned();
             request.volumes = vec![format!("volumes/{host_volume}")];
         }
-        caller(&self.runtime, register(&self.member, request))
+        register(&self.member, request)
     }
 }
 
@@ -169,8 +175,17 @@ fn every_method_with_every_role_stays_within_its_project() {
     let others = [violet, default];
     let inventories = || others.each_ref().map(|other| runtime.block_on(other.inventory(administrator)));
     let before = inventories();
+    // The limit of the user applies, and so does that of the console.
+    for (name, console_project, user_project) in [("a", "", "red"), ("b", "red", "")] {
+        let console = fixture.credential(&format!("console-{name}"), console_project, Role::Console, "");
+        let user = fixture.credential(&format!("user-{name}"), user_project, Role::Viewer, "");
+        let caller = fixture.delegated(&console, &user);
+        runtime.block_on(check_inside(&caller, Role::Viewer, &red, &others));
+        runtime.block_on(check_outside(&caller, Role::Viewer, &others));
+    }
     // The last two roles delete their objects.
     for (role, own) in [
+        (Role::Console, &red),
         (Role::Viewer, &red),
         (Role::CsiNode, &red),
         (Role::Host, &red),
@@ -182,6 +197,10 @@ fn every_method_with_every_role_stays_within_its_project() {
         runtime.block_on(check_outside(&caller, role, &others));
         assert_eq!(inventories(), before, "{role} has changed another project");
     }
+    let console = fixture.credential("console-c", "red", Role::Console, "");
+    let caller = fixture.delegated(&console, &fixture.credential("user-c", "", Role::Admin, ""));
+    runtime.block_on(check_outside(&caller, Role::Admin, &others));
+    assert_eq!(inventories(), before, "a console has changed another project");
 }
 
 #[test]

@@ -53,6 +53,7 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("HostService/DeleteHost", r#"{"host_nqn": "$host"}"#),
     ("VolumeService/GrantHost", r#"{"name": "volumes/$db", "host_nqn": "nqn.2026-01.test:other"}"#),
     ("VolumeService/RevokeHost", r#"{"name": "volumes/$db", "host_nqn": "$guest"}"#),
+    ("CredentialService/GetCaller", "{}"),
     ("CredentialService/ListCredentials", "{}"),
     ("CredentialService/CreateCredential",
         r#"{"display_name": "new", "role": "CREDENTIAL_ROLE_ADMIN", "project": "$project"}"#),
