@@ -37,9 +37,11 @@ impl Drop for Dev {
 
 /// Starts the cluster and waits for the usage hints.
 fn start(dir: &Path) -> Dev {
+    let cli = ashlar_tests::built::binary("ashlar").expect("build ashlar");
     let process = Command::new(env!("CARGO_BIN_EXE_ashlard"))
         .args(["dev", "--nodes", "2", "--directory"])
         .arg(dir)
+        .env("PATH", cli.parent().expect("the binary is in a directory"))
         .stdout(Stdio::piped())
         .spawn()
         .expect("run ashlard");
@@ -51,7 +53,17 @@ fn start(dir: &Path) -> Dev {
         lines.first().is_some_and(|line| line.starts_with("2 nodes are running, each with a")),
         "{lines:?}"
     );
+    assert!(lines.iter().any(|line| line.starts_with("Web console: http://127.0.0.1:")), "{lines:?}");
+    assert!(is_console_running(dir));
     dev
+}
+
+fn is_console_running(dir: &Path) -> bool {
+    let arguments = format!("console\0--api\0{}", dir.canonicalize().expect("locate directory").display());
+    let processes = fs::read_dir("/proc").expect("list processes").flatten();
+    let mut commands =
+        processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
+    commands.any(|command| command.contains(&arguments))
 }
 
 /// Starts the cluster, checks that a second instance is rejected, runs `check`, and stops the cluster.
@@ -64,6 +76,7 @@ fn run(dir: &Path, check: impl FnOnce()) {
     assert!(stderr.contains(&format!("is locked by process {}", dev.0.id())), "{stderr}");
     check();
     assert!(dev.stop());
+    assert!(!is_console_running(dir));
 }
 
 #[test]
@@ -107,4 +120,5 @@ fn dev_cluster_persists_between_runs() {
         let socket = dir.path().join(format!("node-{number}/state/api.sock"));
         eventually("the nodes exit", || UnixStream::connect(&socket), Result::is_err);
     }
+    eventually("the console exits", || is_console_running(dir.path()), |is_running| !is_running);
 }
