@@ -137,7 +137,6 @@ impl Page {
                     div.stack id="content" data-live[self.is_live] { (self.heading(cx)) (self.body) }
                 }
             }
-            div.visually-hidden id="announcement" role="status" {}
         };
         document(self.http_status, &self.title, body)
     }
@@ -197,7 +196,7 @@ fn document(status: StatusCode, title: &str, body: Markup) -> Response {
                 // Not deferred, so that the chosen theme applies before the first paint.
                 script src=(assets::script_url()) {}
             }
-            body { (body) }
+            body { (body) div.visually-hidden id="announcement" role="status" {} }
         }
     };
     (status, Html(document.into_string())).into_response()

@@ -1,0 +1,316 @@
+//! The first page: health, capacity, I/O and activity on one screen.
+
+use ashlar_client::describe::capacity::Capacity;
+use ashlar_client::display::{counted, health_name};
+use ashlar_client::units::{format_bytes, format_count};
+use ashlar_proto::v1::{Cluster, Health, ListProjectsResponse, Node, Severity, Volume, VolumeHealth};
+use axum::Router;
+use axum::response::Response;
+use axum::routing::get;
+use maud::{Markup, html};
+
+use super::activity::running;
+use super::nodes::state_badge;
+use crate::cluster::query::{self, Subject};
+use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
+use crate::view::{self, ButtonStyle, Page, Section, Tone, url};
+
+/// Lengths of the lists, each of which links to a page with more.
+const NODES_MAX: usize = 8;
+const OPERATIONS_MAX: usize = 4;
+const EVENTS_MAX: usize = 7;
+
+/// What the user may see besides volumes.
+enum Scope {
+    Cluster { cluster: Reading<Cluster>, nodes: Reading<Vec<Node>> },
+    Project { name: String, projects: Reading<ListProjectsResponse> },
+}
+
+impl Scope {
+    async fn read(cx: &Context) -> Self {
+        if let Some(name) = cx.user.project.clone() {
+            return Self::Project { name, projects: cx.read(query::Projects).await };
+        }
+        let (cluster, nodes) = tokio::join!(cx.read(query::Cluster), cx.read(query::Nodes));
+        Self::Cluster { cluster, nodes }
+    }
+}
+
+pub(crate) fn routes() -> Router {
+    Router::new().route("/", get(show))
+}
+
+async fn show(cx: Context) -> Response {
+    let (scope, health, volumes, io, operations, events) = tokio::join!(
+        Scope::read(&cx),
+        cx.read(query::Health),
+        cx.read(query::Volumes),
+        cx.read(query::IoStatistics { subject: Subject::Cluster }),
+        cx.read(query::Operations),
+        cx.read(query::Events),
+    );
+    let operations = view::reading(&operations, "operations", |all, _| running(&cx, all, OPERATIONS_MAX));
+    let events =
+        view::reading(&events, "events", |all, _| view::events(&cx, &all[..all.len().min(EVENTS_MAX)]));
+    let body = html! {
+        (first_step(&cx, &scope, &volumes))
+        (health_summary(&health))
+        (figures(&scope, &volumes))
+        (view::io_charts(&cx, &io))
+        div.grid-2 {
+            div.stack {
+                @if let Scope::Cluster { nodes, .. } = &scope {
+                    @let table = view::reading(nodes, "nodes", |all, freshness| node_table(all, freshness));
+                    (view::card_with("Nodes", link("All nodes", "/nodes"), table))
+                }
+                (view::card("Running operations", operations))
+            }
+            (view::card_with("Recent events", link("All activity", "/activity"), events))
+        }
+    };
+    let create = url::action("create-volume", &[]);
+    Page::new(Section::Overview, "Overview", body)
+        .subtitle(subtitle(&scope))
+        .actions(view::action_link(&cx, "Create volume", &create, ButtonStyle::Primary))
+        .render(&cx)
+        .await
+}
+
+fn link(label: &str, url: &str) -> Markup {
+    html! { a href=(url) { (label) } }
+}
+
+fn subtitle(scope: &Scope) -> Markup {
+    match scope {
+        Scope::Project { name, .. } => html! { "Project " (name) },
+        Scope::Cluster { cluster, .. } => {
+            html! { @if let Some(cluster) = cluster.value() { "Cluster " span.mono { (cluster.uid) } } }
+        }
+    }
+}
+
+/// Tells a new cluster what it needs next.
+fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
+    let step = |title: &str, text: &str, label: &str, action: &str| {
+        let button = view::action_link(cx, label, url::action(action, &[]), ButtonStyle::Primary);
+        html! { div.card id="first-step" { (view::empty_state(title, text, button)) } }
+    };
+    if let Scope::Cluster { nodes: Reading::Fresh(nodes), .. } = scope
+        && Capacity::of(nodes).pools == 0
+    {
+        let text = "The cluster has no storage yet. `ashlar device scan` lists the blank disks of all nodes.";
+        return step("Add the first disk", text, "Add disk", "add-disk");
+    }
+    if matches!(volumes, Reading::Fresh(volumes) if volumes.is_empty()) {
+        let text = "A volume is a replicated block device that hosts attach over NVMe/TCP. \
+                    Create one here, or with `ashlar volume create NAME --size SIZE`.";
+        return step("Create the first volume", text, "Create volume", "create-volume");
+    }
+    html! {}
+}
+
+fn health_summary(health: &Reading<Health>) -> Markup {
+    let unknown = view::callout(Tone::Unknown, html! { strong { "Health is unknown." } });
+    let Some(known) = health.value() else {
+        return view::card("Health", view::reading(health, "health", |_, _| html! {}));
+    };
+    if known.conditions.is_empty() {
+        if known.status() != Severity::Ok || !matches!(health, Reading::Fresh(_)) {
+            return unknown;
+        }
+        let message = html! { strong { "Everything is healthy." } " No condition needs attention." };
+        return html! {
+            div.current-only { (view::callout(Tone::Good, message)) }
+            div.outdated-only { (unknown) }
+        };
+    }
+    let listed = known.conditions.len();
+    let total = known.counts.values().map(|count| *count as usize).sum::<usize>().max(listed);
+    let count = html! { span.muted.small { (counted(total, "condition")) } (view::health_badge(health)) };
+    let conditions = view::reading(health, "health", |health, freshness| {
+        html! {
+            (view::conditions(&health.conditions, freshness))
+            @if total > listed { p.muted.small { "And " (total - listed) " more of the same kinds." } }
+        }
+    });
+    view::card_with("Health", count, conditions)
+}
+
+fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
+    let volume_tile = tile("Volumes", volumes, |volumes, freshness| volume_figure(volumes, freshness));
+    match scope {
+        Scope::Cluster { cluster, nodes } => html! {
+            div.grid-4 {
+                (volume_tile)
+                (tile("Nodes reachable", cluster, node_figure))
+                (tile("Used", nodes, |nodes, _| used_figure(&Capacity::of(nodes))))
+                (tile("Provisioned", nodes, |nodes, _| provisioned_figure(&Capacity::of(nodes))))
+            }
+        },
+        Scope::Project { name, projects } => html! {
+            div.grid-2 {
+                (volume_tile)
+                (tile("Provisioned", projects, |all, _| quota_figure(all, name)))
+            }
+        },
+    }
+}
+
+struct Figure {
+    value: String,
+    detail: Markup,
+}
+
+impl Figure {
+    fn unknown() -> Self {
+        Self { value: "Unknown".to_owned(), detail: html! {} }
+    }
+}
+
+fn tile<T>(label: &str, reading: &Reading<T>, figure: impl FnOnce(&T, Freshness) -> Figure) -> Markup {
+    let Figure { value, detail } =
+        reading.value().map_or_else(Figure::unknown, |value| figure(value, reading.freshness()));
+    match reading {
+        Reading::Stale { .. } => view::stat(&format!("{label} (last known)"), &value, detail),
+        _ => view::stat(label, &value, detail),
+    }
+}
+
+fn volume_figure(volumes: &[Volume], freshness: Freshness) -> Figure {
+    let states = [
+        (VolumeHealth::Unavailable, Tone::Critical),
+        (VolumeHealth::Degraded, Tone::Warning),
+        (VolumeHealth::Resyncing, Tone::Info),
+        (VolumeHealth::Unknown, Tone::Unknown),
+        (VolumeHealth::Healthy, Tone::Good),
+    ];
+    let detail = html! {
+        div.row {
+            @for (health, tone) in states {
+                @let name = health_name(health);
+                @let count = volumes.iter().filter(|volume| health_name(volume.health()) == name).count();
+                @if count > 0 {
+                    a href=(url::with_query("/volumes", &[("health", name)])) {
+                        (view::badge(tone, &format!("{count} {name}"), freshness))
+                    }
+                }
+            }
+        }
+    };
+    Figure { value: format_count(volumes.len() as u64), detail }
+}
+
+/// Counts the members of the control plane: every node has one, whose reachability is known without a quorum.
+fn node_figure(cluster: &Cluster, freshness: Freshness) -> Figure {
+    let reachable = cluster.members.iter().filter(|member| !member.unreachable).count();
+    let detail = match (cluster.leader_id, cluster.tolerated_failures) {
+        (0, _) => view::badge(Tone::Critical, "no quorum", freshness),
+        (_, 0) => html! { "Quorum needs every reachable voter" },
+        (_, count) => html! { "Quorum tolerates " (counted(count as usize, "failure")) },
+    };
+    Figure { value: format!("{reachable} of {}", cluster.members.len()), detail }
+}
+
+fn used_bytes(capacity: &Capacity) -> Option<u64> {
+    (capacity.unmeasured_pools == 0).then_some(capacity.used_bytes)
+}
+
+fn used_figure(capacity: &Capacity) -> Figure {
+    let used = format_bytes(capacity.used_bytes);
+    match capacity.unmeasured_pools {
+        0 => Figure {
+            value: used,
+            detail: view::usage_bar("Used capacity", Some(capacity.used_bytes), capacity.total_bytes),
+        },
+        count if count == capacity.pools => Figure::unknown(),
+        count => {
+            Figure { value: format!("≥ {used}"), detail: html! { "Unknown for " (counted(count, "pool")) } }
+        }
+    }
+}
+
+fn provisioned_figure(capacity: &Capacity) -> Figure {
+    Figure {
+        value: format_bytes(capacity.provisioned_bytes),
+        detail: html! { (format_bytes(capacity.available_bytes)) " available, counting every replica" },
+    }
+}
+
+fn quota_figure(projects: &ListProjectsResponse, name: &str) -> Figure {
+    let Some(project) = projects.projects.iter().find(|project| project.display_name == name) else {
+        return Figure::unknown();
+    };
+    let detail = match project.quota_bytes {
+        Some(quota) => view::usage_bar("Share of the quota", Some(project.provisioned_bytes), quota),
+        None => html! { "Counting every replica. The project has no quota." },
+    };
+    Figure { value: format_bytes(project.provisioned_bytes), detail }
+}
+
+/// Nodes with problems come first, so that the limit does not hide them.
+fn node_table(nodes: &[Node], freshness: Freshness) -> Markup {
+    let mut sorted = Vec::from_iter(nodes);
+    sorted.sort_by(|a, b| {
+        let rank = |node: &Node| (!node.unreachable, node.conditions.is_empty());
+        rank(a).cmp(&rank(b)).then_with(|| a.display_name.cmp(&b.display_name))
+    });
+    let head = html! { th { "Name" } th { "State" } th { "Used" } };
+    let rows = html! {
+        @for node in sorted.into_iter().take(NODES_MAX) {
+            @let capacity = Capacity::of(std::slice::from_ref(node));
+            tr data-key=(node.uid) {
+                td { (link(&node.display_name, &url::node(&node.uid))) }
+                td { (state_badge(node, freshness)) }
+                td {
+                    @if capacity.pools == 0 {
+                        span.muted { "No disks" }
+                    } @else {
+                        (view::usage_bar("Used capacity", used_bytes(&capacity), capacity.total_bytes))
+                    }
+                }
+            }
+        }
+    };
+    html! {
+        (view::table("Nodes", head, rows))
+        @if nodes.len() > NODES_MAX { p.muted.small { "And " (nodes.len() - NODES_MAX) " more." } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn only_a_fresh_report_says_healthy() {
+        let says_healthy =
+            |health: Reading<Health>| health_summary(&health).into_string().contains("is healthy");
+        let value = Arc::new(Health { status: Severity::Ok.into(), ..Health::default() });
+        assert!(says_healthy(Reading::Fresh(Arc::clone(&value))));
+        assert!(!says_healthy(Reading::Stale {
+            value,
+            as_of: SystemTime::UNIX_EPOCH,
+            reason: String::new()
+        }));
+        assert!(!says_healthy(Reading::Fresh(Arc::default())));
+        assert!(!says_healthy(Reading::Unknown { reason: String::new() }));
+    }
+
+    #[test]
+    fn unmeasured_pools_do_not_count_as_empty() {
+        let capacity = |unmeasured_pools| Capacity {
+            pools: 2,
+            used_bytes: 1024,
+            unmeasured_pools,
+            ..Capacity::default()
+        };
+        assert_eq!(
+            [0, 1, 2].map(|count| used_figure(&capacity(count)).value),
+            ["1 KiB", "≥ 1 KiB", "Unknown"]
+        );
+    }
+}
