@@ -150,7 +150,7 @@ function applyFilter(form) {
 
 let latestPreview = 0;
 
-// Updates what depends on the fields of an action, such as its command. Hidden fields hold tokens, and stay out of URLs.
+// Updates what depends on the fields of an action, such as its command. Hidden tokens stay out of the URL.
 async function refreshPreview(form) {
   const url = urlOf(form);
   const values = new FormData(form);

@@ -261,7 +261,10 @@ fn banner(health: &Reading<Health>, cluster: Option<&Reading<Cluster>>) -> Marku
     }
     match health {
         Reading::Stale { reason, .. } | Reading::Unknown { reason } => {
-            let message = html! { strong { "The current state of the cluster is unknown." } " " (prose(&capitalize(reason))) };
+            let message = html! {
+                strong { "The current state of the cluster is unknown." }
+                " " (prose(&capitalize(reason)))
+            };
             callout(Tone::Warning, message)
         }
         Reading::Fresh(_) | Reading::NotFound { .. } | Reading::Forbidden { .. } => html! {},
