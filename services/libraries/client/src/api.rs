@@ -193,3 +193,12 @@ pub fn status_to_failure(action: &str, address: &str, status: &Status) -> Failur
         _ => failure,
     }
 }
+
+/// Returns whether a change may have been made although its call has failed.
+pub fn is_outcome_unknown(status: &Status) -> bool {
+    match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => true,
+        Code::Unknown => Reason::from_status(status).is_none(),
+        _ => false,
+    }
+}

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`api`], [`contexts`] | selection of the API endpoint, and blocking calls with a timeout |
 //! | [`reconnecting`] | asynchronous calls for programs that keep running |
-//! | [`requests`], [`credentials`] | requests that several commands make |
+//! | [`requests`], [`credentials`], [`devices`] | requests that several commands make |
 //! | [`login_link`] | signed links to a web console |
 //! | [`project`], [`naming`] | the selected project, and how the names of volumes are spelled |
 //! | [`describe`], [`display`] | the wording of states, settings and times |
@@ -17,6 +17,7 @@ pub mod api;
 pub mod contexts;
 pub mod credentials;
 pub mod describe;
+pub mod devices;
 pub mod display;
 pub mod exit;
 pub mod image_format;

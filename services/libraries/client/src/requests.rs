@@ -13,8 +13,9 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     EndMaintenanceRequest, GetHealthRequest, GetHostKeysRequest, GetVolumeRequest, Health, HostKeys,
     ListNodesRequest, ListNodesResponse, ListProjectsRequest, ListProjectsResponse, ListSnapshotsRequest,
-    ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest, Volume,
+    ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest, UpdateVolumeRequest, Volume,
 };
+use prost_types::FieldMask;
 use tonic::Status;
 
 use crate::api::{ApiArgs, EndpointArgs};
@@ -81,6 +82,18 @@ async fn volume_pages(channel: Channel, mut request: ListVolumesRequest) -> Resu
 pub async fn fetch_volume(channel: Channel, name: &str) -> Result<Volume, Status> {
     let request = GetVolumeRequest { name: format!("volumes/{name}"), ..GetVolumeRequest::default() };
     Ok(VolumeServiceClient::new(channel).get_volume(request).await?.into_inner().volume.unwrap_or_default())
+}
+
+/// Gives the `fields` of the volume that `desired` names the values that they have there.
+pub async fn update_volume(channel: Channel, desired: Volume, fields: &[&str]) -> Result<Volume, Status> {
+    let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
+    let request = UpdateVolumeRequest { volume: Some(desired), update_mask };
+    Ok(VolumeServiceClient::new(channel)
+        .update_volume(request)
+        .await?
+        .into_inner()
+        .volume
+        .unwrap_or_default())
 }
 
 /// Fetches a volume with its subsystem NQN and path addresses.

@@ -8,21 +8,20 @@ use std::path::Path;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::describe;
+use ashlar_client::devices::{Replacement, add_device, remove_device};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
-use ashlar_proto::credential::Channel;
 use ashlar_proto::device_path::DevicePath;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, DeviceWriteCache, ListDevicesRequest,
-    ListDevicesResponse, RemoveDeviceRequest,
+    ListDevicesResponse,
 };
 use ashlar_store::format::Superblock;
 use clap::Args;
 use comfy_table::Table;
-use tonic::Status;
 use uuid::Uuid;
 
 use super::summary::tearing_note;
@@ -242,10 +241,6 @@ fn added_message(device: &Device) -> String {
     message
 }
 
-async fn add_device(channel: Channel, request: AddDeviceRequest) -> Result<Device, Status> {
-    Ok(DeviceServiceClient::new(channel).add_device(request).await?.into_inner().device.unwrap_or_default())
-}
-
 /// Runs `ashlar device remove`.
 pub(super) fn remove(args: &RemoveArgs) -> Outcome {
     let action = format!("removing device {}", args.device);
@@ -255,7 +250,7 @@ pub(super) fn remove(args: &RemoveArgs) -> Outcome {
     }
     let all = fetch_all(&args.node, &action, false)?.devices;
     let before = all.iter().find(|device| device.uid == uid);
-    begin_removal(&uid, &args.node)?;
+    args.node.call(&action, async |channel| remove_device(channel, &uid).await)?;
     output::print_success(&wait_for_removal(&uid, before, args.no_wait, &args.node)?)
 }
 
@@ -289,31 +284,13 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
         )
         .hint("to move the data to another node, run `ashlar device add` and `ashlar device remove`"));
     }
-    let action = format!("adding device {disk}");
+    let action = format!("{action} with {disk}");
     let request = args.formatting.request(&action, disk, &old.pool)?;
-    let new = node.call(&action, async |channel| add_device(channel, request).await)?;
-    if new.uid == uid {
-        return Err(Failure::usage(action, "this is the device that is to be replaced"));
-    }
-    if let Err(failure) = begin_removal(&uid, &node) {
-        let was_in_pool = all.iter().any(|device| device.uid == new.uid);
-        // Do not roll back if the response was lost: the removal may have started.
-        let keep_new = was_in_pool || failure.exit() == Exit::Unavailable;
-        if !keep_new && begin_removal(&new.uid, &node).is_ok() {
-            return Err(failure.hint("the replacement was rolled back"));
-        }
-        return Err(failure.hint(format!("device {} remains in pool {}", new.uid, new.pool)));
-    }
+    let replacement = Replacement { old, new: request, devices: &all, call_timeout: node.timeout };
+    let timeout = node.timeout.saturating_mul(Replacement::CALLS_MAX);
+    let new = node.endpoint.call(timeout, &action, async |channel| replacement.start(channel).await)?;
     let removed = wait_for_removal(&uid, Some(old), args.no_wait, &node)?;
     output::print_success(&format!("{}\n{removed}", added_message(&new)))
-}
-
-/// Starts removing a device from its pool.
-fn begin_removal(device: &str, node: &ApiArgs) -> Outcome {
-    let action = format!("removing device {device}");
-    let request = RemoveDeviceRequest { name: format!("devices/{device}") };
-    node.call(&action, async |channel| DeviceServiceClient::new(channel).remove_device(request).await)
-        .map(drop)
 }
 
 /// Waits for a device removal to complete, unless `no_wait` is set. Returns the message to print.

@@ -6,14 +6,13 @@ use ashlar_client::display::allowed_hosts;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output;
-use ashlar_client::requests::fetch_volume;
+use ashlar_client::requests::{fetch_volume, update_volume};
 use ashlar_client::units::{format_bytes, parse_size, parse_volume_size};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
+    GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, Volume,
 };
 use clap::Args;
-use prost_types::FieldMask;
 
 use super::create::{Provisioning, WriteCache, parse_key_value};
 use super::limits::LimitArgs;
@@ -183,12 +182,7 @@ pub(crate) struct RecoverArgs {
 
 /// Calls UpdateVolume with `fields` as the update mask.
 fn update(node: &ApiArgs, action: &str, desired: Volume, fields: &[&str]) -> Outcome<Volume> {
-    let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
-    let request = UpdateVolumeRequest { volume: Some(desired), update_mask };
-    let changed = node.call(action, async |channel| {
-        Ok(VolumeServiceClient::new(channel).update_volume(request).await?.into_inner().volume)
-    })?;
-    Ok(changed.unwrap_or_default())
+    node.call(action, async |channel| update_volume(channel, desired, fields).await)
 }
 
 /// Runs `ashlar volume rename`.
