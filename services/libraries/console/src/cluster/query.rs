@@ -130,6 +130,25 @@ impl Query for Nodes {
     }
 }
 
+/// Why a node must not be stopped. Needs a quorum, for which pages do not wait.
+#[derive(Debug, Clone)]
+pub(crate) struct StopBlockers {
+    /// The UID.
+    pub(crate) node: String,
+}
+
+impl Query for StopBlockers {
+    type Output = Vec<String>;
+
+    const PACE: Pace = Pace { patience: SLOW_PATIENCE, ..LIVE };
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        let request = v1::CheckStopRequest { names: vec![format!("nodes/{}", self.node)] };
+        let response = NodeServiceClient::new(channel).check_stop(request).await?.into_inner();
+        Ok(Basis::LocalState.of(response.blockers))
+    }
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct Devices;
 
@@ -267,6 +286,25 @@ async fn list_backups(
     all.target_errors.sort();
     all.target_errors.dedup();
     Ok(Basis::Observation.of(all))
+}
+
+/// Fetching a foreign backup sends requests to its target.
+#[derive(Debug, Clone)]
+pub(crate) struct Backup {
+    /// The resource name.
+    pub(crate) name: String,
+}
+
+impl Query for Backup {
+    type Output = v1::Backup;
+
+    const PACE: Pace = Pace { interval: Duration::from_secs(10), patience: PATIENCE };
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        let request = v1::GetBackupRequest { name: self.name };
+        let response = BackupServiceClient::new(channel).get_backup(request).await?.into_inner();
+        Ok(Basis::Observation.of(response.backup.unwrap_or_default()))
+    }
 }
 
 #[derive(Debug, Clone)]

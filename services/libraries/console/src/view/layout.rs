@@ -10,6 +10,7 @@ use maud::{DOCTYPE, Markup, html};
 use super::components::empty_state;
 use super::health::health_badge;
 use super::icon::Icon;
+use super::notice;
 use super::status::{Tone, callout};
 use super::text::{capitalize, prose};
 use crate::assets;
@@ -134,7 +135,11 @@ impl Page {
                         div id="offline-banner" hidden { (offline_banner()) }
                         div id="banner" data-live { (banner(&health, cluster.as_ref())) }
                     }
-                    div.stack id="content" data-live[self.is_live] { (self.heading(cx)) (self.body) }
+                    div.stack id="content" data-live[self.is_live] {
+                        (notice::render(cx))
+                        (self.heading(cx))
+                        (self.body)
+                    }
                 }
             }
         };

@@ -10,6 +10,7 @@ mod health;
 mod icon;
 mod io;
 mod layout;
+pub(crate) mod notice;
 mod status;
 mod text;
 pub(crate) mod url;

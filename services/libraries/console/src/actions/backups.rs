@@ -1,0 +1,157 @@
+//! Backs up volumes, and restores backups as new volumes.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use ashlar_client::display::format_time;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::backup_service_client::BackupServiceClient;
+use ashlar_proto::v1::{Backup, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest};
+
+use super::action::{Action, Done, Source};
+use super::command::Command;
+use super::form::{Choice, Field, Form, Link};
+use super::problem::Problem;
+use super::projects::{NamedVolume, Projects};
+use super::snapshots::name_field;
+use super::values::Values;
+use crate::cluster::query;
+use crate::context::Context;
+use crate::view::{Section, url};
+
+pub(super) struct Create {
+    subject: NamedVolume,
+    /// The names of the targets that accept backups of the volume.
+    targets: Vec<String>,
+}
+
+impl Action for Create {
+    const SECTION: Section = Section::Volumes;
+
+    async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
+        let subject = NamedVolume::load(source, values).await?;
+        let mut targets = Vec::new();
+        for target in source.require(query::BackupTargets).await?.iter() {
+            let admits_project =
+                target.projects.is_empty() || target.projects.contains(&subject.volume.project);
+            if admits_project && !target.read_only {
+                targets.push(target.display_name.clone());
+            }
+        }
+        Ok(Self { subject, targets })
+    }
+
+    fn fields(&self, now: SystemTime) -> Vec<Field> {
+        let choices = self.targets.iter().map(|name| Choice::new(name, name)).collect();
+        let mut target = Field::select("target", "Target", choices);
+        if self.targets.is_empty() {
+            target = target
+                .with_help("No target accepts backups of this volume. Run `ashlar backup target add` first.");
+        }
+        vec![name_field(now), target]
+    }
+
+    fn form(&self, _cx: &Context, values: &Values) -> Form {
+        let volume = &self.subject.name;
+        Form {
+            title: format!("Back up volume {volume}"),
+            parent: self.subject.link(),
+            summary:
+                "This takes a snapshot and uploads it in the background. Only the blocks that have changed \
+                      since the last backup are uploaded."
+                    .to_owned(),
+            status: None,
+            confirmation: None,
+            button: "Start backup",
+            command: Command::new("backup create")
+                .argument(&format!("{volume}@{}", values.get_or("name", "NAME")))
+                .option("--target", values.get_or("target", "TARGET"))
+                .argument("--no-wait"),
+        }
+    }
+
+    async fn run(&self, cx: &Context, values: &Values) -> Result<Done, Problem> {
+        let name = values.snapshot_name("name")?;
+        let request = CreateBackupRequest {
+            target: format!("backupTargets/{}", values.get("target")),
+            display_name: name.to_owned(),
+            volumes: vec![self.subject.volume.name.clone()],
+            ..CreateBackupRequest::default()
+        };
+        let created = cx
+            .call(|channel| async { BackupServiceClient::new(channel).create_backup(request).await })
+            .await?;
+        let backup = format!("Backup {}@{name}", self.subject.name);
+        if created.already_existed {
+            let time = format_time(created.backups.first().and_then(|existing| existing.create_time));
+            return Err(Problem::invalid("name", format!("{backup} already exists; it was taken at {time}")));
+        }
+        Ok(Done { url: self.subject.url(), message: format!("{backup} has started.") })
+    }
+}
+
+pub(super) struct Restore {
+    backup: Arc<Backup>,
+    projects: Projects,
+}
+
+impl Action for Restore {
+    const SECTION: Section = Section::Backups;
+
+    async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
+        let backup = source.require(query::Backup { name: values.identifier("backup")? }).await?;
+        Ok(Self { backup, projects: Projects::load(source).await? })
+    }
+
+    fn fields(&self, _now: SystemTime) -> Vec<Field> {
+        let mut replicas = vec![Choice::new("", "As many as the original")];
+        replicas.extend(["1", "2", "3"].map(|count| Choice::new(count, count)));
+        let mut fields = self.projects.fields(&self.backup.project);
+        fields.push(Field::select("replicas", "Replicas", replicas));
+        fields
+    }
+
+    fn form(&self, _cx: &Context, values: &Values) -> Form {
+        let backup = &self.backup;
+        Form {
+            title: format!("Restore backup {}@{}", backup.volume, backup.display_name),
+            parent: Link::new("Backups", "/backups"),
+            summary: format!(
+                "This creates a new volume of {} with the contents of {}, and changes no existing one. Hosts can \
+                 connect once {} have been downloaded from target `{}`.",
+                format_bytes(backup.size_bytes),
+                format_time(backup.create_time),
+                format_bytes(backup.restore_bytes),
+                backup.target
+            ),
+            status: None,
+            confirmation: None,
+            button: "Restore as a new volume",
+            // Several volumes can have had the same name, so `VOLUME@NAME` may be ambiguous.
+            command: Command::new("backup restore")
+                .argument(&backup.uid)
+                .argument(&self.projects.new_name_argument(values))
+                .option("--target", &backup.target)
+                .option("--replicas", values.get("replicas"))
+                .argument("--no-wait"),
+        }
+    }
+
+    async fn run(&self, cx: &Context, values: &Values) -> Result<Done, Problem> {
+        let name = self.projects.new_name(values)?;
+        let mut volume = CreateVolumeRequest { display_name: name.clone(), ..CreateVolumeRequest::default() };
+        if let Ok(count) = values.get("replicas").parse() {
+            volume.replica_count = count;
+        }
+        let request = RestoreBackupRequest {
+            source: self.backup.name.clone(),
+            volume: Some(volume),
+            ..RestoreBackupRequest::default()
+        };
+        let started = cx
+            .call(|channel| async { BackupServiceClient::new(channel).restore_backup(request).await })
+            .await?;
+        let url = url::volume(&started.volume.unwrap_or_default().uid);
+        Ok(Done { url, message: format!("The restore to volume {name} has started.") })
+    }
+}

@@ -1,0 +1,116 @@
+//! The forms that change the cluster. `GET /actions/NAME` shows one, and `POST` to the same URL runs it.
+//!
+//! An [`Action`] loads the objects that its URL names by UID, describes its form, and makes its calls. Validation,
+//! confirmation, repeated submissions and the display of errors are the same for all.
+
+mod action;
+mod backups;
+mod command;
+mod disks;
+mod form;
+mod nodes;
+mod page;
+mod problem;
+mod projects;
+mod snapshots;
+mod submissions;
+mod values;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Form, Query, State};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::routing::{MethodRouter, get};
+
+use self::action::{Action, Done, Source};
+use self::problem::Problem;
+use self::submissions::{Submission, Submissions};
+use self::values::{PREVIEW, Values};
+use crate::context::Context;
+use crate::view::notice;
+
+type Parameters = BTreeMap<String, String>;
+
+pub(crate) fn routes() -> Router {
+    Router::new()
+        .route("/actions/create-volume", handlers::<volumes::Create>())
+        .route("/actions/resize-volume", handlers::<volumes::Resize>())
+        .route("/actions/delete-volume", handlers::<volumes::Delete>())
+        .route("/actions/undelete-volume", handlers::<volumes::Undelete>())
+        .route("/actions/create-snapshot", handlers::<snapshots::Create>())
+        .route("/actions/clone-volume", handlers::<snapshots::CreateClone>())
+        .route("/actions/revert-volume", handlers::<snapshots::Revert>())
+        .route("/actions/back-up", handlers::<backups::Create>())
+        .route("/actions/restore-backup", handlers::<backups::Restore>())
+        .route("/actions/add-disk", handlers::<disks::Add>())
+        .route("/actions/replace-disk", handlers::<disks::Replace>())
+        .route("/actions/start-maintenance", handlers::<nodes::StartMaintenance>())
+        .route("/actions/end-maintenance", handlers::<nodes::EndMaintenance>())
+        .route("/actions/drain-node", handlers::<nodes::Drain>())
+        .route("/actions/uncordon-node", handlers::<nodes::Uncordon>())
+        .with_state(Arc::new(Submissions::default()))
+}
+
+fn handlers<A: Action>() -> MethodRouter<Arc<Submissions>> {
+    get(open::<A>).post(submit::<A>)
+}
+
+async fn open<A: Action>(cx: Context, Query(query): Query<Parameters>) -> Response {
+    show::<A>(&cx, Values::from_link(query), None).await
+}
+
+async fn submit<A: Action>(
+    cx: Context,
+    State(submissions): State<Arc<Submissions>>,
+    Query(query): Query<Parameters>,
+    Form(body): Form<Parameters>,
+) -> Response {
+    let values = Values::from_link(query).with_submitted(body);
+    if !values.get(PREVIEW).is_empty() {
+        return show::<A>(&cx, values, None).await;
+    }
+    let submission = Submission { path: cx.uri.path().to_owned(), values: values.clone() };
+    match submissions.run_once(submission, cx.now, perform::<A>(cx.clone(), values.clone())).await {
+        Ok(done) => Redirect::to(&notice::attach(&cx, &done.url, &done.message)).into_response(),
+        Err(problem) => show::<A>(&cx, values, Some(problem)).await,
+    }
+}
+
+/// Renders the form, with the `problem` of its last submission.
+async fn show<A: Action>(cx: &Context, mut values: Values, problem: Option<Problem>) -> Response {
+    let mut source = Source::new(cx);
+    let page = match A::load(&mut source, &values).await {
+        Ok(action) => {
+            let fields = action.fields(cx.now);
+            form::fill_defaults(&fields, &mut values);
+            let shown = page::Shown {
+                form: action.form(cx, &values),
+                fields,
+                values,
+                problem,
+                stale_reason: source.into_stale_reason(),
+            };
+            page::form(cx, A::SECTION, &shown)
+        }
+        Err(cause) => page::without_form(A::SECTION, &cause, problem.as_ref()),
+    };
+    page.render(cx).await
+}
+
+async fn perform<A: Action>(cx: Context, mut values: Values) -> Result<Done, Problem> {
+    let mut source = Source::new(&cx);
+    let action = A::load(&mut source, &values).await?;
+    let fields = action.fields(cx.now);
+    form::fill_defaults(&fields, &mut values);
+    form::validate(&fields, &values)?;
+    if let Some(confirmation) = action.form(&cx, &values).confirmation {
+        if let Some(reason) = source.into_stale_reason() {
+            return Err(Problem::Unavailable(format!("The consequences cannot be checked: {reason}")));
+        }
+        confirmation.check(&values)?;
+    }
+    action.run(&cx, &values).await
+}
