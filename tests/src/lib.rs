@@ -3,6 +3,7 @@
 pub mod built;
 pub mod cluster;
 pub mod command;
+pub mod console;
 pub mod core_spread;
 pub mod dissect;
 pub mod guest;

@@ -19,3 +19,17 @@ pub fn scrape(metrics: SocketAddr) -> io::Result<String> {
     stream.read_to_string(&mut page)?;
     Ok(page)
 }
+
+/// Returns the number of management API calls that a node has served whose method, such as
+/// `VolumeService/ListVolumes`, starts with `prefix`.
+///
+/// # Panics
+/// If the scrape fails.
+#[must_use]
+pub fn api_calls(metrics: SocketAddr, prefix: &str) -> u64 {
+    let page = scrape(metrics).expect("scrape metrics");
+    let label = format!("method=\"{prefix}");
+    let samples =
+        page.lines().filter(|line| line.starts_with("ashlar_api_calls_total{") && line.contains(&label));
+    samples.filter_map(|line| line.rsplit_once(' ')?.1.parse::<u64>().ok()).sum()
+}

@@ -1,6 +1,7 @@
 //! Tests of the whole system.
 
 mod cluster;
+mod console;
 mod csi;
 mod documents;
 mod faults;

@@ -1,0 +1,6 @@
+//! The web console, against real clusters.
+
+mod failover;
+mod fixture;
+mod security;
+mod shared;

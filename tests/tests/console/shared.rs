@@ -1,0 +1,151 @@
+//! A console that serves several users over TLS, each with their own credential.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::thread;
+use std::time::Instant;
+
+use ashlar_tests::cluster::{Cluster, configuration};
+use ashlar_tests::command::wait_until;
+use ashlar_tests::console::{Console, Visitor};
+use ashlar_tests::metrics::api_calls;
+use ashlar_tests::node::Node;
+use ashlar_tests::ports::free_ports;
+use serde_json::Value;
+
+use super::fixture::{CREATE_VOLUME, audited_creation, credential, run, volume_inputs};
+
+struct Site {
+    console: Console,
+    cluster: Cluster,
+    metrics: SocketAddr,
+}
+
+impl Site {
+    fn start() -> Self {
+        let ports = free_ports(3).expect("reserve ports");
+        let metrics = ports[2];
+        let node = Node::start(&ports[..1], |directory| {
+            let text = configuration(directory, "a", ports[0], ports[1]);
+            text.replace("[metrics]\nenabled = false", &format!("[metrics]\nlisten = \"{metrics}\""))
+        });
+        let cluster = Cluster::form(vec![node.expect("start process")]);
+        Self { console: Console::shared(&credential(&cluster, "web", "--role console")), cluster, metrics }
+    }
+
+    fn log_in(&self, credential: &Path) -> Visitor {
+        self.console.log_in(&self.console.link_for(credential, "1h"))
+    }
+}
+
+#[test]
+fn users_see_and_do_what_their_own_credentials_allow() {
+    let site = Site::start();
+    let cluster = &site.cluster;
+    run(cluster, "project create shop");
+    run(cluster, "volume create orders --project shop --size 8M --replicas 1");
+    let alice = site.log_in(&credential(cluster, "alice", "--role admin"));
+    let viewer = site.log_in(&credential(cluster, "victor", "--role viewer"));
+    let tenant = site.log_in(&credential(cluster, "tina", "--role admin --project shop"));
+
+    alice.submit(CREATE_VOLUME, &volume_inputs("payroll"));
+    let record = audited_creation(&cluster.nodes, "payroll");
+    assert!(record.contains("principal=\"credential:alice via "), "{record}");
+    // Alice's pages are now in the cache.
+    let pages = alice.crawl();
+    assert!(["payroll", "orders", "/actions/"].iter().all(|text| pages["/volumes"].body.contains(text)));
+
+    let pages = viewer.crawl();
+    assert!(pages["/volumes"].body.contains("payroll"));
+    for (path, page) in &pages {
+        assert!(!page.body.contains("/actions/"), "{path}: {}", page.body);
+    }
+    let form = viewer.fill("/", &volume_inputs("refused"));
+    assert!(form.contains_key("csrf_token"));
+    assert_eq!(viewer.post(CREATE_VOLUME, &form, &[]).status, 403);
+    // Nor does one session's token work in another.
+    assert_eq!(alice.post(CREATE_VOLUME, &form, &[]).status, 403);
+    assert!(!run(cluster, "volume list").contains("refused"));
+
+    let uid = cluster.volume("payroll")["uid"].as_str().expect("volume has a UID").to_owned();
+    let pages = tenant.crawl();
+    assert!(pages["/volumes"].body.contains("orders"));
+    let device = cluster.nodes[0].directory().display().to_string();
+    for (path, page) in &pages {
+        assert!(
+            ["payroll", &uid, &device].iter().all(|text| !page.body.contains(text)),
+            "{path}: {}",
+            page.body
+        );
+    }
+    assert_eq!(tenant.get(&format!("/volumes/{uid}")).status, 404);
+    assert!(!tenant.get(&format!("/actions/delete-volume?volume={uid}")).body.contains("payroll"));
+    assert!(!tenant.get("/nodes").body.contains("/nodes/"));
+}
+
+#[test]
+fn used_forged_expired_and_revoked_logins_get_nothing() {
+    let site = Site::start();
+    let Site { console, cluster, .. } = &site;
+    let alice = credential(cluster, "alice", "--role admin");
+    let bob = credential(cluster, "bob", "--role viewer");
+    let link = console.link_for(&alice, "1h");
+    let mut lasting = console.visitor();
+    assert!(lasting.log_in(&link).header("set-cookie").contains("Secure"));
+    assert_eq!(lasting.get("/volumes").status, 200);
+    assert_eq!(console.visitor().log_in(&link).status, 401);
+
+    // Alice's certificate is public, and it is the key of her cache.
+    let read = |path: &Path| {
+        serde_json::from_slice::<Value>(&fs::read(path).expect("read file")).expect("parse JSON")
+    };
+    let mut forged = read(&bob);
+    forged["certificate"] = read(&alice)["certificate"].take();
+    let forged_path = bob.with_file_name("forged.json");
+    fs::write(&forged_path, forged.to_string()).expect("write file");
+    assert_eq!(console.visitor().log_in(&console.link_for(&forged_path, "1h")).status, 401);
+
+    let mut brief = console.visitor();
+    wait_until("a short session starts", || brief.log_in(&console.link_for(&alice, "2s")).status == 303);
+    wait_until("the short session ends", || {
+        assert_eq!(lasting.get("/volumes").status, 200);
+        brief.get("/volumes").status == 401
+    });
+
+    let viewer = site.log_in(&bob);
+    let unused = console.link_for(&alice, "1h");
+    run(cluster, "credential delete alice");
+    wait_until("Alice's session ends", || lasting.get("/volumes").status == 401);
+    assert_eq!(console.visitor().log_in(&unused).status, 401);
+    assert_eq!(viewer.get("/volumes").status, 200);
+    run(cluster, "credential delete web");
+    wait_until("all sessions end with the console's credential", || viewer.get("/volumes").status == 401);
+
+    let (_, token) = link.split_once("token=").expect("link has a token");
+    assert!(!console.log().contains(token) && !cluster.nodes[0].log().contains(token));
+}
+
+#[test]
+fn ten_logins_with_one_credential_cause_one_call_per_refresh() {
+    let site = Site::start();
+    let alice = credential(&site.cluster, "alice", "--role admin");
+    let visitors = Vec::from_iter((0..10).map(|_| site.log_in(&alice)));
+    let refreshes_per_second = [("VolumeService/ListVolumes", 1), ("ClusterService/GetHealth", 2)];
+    let before = refreshes_per_second.map(|(method, _)| api_calls(site.metrics, method));
+    let started_at = Instant::now();
+    thread::scope(|scope| {
+        for visitor in &visitors {
+            scope.spawn(move || (0..10).for_each(|_| assert_eq!(visitor.get("/volumes").status, 200)));
+        }
+    });
+    for ((method, rate), before) in refreshes_per_second.into_iter().zip(before) {
+        let calls = api_calls(site.metrics, method) - before;
+        // A slow machine only raises this limit.
+        let refreshes_max = rate * (started_at.elapsed().as_secs() + 1);
+        assert!(
+            (1..=refreshes_max).contains(&calls),
+            "{calls} calls of {method} in {refreshes_max} refreshes"
+        );
+    }
+}
