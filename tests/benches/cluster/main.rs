@@ -1,9 +1,10 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|replicas|backups]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts share
-//! the machine's cores, so only the ratios carry over to other hardware.
+//! Usage: `cluster [scale|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts
+//! share the machine's cores, so only the ratios carry over to other hardware.
 
 mod backups;
+mod console;
 mod fixture;
 mod replicas;
 mod scale;
@@ -17,13 +18,13 @@ struct Settings {
     rounds: usize,
     /// Duration of each measurement.
     seconds: u64,
-    /// Number of volumes in the scale benchmark.
+    /// Number of volumes in the scale and console benchmarks.
     volumes: usize,
 }
 
 fn reject(argument: &str) -> ExitCode {
     eprintln!(
-        "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups]... [--rounds N] \
+        "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups|console]... [--rounds N] \
          [--seconds N] [--volumes N]"
     );
     ExitCode::FAILURE
@@ -48,17 +49,18 @@ fn main() -> ExitCode {
             }
             // Cargo passes this to every bench.
             "--bench" => {}
-            "scale" | "replicas" | "backups" => benchmarks.push(argument),
+            "scale" | "replicas" | "backups" | "console" => benchmarks.push(argument),
             _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale", "backups"];
+        benchmarks = vec!["replicas", "scale", "backups", "console"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
             "backups" => backups::run(settings),
+            "console" => console::run(settings),
             _ => replicas::run(settings),
         }
     }

@@ -39,7 +39,7 @@ const KILL_DELAY: Duration = Duration::from_secs(8);
 /// Interval for polling whether all volumes are available again.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn name(number: usize) -> String {
+pub(crate) fn name(number: usize) -> String {
     format!("v{number}")
 }
 
@@ -56,12 +56,31 @@ fn volumes(cluster: &Cluster) -> Vec<Value> {
     response["volumes"].as_array_mut().map(std::mem::take).unwrap_or_default()
 }
 
+/// Starts a cluster with capacity for the volumes of [`create_volume`].
+pub(crate) fn form_for(settings: Settings) -> Deployment {
+    // Space is allocated on first write, so most of the file stays sparse.
+    let size = format!("{}m", 64 * settings.volumes + 8_192);
+    form("false", |directory| {
+        let device = ashlar_tests::cluster::device(directory);
+        succeed(ashlar().args(["device", "format", "--create", &size, "--sparse"]).arg(&device));
+        device.display().to_string()
+    })
+}
+
+pub(crate) fn create_volume(cluster: &Cluster, number: usize) {
+    cluster.run(&["volume", "create", &name(number), "--size", "64m", "--replicas", "3", "--allow-any-host"]);
+}
+
+pub(crate) fn wait_until_all_are_healthy(cluster: &Cluster, settings: Settings) {
+    wait_until("all are healthy", || {
+        let volumes = volumes(cluster);
+        volumes.len() == settings.volumes
+            && volumes.iter().all(|volume| volume["health"] == "VOLUME_HEALTH_HEALTHY")
+    });
+}
+
 fn create_all(cluster: &Cluster, settings: Settings) {
-    let create = |number| {
-        let name = name(number);
-        let args = ["volume", "create", &name, "--size", "64m", "--replicas", "3", "--allow-any-host"];
-        timed(|| cluster.run(&args))
-    };
+    let create = |number| timed(|| create_volume(cluster, number));
     let times: Vec<Duration> = (0..settings.volumes).map(create).collect();
     println!("| {} volumes with 3 replicas on 3 nodes | p50 | p99 |\n|---|---|---|", settings.volumes);
     let row = |label: &str, times: &[Duration]| {
@@ -69,11 +88,7 @@ fn create_all(cluster: &Cluster, settings: Settings) {
     };
     row("create one", &times);
     row("create one of the last hundred", &times[times.len().saturating_sub(100)..]);
-    wait_until("all are healthy", || {
-        let volumes = volumes(cluster);
-        volumes.len() == settings.volumes
-            && volumes.iter().all(|volume| volume["health"] == "VOLUME_HEALTH_HEALTHY")
-    });
+    wait_until_all_are_healthy(cluster, settings);
     let list: Vec<_> = (0..20).map(|_| timed(|| cluster.run(&["volume", "list"]))).collect();
     row("list all", &list);
     let sample = settings.volumes.min(20);
@@ -227,13 +242,7 @@ fn kill_primary(cluster: &mut Cluster, settings: Settings) {
 
 /// Runs the benchmark and prints its tables.
 pub(crate) fn run(settings: Settings) {
-    // Space is allocated on first write, so most of the file stays sparse.
-    let size = format!("{}m", 64 * settings.volumes + 8_192);
-    let Deployment { mut cluster, portals, metrics } = form("false", |directory| {
-        let device = ashlar_tests::cluster::device(directory);
-        succeed(ashlar().args(["device", "format", "--create", &size, "--sparse"]).arg(&device));
-        device.display().to_string()
-    });
+    let Deployment { mut cluster, portals, metrics } = form_for(settings);
     create_all(&cluster, settings);
     watch_idle(&cluster);
     move_all_primaries(&cluster);
