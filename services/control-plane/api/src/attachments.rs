@@ -23,7 +23,8 @@ use uuid::Uuid;
 use crate::context::Api;
 use crate::host_scope::HostCredential;
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys, host_in, keys_to_proto};
-use crate::volume_requests::{find, read_or_stale};
+use crate::stale_reads::Patience;
+use crate::volume_requests::find;
 
 /// `GetAttachment` starts no measurement of a volume's usage later than this.
 const USAGE_WAIT_MAX: Duration = Duration::from_secs(12);
@@ -264,7 +265,7 @@ impl AttachmentService for Api {
         let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
         let mut quorum_error = None;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
-        let read = read_or_stale(self.plane.read(State::clone), |error| {
+        let read = self.read_or_stale(Patience::Election, self.plane.read(State::clone), |error| {
             quorum_error = Some(error);
             self.plane.read_local(State::clone)
         });

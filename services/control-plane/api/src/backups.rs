@@ -48,11 +48,11 @@ impl BackupService for Api {
 
     async fn list_backup_targets(
         &self,
-        _: Request<v1::ListBackupTargetsRequest>,
+        request: Request<v1::ListBackupTargetsRequest>,
     ) -> Reply<v1::ListBackupTargetsResponse> {
-        let state = self.plane.read(State::clone).await?;
-        let targets = list_targets(&state, &self.scope);
-        Ok(Response::new(v1::ListBackupTargetsResponse { targets, stale: false }))
+        let read = self.read_state(request.get_ref().allow_stale).await?;
+        let targets = list_targets(&read.state, &self.scope);
+        Ok(Response::new(v1::ListBackupTargetsResponse { targets, stale: read.is_stale() }))
     }
 
     async fn delete_backup_target(
@@ -191,10 +191,11 @@ impl BackupService for Api {
 
     async fn list_backup_schedules(
         &self,
-        _: Request<v1::ListBackupSchedulesRequest>,
+        request: Request<v1::ListBackupSchedulesRequest>,
     ) -> Reply<v1::ListBackupSchedulesResponse> {
-        let schedules = backup_schedules(&self.plane.read(State::clone).await?, &self.scope);
-        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules, stale: false }))
+        let read = self.read_state(request.get_ref().allow_stale).await?;
+        let schedules = backup_schedules(&read.state, &self.scope);
+        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules, stale: read.is_stale() }))
     }
 
     async fn delete_backup_schedule(

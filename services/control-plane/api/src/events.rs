@@ -42,27 +42,24 @@ impl EventService for Api {
         request: Request<ListEventsRequest>,
     ) -> Result<Response<ListEventsResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let ListEventsRequest { page_size, page_token, .. } = request.into_inner();
+        let ListEventsRequest { page_size, page_token, allow_stale } = request.into_inner();
         let before = match page_token.as_str() {
             "" => u64::MAX,
             token => token.parse().map_err(|_| Reason::InvalidField.status("invalid page_token"))?,
         };
         let size = if page_size == 0 { PAGE_DEFAULT } else { page_size.min(PAGE_MAX) };
-        let scope = self.scope.clone();
-        let response = self.plane.read(move |state| {
-            let listed =
-                state.events.range(..before).rev().filter(|(_, event)| is_listed(&scope, &event.kind));
-            let mut page = Vec::from_iter(listed.take(size as usize + 1));
-            let last = truncate_page(&mut page, size as usize);
-            let next_page_token = last.map(|(number, _)| number.to_string()).unwrap_or_default();
-            ListEventsResponse {
-                next_page_token,
-                events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
-                revision: state.revision.0,
-                stale: false,
-            }
-        });
-        Ok(Response::new(response.await?))
+        let read = self.read_state(allow_stale).await?;
+        let earlier = read.state.events.range(..before).rev();
+        let listed = earlier.filter(|(_, event)| is_listed(&self.scope, &event.kind));
+        let mut page = Vec::from_iter(listed.take(size as usize + 1));
+        let last = truncate_page(&mut page, size as usize);
+        let next_page_token = last.map(|(number, _)| number.to_string()).unwrap_or_default();
+        Ok(Response::new(ListEventsResponse {
+            next_page_token,
+            events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
+            revision: read.state.revision.0,
+            stale: read.is_stale(),
+        }))
     }
 
     type WatchEventsStream = ReceiverStream<WatchResult>;

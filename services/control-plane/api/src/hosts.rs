@@ -26,7 +26,7 @@ use uuid::Uuid;
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::pagination::truncate_page;
-use crate::volume_requests::read_or_stale;
+use crate::stale_reads::Patience;
 
 /// Maximum number of hosts per page: about 250 kB.
 const PAGE_MAX: usize = 1000;
@@ -233,8 +233,11 @@ impl HostService for Api {
     ) -> Result<Response<GetHostKeysResponse>, Status> {
         let nqn = &request.get_ref().host_nqn;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
-        let state =
-            read_or_stale(self.plane.read(State::clone), |_| self.plane.read_local(State::clone)).await?;
+        let state = self
+            .read_or_stale(Patience::Election, self.plane.read(State::clone), |_| {
+                self.plane.read_local(State::clone)
+            })
+            .await?;
         let is_csi_node = request.extensions().get() == Some(&CredentialRole::CsiNode);
         let host = host_in(&state, &self.scope, nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
         let host = host.ok_or_else(|| host_not_found(nqn))?;

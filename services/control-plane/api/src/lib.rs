@@ -35,6 +35,7 @@
 //! | `device_format`, `overwrite_policy` | formatting of devices that are being added, and what it may destroy |
 //! | `disk_scan`, `disk_inventory` | the search for blank disks, and what the kernel knows about them |
 //! | `device_probes`, `attached_volumes` | avoiding devices that hang, or that this cluster serves |
+//! | `stale_reads`, `node_timeouts` | answering promptly without a quorum, or while a node is silent |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `workflow_client`, `target_view` | handler state |
 //! | `convert`, `pagination` | conversions, and the pages of listings |
@@ -92,6 +93,7 @@ mod scoping;
 mod server;
 mod snapshots;
 mod socket;
+mod stale_reads;
 mod stored_clusters;
 mod target_view;
 mod transfer_thread;

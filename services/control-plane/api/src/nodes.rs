@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
+use crate::stale_reads::Patience;
 
 impl Api {
     /// Resolves a resource name to a node ID.
@@ -48,11 +49,21 @@ impl NodeService for Api {
         request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
         let delivery = self.check_caller(request.metadata()).await?;
-        let mut nodes = self.plane.nodes(delivery).await?;
+        let mut stale = false;
+        let confirmed = self.plane.nodes(delivery);
+        let mut nodes = if request.get_ref().allow_stale {
+            let local = |_| {
+                stale = true;
+                self.plane.local_nodes()
+            };
+            self.read_or_stale(Patience::Brief, confirmed, local).await?
+        } else {
+            confirmed.await?
+        };
         if delivery == Delivery::Direct {
             self.add_node_conditions(&mut nodes).await;
         }
-        Ok(Response::new(ListNodesResponse { nodes, stale: false }))
+        Ok(Response::new(ListNodesResponse { nodes, stale }))
     }
 
     async fn cordon_node(

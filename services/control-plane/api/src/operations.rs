@@ -6,7 +6,8 @@ use std::time::Duration;
 use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
 use ashlar_control::state::QualifiedName;
-use ashlar_control::{Command, state};
+use ashlar_control::{ClusterView, Command, state};
+use ashlar_control_server::drain_operations;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::operation_service_server::OperationService;
@@ -275,9 +276,25 @@ fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperati
     ListOperationsResponse { operations: all, next_page_token, stale: false }
 }
 
+/// Returns the drains and the rebalancing in progress.
+fn moves(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operation> {
+    let mut all = drain_operations(view, resyncs);
+    all.extend(rebalance::operation(view, resyncs));
+    all.extend(rebalance::primary_operation(view));
+    all
+}
+
+/// Where a listing gets the state from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Quorum,
+    /// May be out of date, and omits a CA rotation.
+    LocalState,
+}
+
 impl Api {
     /// Returns all operations that the caller may see, sorted by name.
-    async fn current_operations(&self) -> Result<Vec<Operation>, Status> {
+    async fn current_operations(&self, source: Source) -> Result<Vec<Operation>, Status> {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
@@ -287,7 +304,11 @@ impl Api {
         for volume in &mut volumes {
             volume.display_name = QualifiedName::new(&volume.project, &volume.display_name).to_string();
         }
-        let mut all = backup_operations(&self.plane.read(state::State::clone).await?, &self.scope);
+        let state = match source {
+            Source::Quorum => self.plane.read(state::State::clone).await?,
+            Source::LocalState => self.plane.read_local(state::State::clone).await?,
+        };
+        let mut all = backup_operations(&state, &self.scope);
         for operation in [
             sync_operation,
             flatten_operation,
@@ -299,27 +320,27 @@ impl Api {
             all.extend(volumes.iter().filter_map(operation));
         }
         if self.scope.limit().is_none() {
-            all.extend(self.cluster_operations(&resyncs(&volumes)).await?);
+            all.extend(self.cluster_operations(source, &resyncs(&volumes)).await?);
         }
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
 
     /// Returns the operations that belong to no project.
-    async fn cluster_operations(&self, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
-        let mut all = self.plane.drain_operations(resyncs).await?;
-        let rebalance = self
-            .plane
-            .query(|view| [rebalance::operation(view, resyncs), rebalance::primary_operation(view)])
-            .await?;
-        all.extend(rebalance.into_iter().flatten());
+    async fn cluster_operations(&self, source: Source, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
+        if source == Source::LocalState {
+            let observation =
+                self.plane.observe().await.map_err(|failure| Reason::NotReady.status(failure.cause))?;
+            return Ok(moves(observation.view(), resyncs));
+        }
+        let mut all = self.plane.query(|view| moves(view, resyncs)).await?;
         all.extend(self.plane.ca_rotation_operation().await?);
         Ok(all)
     }
 
     /// Like [`Self::current_operations`], without those of volumes outside the selected project.
-    async fn listed_operations(&self) -> Result<Vec<Operation>, Status> {
-        let mut all = self.current_operations().await?;
+    async fn listed_operations(&self, source: Source) -> Result<Vec<Operation>, Status> {
+        let mut all = self.current_operations(source).await?;
         all.retain(|item| {
             item.volume.is_empty() || self.scope.lists(QualifiedName::parse(&item.volume).project)
         });
@@ -337,7 +358,7 @@ impl Api {
         while !sender.is_closed() {
             let authorized = permit.check(&self.plane).await;
             let current = match authorized {
-                Ok(()) => self.listed_operations().await,
+                Ok(()) => self.listed_operations(Source::Quorum).await,
                 Err(status) => Err(status),
             };
             let current = current.map(|all| page(all, &ListOperationsRequest::default()).operations);
@@ -362,7 +383,11 @@ impl OperationService for Api {
         &self,
         request: Request<ListOperationsRequest>,
     ) -> Result<Response<ListOperationsResponse>, Status> {
-        Ok(Response::new(page(self.listed_operations().await?, request.get_ref())))
+        let request = request.get_ref();
+        let stale = request.allow_stale && self.read_state(request.allow_stale).await?.is_stale();
+        let source = if stale { Source::LocalState } else { Source::Quorum };
+        let response = page(self.listed_operations(source).await?, request);
+        Ok(Response::new(ListOperationsResponse { stale, ..response }))
     }
 
     async fn get_operation(
@@ -371,7 +396,7 @@ impl OperationService for Api {
     ) -> Result<Response<GetOperationResponse>, Status> {
         let name = &request.get_ref().name;
         let id = resource_id("operations", name)?;
-        let all = self.current_operations().await?;
+        let all = self.current_operations(Source::Quorum).await?;
         let whole = short_id::expand_prefixed(name, all.iter().map(|operation| &operation.name))?;
         let found = all.iter().find(|operation| operation.name == *whole.unwrap_or(name)).cloned();
         let operation = found.ok_or_else(|| {

@@ -208,15 +208,21 @@ impl PolicyService for Api {
         Ok(Response::new(v1::SetPolicyResponse { policy, volumes }))
     }
 
-    async fn list_policies(&self, _: Request<v1::ListPoliciesRequest>) -> Reply<v1::ListPoliciesResponse> {
-        let state = self.plane.read(State::clone).await?;
-        Ok(Response::new(list(&state, &self.scope, self.now_ms())))
+    async fn list_policies(
+        &self,
+        request: Request<v1::ListPoliciesRequest>,
+    ) -> Reply<v1::ListPoliciesResponse> {
+        let read = self.read_state(request.get_ref().allow_stale).await?;
+        let response = list(&read.state, &self.scope, self.now_ms());
+        Ok(Response::new(v1::ListPoliciesResponse { stale: read.is_stale(), ..response }))
     }
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Reply<v1::GetPolicyResponse> {
-        let state = self.plane.read(State::clone).await?;
-        get(&state, &self.scope, resource_id("policies", &request.get_ref().name)?, self.now_ms())
-            .map(Response::new)
+        let read = self.read_state(request.get_ref().allow_stale).await?;
+        let key = resource_id("policies", &request.get_ref().name)?;
+        let response =
+            get(&read.state, &self.scope, key, self.now_ms()).map_err(|error| read.lookup_error(error))?;
+        Ok(Response::new(v1::GetPolicyResponse { stale: read.is_stale(), ..response }))
     }
 
     async fn delete_policy(

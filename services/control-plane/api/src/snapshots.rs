@@ -62,23 +62,25 @@ impl SnapshotService for Api {
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
-        let ListSnapshotsRequest { volume, snapshot, include_space, .. } = request.get_ref();
+        let ListSnapshotsRequest { volume, snapshot, include_space, allow_stale, .. } = request.get_ref();
         let selector = Selector {
             volume: if volume.is_empty() { None } else { Some(resource_id("volumes", volume)?) },
             snapshot: if snapshot.is_empty() { None } else { Some(snapshot.as_str()) },
         };
-        let state = self.plane.read(State::clone).await?;
-        let mut entries = selector.all_expanded(&state, &self.scope)?;
+        let read = self.read_state(*allow_stale).await?;
+        let state = &read.state;
+        let mut entries =
+            selector.all_expanded(state, &self.scope).map_err(|error| read.lookup_error(error))?;
         if entries.is_empty() && selector.snapshot.is_some() {
-            check_all_reported(&state, &selector.to_string())?;
+            check_all_reported(state, &selector.to_string())?;
         }
         entries.retain(|entry| !entry.snapshot.is_temporary());
         let next_page_token = page(&mut entries, request.get_ref())?;
-        let mut snapshots = to_proto(&state, &self.scope, &entries);
+        let mut snapshots = to_proto(state, &self.scope, &entries);
         if *include_space {
-            self.add_space(&state, &entries, &mut snapshots).await;
+            self.add_space(state, &entries, &mut snapshots).await;
         }
-        Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token, stale: false }))
+        Ok(Response::new(ListSnapshotsResponse { snapshots, next_page_token, stale: read.is_stale() }))
     }
 
     async fn get_snapshot(

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::time::Duration;
 
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::scheduler::pending_segments;
 use ashlar_control::state::{self, ANY_HOST, Access, Mechanism, State, subsystem};
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth, VolumeOrigin};
 use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
 use ashlar_workflows::scope::{Scope, bare_name};
@@ -19,21 +17,7 @@ use tonic::Status;
 
 use crate::context::Api;
 use crate::integrity;
-
-/// How long a read with `allow_stale` waits for a quorum before using local state.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Returns the result of `read`. If that finds no quorum in time, calls `stale` with the error instead.
-pub(crate) async fn read_or_stale<T, F: Future<Output = Result<T, Status>>>(
-    read: impl Future<Output = Result<T, Status>>,
-    stale: impl FnOnce(Status) -> F,
-) -> Result<T, Status> {
-    let timed_out = |_| Err(Reason::NoLeader.status("timed out waiting for control plane quorum"));
-    match tokio::time::timeout(QUORUM_TIMEOUT, read).await.unwrap_or_else(timed_out) {
-        Err(error) if Reason::from_status(&error) == Some(Reason::NoLeader) => stale(error).await,
-        result => result,
-    }
-}
+use crate::stale_reads::Patience;
 
 impl Api {
     /// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
@@ -89,7 +73,7 @@ impl Api {
             let cached = find_volume(&state, &self.scope, name_or_id).and_then(|id| find(&state, id));
             Ok(self.with_live_status(cached.ok_or(error)?).await)
         };
-        read_or_stale(request, stale).await
+        self.read_or_stale(Patience::Election, request, stale).await
     }
 
     pub(crate) async fn update(

@@ -11,6 +11,9 @@ use crate::plane::ControlPlane;
 /// How long to wait for the Raft driver, and for a quorum. Longer than an election.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a confirmation outlasts the leader. Longer than a transfer of leadership.
+const LEADERLESS_MAX: Duration = Duration::from_millis(500);
+
 impl ControlPlane {
     /// Returns what the local member knows.
     ///
@@ -29,8 +32,9 @@ impl ControlPlane {
     /// # Errors
     /// See [`Self::observe`].
     pub async fn observe_confirmed(&self) -> Result<Observation, Condition> {
+        let confirmation = self.unless_leaderless(LEADERLESS_MAX, self.read(|_| ()));
         let is_confirmed = self.observe().await?.has_leader()
-            && matches!(timeout(TIMEOUT, self.read(|_| ())).await, Ok(Ok(())));
+            && matches!(timeout(TIMEOUT, confirmation).await, Ok(Some(Ok(()))));
         let observation = self.observe().await?;
         Ok(if is_confirmed { observation } else { observation.without_leader() })
     }

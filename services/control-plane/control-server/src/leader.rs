@@ -278,6 +278,17 @@ impl ControlPlane {
         self.member()?.read(|member| query(member.state())).await.map_err(raft_error_status)
     }
 
+    /// Runs `call`, but gives up once the member has known no leader for `patience`. The time before the call counts,
+    /// so that a lasting loss of quorum delays only the first calls.
+    pub async fn unless_leaderless<F: Future>(&self, patience: Duration, call: F) -> Option<F::Output> {
+        let Ok(raft) = self.raft() else { return Some(call.await) };
+        tokio::select! {
+            biased;
+            output = call => Some(output),
+            () = raft.wait_until_leaderless(patience) => None,
+        }
+    }
+
     /// Reads the local state, which may be stale.
     ///
     /// # Errors

@@ -75,7 +75,7 @@ pub use dialer::connect_to_join;
 pub use error::ControlPlaneError;
 pub use leader::MEMBER_HEADER;
 pub use membership::{JoinOptions, token_addresses};
-pub use operations::with_progress;
+pub use operations::{drain_operations, with_progress};
 pub use plane::{ControlPlane, Settings};
 pub use raft_driver::RaftError;
 pub use rollback_guard::mark_rolled_back;

@@ -1,6 +1,7 @@
 //! Node status as seen by the leader: reachability, pools and drain progress.
 
 use ashlar_control::ClusterView;
+use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::reconcile::drain;
 use ashlar_control::state::{self, SchedulingState};
@@ -32,6 +33,13 @@ impl ControlPlane {
         })
         .await
     }
+
+    /// Lists all nodes as this member knows them. Needs no quorum, and may be out of date.
+    pub async fn local_nodes(&self) -> Result<Vec<Node>, Status> {
+        let observation = self.member()?.read_local(|member| Observation::new(member, now_ms()));
+        let observation = observation.await.map_err(raft_error_status)?;
+        Ok(describe(observation.view(), |id, _| !observation.live_nodes.contains(&id)))
+    }
 }
 
 fn nodes(member: &LocalMember) -> Vec<Node> {
@@ -39,6 +47,14 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
     let followers = member.followers();
     let live_nodes = member.live_nodes().unwrap_or_default();
     let view = ClusterView { state, live_nodes: &live_nodes, reports: member.reports(), now_ms: now_ms() };
+    describe(view, |_, node| {
+        node.member != member.identity().id
+            && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable)
+    })
+}
+
+fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &state::Node) -> bool) -> Vec<Node> {
+    let state = view.state;
     let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
         uid: id.to_string(),
         display_name: pool.name.clone(),
@@ -68,8 +84,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         flapping: node.dropouts.is_held,
         member_id: node.member.0,
         conditions: Vec::new(),
-        unreachable: node.member != member.identity().id
-            && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable),
+        unreachable: is_unreachable(*id, node),
         pools: state.nonempty_pools(*id).map(pool).collect(),
         drain: state.is_draining(*id).then(|| drain_progress(view, *id)),
     };

@@ -29,14 +29,6 @@ impl ControlPlane {
         Ok(query(ClusterView { state, live_nodes, reports, now_ms: now_ms() }))
     }
 
-    /// Lists the node and device drains in progress.
-    ///
-    /// # Errors
-    /// Fails if there is no quorum.
-    pub async fn drain_operations(&self, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
-        self.query(|view| drain_operations(view, resyncs)).await
-    }
-
     /// Returns the CA rotation that is due or in progress.
     ///
     /// # Errors
@@ -70,7 +62,8 @@ pub fn with_progress(operation: Operation, progress: CopyProgress) -> Operation 
     Operation { remaining_bytes, bytes_per_second: bytes_per_s, remaining, ..operation }
 }
 
-fn drain_operations(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operation> {
+/// Lists the node and device drains in progress.
+pub fn drain_operations(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operation> {
     let state = view.state;
     let mut operations = Vec::new();
     for node in state.nodes.keys().filter(|node| state.is_draining(**node)) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ashlar_control::Entry;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -115,6 +115,7 @@ pub struct RaftHandle {
     /// The free part of [`INBOX_BYTES`].
     inbox: Arc<Semaphore>,
     raft_status: watch::Receiver<RaftStatus>,
+    leaderless_since: watch::Receiver<Option<Instant>>,
     revision: watch::Receiver<StateRevision>,
     is_stopping: Arc<AtomicBool>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
@@ -158,6 +159,8 @@ struct RaftDriver {
     proposals: BTreeMap<Ticket, (Reply<Completion>, Instant)>,
     reads: BTreeMap<Ticket, ReadCallback>,
     raft_status: watch::Sender<RaftStatus>,
+    /// Since when the member has known no leader, if it knows none.
+    leaderless_since: watch::Sender<Option<Instant>>,
     /// Revision of the state.
     revision: watch::Sender<StateRevision>,
     is_stopping: Arc<AtomicBool>,
@@ -197,6 +200,8 @@ impl RaftHandle {
         let runtime = tokio::runtime::Handle::current();
         let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let (raft_status, status_receiver) = watch::channel(member.status());
+        let (leaderless_since, leaderless_receiver) =
+            watch::channel(member.status().leader.is_none().then(Instant::now));
         let (revision, revisions) = watch::channel(member.state().revision);
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
@@ -221,6 +226,7 @@ impl RaftHandle {
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             raft_status,
+            leaderless_since,
             revision,
             is_stopping: Arc::clone(&is_stopping),
         };
@@ -235,6 +241,7 @@ impl RaftHandle {
             driver: thread.thread().clone(),
             inbox: Arc::new(Semaphore::new(INBOX_BYTES)),
             raft_status: status_receiver,
+            leaderless_since: leaderless_receiver,
             revision: revisions,
             is_stopping,
             thread: Mutex::new(Some(thread)),
@@ -307,6 +314,24 @@ impl RaftHandle {
         match tokio::time::timeout_at(deadline, known).await {
             Ok(known) => known.map_err(|_| RaftError::Stopped),
             Err(_) => Ok(None),
+        }
+    }
+
+    /// Waits until the member has known no leader for `duration`, including the time before the call, or has stopped.
+    pub(crate) async fn wait_until_leaderless(&self, duration: Duration) {
+        let mut changes = self.leaderless_since.clone();
+        loop {
+            let leaderless_since = *changes.borrow_and_update();
+            let has_changed = match leaderless_since {
+                Some(since) => {
+                    let left = duration.saturating_sub(since.elapsed());
+                    matches!(tokio::time::timeout(left, changes.changed()).await, Ok(Ok(())))
+                }
+                None => changes.changed().await.is_ok(),
+            };
+            if !has_changed {
+                return;
+            }
         }
     }
 
@@ -499,6 +524,10 @@ impl RaftDriver {
             self.counters.elections.fetch_add(new_terms, Ordering::Relaxed);
             let leader = leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
             tracing::info!(?role, leader, term, "control plane leadership changed");
+            self.leaderless_since.send_modify(|since| match raft_status.leader {
+                Some(_) => *since = None,
+                None => *since = since.or_else(|| Some(Instant::now())),
+            });
             self.raft_status.send_replace(raft_status);
         }
     }

@@ -35,7 +35,7 @@ use tonic::Status;
 use self::breakdown::CommandDelay;
 use self::measurement::Measurement;
 use crate::context::Api;
-use crate::volume_requests::read_or_stale;
+use crate::stale_reads::Patience;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(60);
@@ -78,7 +78,7 @@ impl Api {
             let state = self.plane.read_local(State::clone).await?;
             resolve_in(&state, &self.scope, key).map_err(|_| error)
         };
-        let id = read_or_stale(self.resolve(key), stale).await?;
+        let id = self.read_or_stale(Patience::Brief, self.resolve(key), stale).await?;
         let state = self.plane.read_local(State::clone).await?;
         let volume = state.known_volume(id).ok_or_else(|| volume_not_found(key))?;
         let mut nodes = state.replica_nodes(volume);
