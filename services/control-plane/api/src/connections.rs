@@ -50,7 +50,8 @@ impl Api {
     /// Queries all nodes. Works without a quorum.
     pub(crate) async fn cluster_connections(&self) -> Result<ListConnectionsResponse, Status> {
         let state = self.plane.read_local(State::clone).await?;
-        let query = |id: &NodeId| tokio::time::timeout(NODE_TIMEOUT, self.query_connections(&state, *id));
+        let timeouts = self.node_timeouts(NODE_TIMEOUT).await;
+        let query = |id: &NodeId| tokio::time::timeout(timeouts.of(*id), self.query_connections(&state, *id));
         let responses = join_all(Vec::from_iter(state.nodes.keys().map(query))).await;
         let exported = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
         let volumes = BTreeMap::from_iter(exported.map(|(id, volume)| (subsystem(*id), volume)));

@@ -40,6 +40,7 @@ use crate::convert::{timestamp, to_status};
 use crate::default_pools::{Deployment, default_pool};
 use crate::delegation;
 use crate::device_format::{blocking, check_lanes, prepare_device};
+use crate::node_timeouts::NodeTimeouts;
 use crate::overwrite_policy::{Caller, OverwritePolicy};
 
 /// Timeout for listing another node's devices.
@@ -50,6 +51,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Another node's address, and its devices as registered in the control plane.
 struct RemoteNode {
+    id: NodeId,
     name: String,
     address: Option<String>,
     registered: Vec<Device>,
@@ -66,7 +68,12 @@ fn remote_nodes(state: &State, local: NodeId) -> Vec<RemoteNode> {
             reason: format!("node {} is unreachable", node.name),
             ..Device::default()
         });
-        RemoteNode { name: node.name.clone(), address: state.address(*id), registered: registered.collect() }
+        RemoteNode {
+            id: *id,
+            name: node.name.clone(),
+            address: state.address(*id),
+            registered: registered.collect(),
+        }
     };
     state.nodes.iter().filter(|(id, _)| **id != local).map(remote).collect()
 }
@@ -257,15 +264,20 @@ impl Api {
     }
 
     /// Lists another node's devices, falling back to the registered ones if the node is unreachable.
-    async fn list_remote(&self, plane: &ControlPlane, remote: RemoteNode) -> Vec<Device> {
-        let RemoteNode { name, address, registered } = remote;
+    async fn list_remote(
+        &self,
+        plane: &ControlPlane,
+        remote: RemoteNode,
+        timeouts: &NodeTimeouts,
+    ) -> Vec<Device> {
+        let RemoteNode { id, name, address, registered } = remote;
         let call = async {
             let mut client = DeviceServiceClient::new(plane.channel(&address?)?);
             let response =
                 client.list_devices(plane.peer_request(ListDevicesRequest { local_only: true })).await;
             Some(response.ok()?.into_inner().devices)
         };
-        let reported = tokio::time::timeout(REMOTE_LIST_TIMEOUT, call).await.ok().flatten();
+        let reported = tokio::time::timeout(timeouts.of(id), call).await.ok().flatten();
         reported
             .unwrap_or(registered)
             .into_iter()
@@ -295,7 +307,8 @@ impl DeviceService for Api {
             for device in &mut devices {
                 device.node.clone_from(&name);
             }
-            let call = remote_nodes.into_iter().map(|remote| self.list_remote(plane, remote));
+            let timeouts = self.node_timeouts(REMOTE_LIST_TIMEOUT).await;
+            let call = remote_nodes.into_iter().map(|remote| self.list_remote(plane, remote, &timeouts));
             devices.extend(join_all(call).await.into_iter().flatten());
             for device in &mut devices {
                 device.removal = draining.get(&device.uid).copied();

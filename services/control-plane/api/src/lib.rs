@@ -76,6 +76,7 @@ mod locality;
 mod maintenance;
 mod member;
 mod node_addresses;
+mod node_timeouts;
 mod nodes;
 mod operations;
 mod overwrite_policy;

@@ -18,6 +18,7 @@ use crate::context::Api;
 use crate::convert::to_status;
 use crate::health::set_conditions;
 use crate::locality;
+use crate::node_timeouts::NodeTimeouts;
 use crate::volume_report::with_usage;
 use crate::volume_requests::{find, hide_sources};
 
@@ -57,8 +58,10 @@ impl Api {
                 by_primary.entry(primary).or_default().push(id.to_string());
             }
         }
-        let queries =
-            by_primary.iter().map(|(primary, uids)| self.query_primary(state, *primary, uids.clone()));
+        let timeouts = NodeTimeouts { live_nodes: observation.live_nodes.clone(), timeout: PRIMARY_TIMEOUT };
+        let queries = by_primary.iter().map(|(primary, uids)| {
+            self.query_primary(state, *primary, uids.clone(), timeouts.of(primary.node))
+        });
         let responses = join_all(Vec::from_iter(queries)).await;
         let mut details = BTreeMap::new();
         // The responses are newer than the observation.
@@ -110,7 +113,7 @@ impl Api {
             return Ok(());
         }
         // The message omits the NQNs, which are enough to gain access.
-        let cause = match self.query_primary(&state, primary, vec![id.to_string()]).await {
+        let cause = match self.query_primary(&state, primary, vec![id.to_string()], PRIMARY_TIMEOUT).await {
             Some(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
                 return Ok(());
             }
@@ -130,13 +133,14 @@ impl Api {
         state: &State,
         primary: Primary,
         volumes: Vec<String>,
+        timeout: Duration,
     ) -> Option<Vec<Volume>> {
         if primary == self.agent.local() {
             return self.report(volumes).await.ok();
         }
         let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(primary.node)?)?);
         let call = client.describe(self.plane.peer_request(DescribeRequest { volumes }));
-        let Ok(Ok(response)) = tokio::time::timeout(PRIMARY_TIMEOUT, call).await else { return None };
+        let Ok(Ok(response)) = tokio::time::timeout(timeout, call).await else { return None };
         Some(response.into_inner().volumes)
     }
 

@@ -60,6 +60,7 @@ impl Api {
                 by_node.entry(node).or_default().push(id.to_string());
             }
         }
+        let timeouts = self.node_timeouts(timeout).await;
         let mut nodes = Vec::new();
         let mut calls = Vec::new();
         for (node, mut ids) in by_node {
@@ -67,7 +68,7 @@ impl Api {
                 // A replica that is measured twice would count twice.
                 ids.dedup();
                 nodes.push(node);
-                calls.push(tokio::time::timeout(timeout, self.measure_on(&state, node, ids)));
+                calls.push(tokio::time::timeout(timeouts.of(node), self.measure_on(&state, node, ids)));
             }
         }
         let responses = nodes.into_iter().zip(join_all(calls).await);
