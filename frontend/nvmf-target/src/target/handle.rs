@@ -18,6 +18,7 @@ use ashlar_nvme::{Nqn, Nsid};
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
+use uuid::Uuid;
 
 use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem, Subsystem};
@@ -536,6 +537,22 @@ impl<F: OpenBackend> Target<F> {
             refused: connection_counts.refused.load(Ordering::Relaxed),
             authentication: self.shared.authentication.snapshot(),
         }
+    }
+
+    /// Returns the counters of the namespaces that have completed a read or write, with their UUIDs. Much cheaper than
+    /// [`Self::metrics`] if most have not, as on the inaccessible paths of a cluster.
+    pub fn active_counts(&self) -> Vec<(Uuid, Counts)> {
+        let control = self.control();
+        let mut active = Vec::new();
+        for ((nqn, nsid), storage) in &control.storage {
+            if let Some(counts) = storage.counts.active_sum()
+                && let Some(subsystem) = control.inventory.subsystems.get(nqn)
+                && let Some(namespace) = subsystem.namespaces.get(nsid)
+            {
+                active.push((namespace.uuid, counts));
+            }
+        }
+        active
     }
 
     /// Disconnects all hosts, stops the target and waits for all started commands to finish.

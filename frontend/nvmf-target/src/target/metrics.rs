@@ -184,6 +184,11 @@ impl CoreCounts {
         add(count, 1);
     }
 
+    fn has_reads_or_writes(&self) -> bool {
+        let [reads, writes, ..] = &self.operations;
+        reads.load(Ordering::Relaxed) > 0 || writes.load(Ordering::Relaxed) > 0
+    }
+
     pub(crate) fn snapshot(&self) -> Counts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let errors = self.errors.iter().filter(|(code, _)| code.load(Ordering::Relaxed) != 0);
@@ -223,6 +228,15 @@ impl NamespaceCounts {
 
     pub(crate) fn core(&self, core: CoreId) -> Option<&CoreCounts> {
         self.cores.get(core.index())
+    }
+
+    /// Returns the sum over the cores that have completed a read or write, if there are any.
+    pub(crate) fn active_sum(&self) -> Option<Counts> {
+        let mut sum: Option<Counts> = None;
+        for core in self.cores.iter().filter(|core| core.has_reads_or_writes()) {
+            *sum.get_or_insert_default() += &core.snapshot();
+        }
+        sum
     }
 
     /// Returns a snapshot of each core's counters, in core order.
