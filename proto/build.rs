@@ -29,6 +29,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/trash.proto",
     "ashlar/v1/volume.proto",
     "ashlar/control/v1/layer.proto",
+    "ashlar/control/v1/load.proto",
     "ashlar/control/v1/member.proto",
     "ashlar/control/v1/timing.proto",
 ];

@@ -21,6 +21,7 @@
 //! | `health` | health conditions in API form |
 //! | `integrity` | requested scrubs and lost blocks |
 //! | `latency` | the latency breakdown of a volume, and its bottleneck |
+//! | `statistics` | the current load, and the host I/O of the last hour |
 //! | `reservations` | NVMe reservations in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `maintenance` | checking whether nodes can be stopped |
@@ -95,6 +96,7 @@ mod server;
 mod snapshots;
 mod socket;
 mod stale_reads;
+mod statistics;
 mod stored_clusters;
 mod target_view;
 mod transfer_thread;

@@ -8,10 +8,10 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
     CallAgentRequest, CallAgentResponse, ConfirmRevokedRequest, ConfirmRevokedResponse,
-    DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeRequest, DescribeResponse,
-    MeasureIoRequest, MeasureIoResponse, MeasureReplicasRequest, MeasureReplicasResponse,
-    OpenReplicasRequest, OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse,
-    ShardLocation,
+    DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeIoRequest, DescribeIoResponse,
+    DescribeLoadRequest, DescribeLoadResponse, DescribeRequest, DescribeResponse, MeasureIoRequest,
+    MeasureIoResponse, MeasureReplicasRequest, MeasureReplicasResponse, OpenReplicasRequest,
+    OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
@@ -114,6 +114,22 @@ impl ReplicaService for Api {
     ) -> Result<Response<MeasureIoResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         Ok(Response::new(self.sample_io(request.get_ref()).await?))
+    }
+
+    async fn describe_io(
+        &self,
+        request: Request<DescribeIoRequest>,
+    ) -> Result<Response<DescribeIoResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        Ok(Response::new(self.local_io(request.get_ref())?))
+    }
+
+    async fn describe_load(
+        &self,
+        request: Request<DescribeLoadRequest>,
+    ) -> Result<Response<DescribeLoadResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        Ok(Response::new(DescribeLoadResponse { load: Some(self.local_load()) }))
     }
 
     async fn describe_connections(

@@ -132,6 +132,8 @@ pub const METHODS: &[Method] = &[
     ("SnapshotService/ListChangedRanges", Project, &[Admin, Viewer, CsiController]),
     ("SnapshotService/ListSnapshots", Project, &[Admin, Viewer, CsiController]),
     ("SnapshotService/SetSnapshotSchedule", Project, &[Admin]),
+    ("StatisticsService/GetIoStatistics", Project, &[Admin, Viewer]),
+    ("StatisticsService/ListNodeLoads", Cluster, &[Admin, Viewer]),
     ("TrashService/ListTrash", Project, &[Admin, Viewer]),
     ("TrashService/PurgeVolume", Project, &[Admin]),
     ("TrashService/UndeleteVolume", Project, &[Admin]),

@@ -33,6 +33,7 @@ use ashlar_proto::v1::operation_service_server::OperationServiceServer;
 use ashlar_proto::v1::policy_service_server::PolicyServiceServer;
 use ashlar_proto::v1::project_service_server::ProjectServiceServer;
 use ashlar_proto::v1::snapshot_service_server::SnapshotServiceServer;
+use ashlar_proto::v1::statistics_service_server::StatisticsServiceServer;
 use ashlar_proto::v1::trash_service_server::TrashServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use axum::middleware::from_fn_with_state;
@@ -165,6 +166,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(Scoped::new(api, PolicyServiceServer::new))
         .add_service(Scoped::new(api, ProjectServiceServer::new))
         .add_service(Scoped::new(api, SnapshotServiceServer::new))
+        .add_service(Scoped::new(api, StatisticsServiceServer::new))
         .add_service(Scoped::new(api, TrashServiceServer::new))
         .add_service(Scoped::new(api, VolumeServiceServer::new));
     let reflection = || {

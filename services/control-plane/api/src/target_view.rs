@@ -7,7 +7,8 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::backend::OpenBackend;
 use ashlar_target::inventory::Inventory;
-use ashlar_target::target::{ChangeError, ConnectedHost, Connection, Metrics};
+use ashlar_target::target::{ChangeError, ConnectedHost, Connection, Counts, Metrics};
+use uuid::Uuid;
 
 /// The methods of [`Target`] that handlers use.
 #[tonic::async_trait]
@@ -16,6 +17,8 @@ pub trait TargetView: Send + Sync + 'static {
     fn inventory(&self) -> Arc<Inventory>;
     /// See [`Target::metrics`].
     fn metrics(&self) -> Metrics;
+    /// See [`Target::active_counts`].
+    fn active_counts(&self) -> Vec<(Uuid, Counts)>;
     /// See [`Target::connected`].
     async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError>;
     /// See [`Target::connections`].
@@ -32,6 +35,10 @@ impl<F: OpenBackend> TargetView for Target<F> {
 
     fn metrics(&self) -> Metrics {
         Target::metrics(self)
+    }
+
+    fn active_counts(&self) -> Vec<(Uuid, Counts)> {
+        Target::active_counts(self)
     }
 
     async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError> {

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeLoad};
-use ashlar_target::target::NamespaceMetrics;
+use ashlar_target::target::{Counts, NamespaceMetrics};
 use ashlar_volume::status::{self, ReplicaStatus, ScrubProgress, VolumeStatus};
 
 use crate::convert::timestamp;
 use crate::target_view::TargetView;
 
-fn load(namespace: &NamespaceMetrics) -> VolumeLoad {
-    let counts = &namespace.counts;
+pub(crate) fn load(counts: &Counts) -> VolumeLoad {
     let [reads, writes, ..] = counts.operations;
     let [read_bytes, written_bytes, ..] = counts.bytes;
     let reads_ns = counts.read_latency.sum_ns;
@@ -35,7 +34,7 @@ pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
         let hosts = connected.iter().filter(|connected| connected.subsystem == namespace.subsystem);
         let mut connected_host_nqns = Vec::from_iter(hosts.map(|connected| connected.host.to_string()));
         connected_host_nqns.dedup();
-        Volume { connected_host_nqns, load: Some(load(namespace)), ..volume }
+        Volume { connected_host_nqns, load: Some(load(&namespace.counts)), ..volume }
     };
     volumes.into_iter().map(convert).collect()
 }

@@ -311,6 +311,7 @@ impl Cluster {
             cluster.handle.clone(),
             target.clone(),
             cores,
+            cluster.network.clone(),
             supervisor,
             address_requests,
         )

@@ -23,5 +23,6 @@ mod revocation;
 mod sample_metrics;
 mod single_node;
 mod stale_state;
+mod statistics;
 mod volume_deletion;
 mod volumes;

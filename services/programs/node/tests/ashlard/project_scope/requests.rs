@@ -22,6 +22,8 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("VolumeService/GetVolume", r#"{"name": "volumes/$db", "host_nqn": "$guest", "allow_stale": true}"#),
     ("VolumeService/GetCapacity", r#"{"replica_count": 1}"#),
     ("VolumeService/MeasureLatency", r#"{"name": "volumes/$db", "interval": "0.1s"}"#),
+    ("StatisticsService/GetIoStatistics", "{}"),
+    ("StatisticsService/GetIoStatistics", r#"{"volume": "volumes/$db"}"#),
     ("VolumeService/CheckVolume", r#"{"request": {"display_name": "$project/new", $small}}"#),
     ("VolumeService/CreateVolume", r#"{"display_name": "$project/new", $small}"#),
     ("VolumeService/CloneVolume", r#"{"source": "volumes/$db", "volume": {"display_name": "a"}}"#),

@@ -1,0 +1,205 @@
+//! The host commands that this node has completed during the last hour, in steps of cluster time.
+//!
+//! A volume has entries only for the steps in which it had commands, and none once it has been idle for an hour. The
+//! totals are kept apart, so that a request for all volumes does not depend on their number.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_proto::control::v1::IoInterval;
+use ashlar_proto::v1::VolumeLoad;
+
+use super::interval;
+
+pub(super) const STEP: Duration = Duration::from_secs(10);
+
+/// How long a step is kept, in seconds.
+pub(super) const RETENTION_S: u64 = 3600;
+
+/// Maximum number of volumes with entries. Each takes up to 28 KiB. Further ones count only toward the totals.
+const VOLUMES_MAX: usize = 2048;
+
+/// Returns the start of the step that contains a time, in Unix seconds.
+pub(super) fn step_start_s(time_ms: u64) -> u64 {
+    let time_s = time_ms / 1000;
+    time_s - time_s % STEP.as_secs()
+}
+
+/// The volumes whose commands are added up.
+#[derive(Debug)]
+pub(super) enum Selection {
+    All,
+    Volumes(BTreeSet<VolumeId>),
+}
+
+impl Selection {
+    pub(super) fn contains(&self, volume: &VolumeId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Volumes(volumes) => volumes.contains(volume),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Step {
+    /// The sum of the recorded intervals. Dividing by it keeps rates right if there is one more or less than usual.
+    measured: Duration,
+    total: VolumeLoad,
+    /// A volume with commands has no entry, because of [`VOLUMES_MAX`].
+    is_incomplete: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    start_s: u64,
+    load: VolumeLoad,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// The steps that were measured, by start.
+    steps: BTreeMap<u64, Step>,
+    /// Oldest first, and never empty.
+    volumes: BTreeMap<VolumeId, VecDeque<Entry>>,
+}
+
+impl History {
+    /// Records the commands of the volumes that were not idle in the time `elapsed` before `now_ms`.
+    pub(super) fn record(&mut self, now_ms: u64, elapsed: Duration, loads: &BTreeMap<VolumeId, VolumeLoad>) {
+        let start_s = step_start_s(now_ms);
+        if self.steps.keys().next_back() != Some(&start_s) {
+            self.expire(start_s);
+        }
+        let step = self.steps.entry(start_s).or_default();
+        step.measured += elapsed;
+        for (volume, load) in loads {
+            interval::add(&mut step.total, load);
+            if self.volumes.len() >= VOLUMES_MAX && !self.volumes.contains_key(volume) {
+                step.is_incomplete = true;
+                continue;
+            }
+            let entries = self.volumes.entry(*volume).or_default();
+            match entries.back_mut() {
+                Some(latest) if latest.start_s == start_s => interval::add(&mut latest.load, load),
+                _ => entries.push_back(Entry { start_s, load: *load }),
+            }
+        }
+    }
+
+    /// Removes the steps that are too old, and those that are in the future because the clock was set back.
+    fn expire(&mut self, current_s: u64) {
+        let kept = current_s.saturating_sub(RETENTION_S)..=current_s;
+        self.steps.retain(|start_s, _| kept.contains(start_s));
+        self.volumes.retain(|_, entries| {
+            while entries.front().is_some_and(|entry| !kept.contains(&entry.start_s)) {
+                entries.pop_front();
+            }
+            while entries.back().is_some_and(|entry| !kept.contains(&entry.start_s)) {
+                entries.pop_back();
+            }
+            !entries.is_empty()
+        });
+    }
+
+    /// Returns the sum of the selected volumes for each step in which it is known, by start.
+    pub(super) fn sums(&self, selection: &Selection) -> BTreeMap<u64, IoInterval> {
+        let Selection::Volumes(selected) = selection else {
+            let total = |step: &Step| interval::to_proto(step.measured, step.total);
+            return self.steps.iter().map(|(start_s, step)| (*start_s, total(step))).collect();
+        };
+        let mut loads = BTreeMap::<u64, VolumeLoad>::new();
+        let mut entry_counts = BTreeMap::<u64, usize>::new();
+        for entry in selected.iter().filter_map(|volume| self.volumes.get(volume)).flatten() {
+            interval::add(loads.entry(entry.start_s).or_default(), &entry.load);
+            *entry_counts.entry(entry.start_s).or_default() += 1;
+        }
+        let mut sums = BTreeMap::new();
+        for (start_s, step) in &self.steps {
+            if !step.is_incomplete || entry_counts.get(start_s) == Some(&selected.len()) {
+                let load = loads.get(start_s).copied().unwrap_or_default();
+                sums.insert(*start_s, interval::to_proto(step.measured, load));
+            }
+        }
+        sums
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn id(number: u128) -> VolumeId {
+        VolumeId(Uuid::from_u128(number))
+    }
+
+    /// Records one read for each of `volumes`.
+    fn record(history: &mut History, now_s: u64, volumes: Range<u128>) {
+        let load = VolumeLoad { reads: 1, ..VolumeLoad::default() };
+        let loads = volumes.map(|number| (id(number), load)).collect();
+        history.record(now_s * 1000, Duration::from_secs(2), &loads);
+    }
+
+    fn only(number: u128) -> Selection {
+        Selection::Volumes(BTreeSet::from([id(number)]))
+    }
+
+    fn reads(history: &History, selection: &Selection) -> Vec<(u64, u64)> {
+        let sums = history.sums(selection).into_iter();
+        sums.map(|(start_s, sum)| (start_s, sum.load.unwrap_or_default().reads)).collect()
+    }
+
+    #[test]
+    fn idle_steps_are_zero_and_unmeasured_steps_are_omitted() {
+        let mut history = History::default();
+        record(&mut history, 101, 1..3);
+        record(&mut history, 109, 1..2);
+        record(&mut history, 111, 0..0);
+        record(&mut history, 135, 2..3);
+        assert_eq!(reads(&history, &Selection::All), [(100, 3), (110, 0), (130, 1)]);
+        assert_eq!(reads(&history, &only(1)), [(100, 2), (110, 0), (130, 0)]);
+        assert_eq!(history.sums(&only(1))[&100].elapsed_ns, 4_000_000_000);
+        assert_eq!(history.volumes[&id(1)].len(), 1);
+    }
+
+    #[test]
+    fn volume_is_forgotten_an_hour_after_its_last_command() {
+        let mut history = History::default();
+        record(&mut history, 100, 1..3);
+        for now_s in (110..2 * RETENTION_S).step_by(10) {
+            record(&mut history, now_s, 2..3);
+        }
+        assert_eq!(Vec::from_iter(history.volumes.keys()), [&id(2)]);
+        assert_eq!(history.volumes[&id(2)].len(), 361);
+        assert_eq!(history.steps.len(), 361);
+    }
+
+    #[test]
+    fn jumps_of_the_clock_discard_the_steps_outside_the_last_hour() {
+        let mut history = History::default();
+        for now_s in [100, 110, 120, 130, 115] {
+            record(&mut history, now_s, 1..2);
+        }
+        assert_eq!(reads(&history, &only(1)), [(100, 1), (110, 2)]);
+        record(&mut history, 1_000_000, 1..2);
+        assert_eq!(reads(&history, &only(1)), [(1_000_000, 1)]);
+        record(&mut history, 120, 1..2);
+        assert_eq!(reads(&history, &only(1)), [(120, 1)]);
+    }
+
+    #[test]
+    fn volume_beyond_the_limit_is_unknown_but_counts_toward_the_total() {
+        let mut history = History::default();
+        let last = VOLUMES_MAX as u128;
+        record(&mut history, 100, 0..last + 1);
+        assert_eq!(history.volumes.len(), VOLUMES_MAX);
+        assert_eq!(reads(&history, &Selection::All), [(100, VOLUMES_MAX as u64 + 1)]);
+        assert_eq!(reads(&history, &only(0)), [(100, 1)]);
+        assert!(reads(&history, &only(last)).is_empty());
+    }
+}

@@ -1,0 +1,226 @@
+//! `StatisticsService`: the current load, and the host I/O of the last hour.
+//!
+//! Each node samples its own counters and keeps the results in memory. The node that is asked has each live node add up
+//! the selected volumes, and merges these sums. Nothing depends on a quorum.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `sampler` | the periodic readings of this node's counters |
+//! | `history` | this node's last hour |
+//! | `merge` | the sum over all nodes, and when it is unknown |
+//! | `interval` | differences, sums and rates of counters |
+
+mod history;
+mod interval;
+mod merge;
+mod sampler;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use ashlar_control::State;
+use ashlar_control::health::{Kind, Object, Observation};
+use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::state::ControlMember;
+use ashlar_control_server::clock::now_ms;
+use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
+use ashlar_proto::control::v1::{DescribeIoRequest, DescribeIoResponse, DescribeLoadRequest};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::statistics_service_server::StatisticsService;
+use ashlar_proto::v1::{
+    GetIoStatisticsRequest, GetIoStatisticsResponse, LinkLoad, ListNodeLoadsRequest, ListNodeLoadsResponse,
+    NodeLoad,
+};
+use ashlar_workflows::lookup::{find_node, resolve_in, resource_id};
+use futures_util::future::join_all;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use self::history::Selection;
+use self::merge::{NodeIo, merge};
+pub(crate) use self::sampler::{Samples, start_sampling};
+use crate::context::Api;
+use crate::convert::volume_id;
+
+/// How long a request waits for a node. After that, the node is reported as unreachable.
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+
+fn nodes_by_name(state: &State) -> Vec<NodeId> {
+    let mut nodes = Vec::from_iter(state.nodes.keys().copied());
+    nodes.sort_by_cached_key(|node| state.node_name(*node));
+    nodes
+}
+
+/// Returns the nodes that have a replica or the primary of a volume.
+fn serving_nodes(state: &State, id: VolumeId) -> BTreeSet<NodeId> {
+    let Some(volume) = state.known_volume(id) else { return BTreeSet::new() };
+    let mut nodes = state.replica_nodes(volume);
+    nodes.extend(volume.primary.map(|primary| primary.node));
+    nodes
+}
+
+/// Returns the Unix time since which a node is down, if it is. Until the condition is recorded, that is now.
+fn down_since_s(observation: &Observation, node: NodeId) -> Option<u64> {
+    let view = observation.view();
+    let key = Kind::NodeDown.on(Object::Node(node), "", "").key();
+    let since_ms = view.state.conditions.get(&key).copied().unwrap_or(view.now_ms);
+    view.state.is_down(node).then_some(since_ms / 1000)
+}
+
+/// Returns the links of `node` according to its latest report, or none without one.
+fn links(observation: &Observation, node: NodeId) -> Vec<LinkLoad> {
+    let view = observation.view();
+    let Some(report) = view.report(node) else { return Vec::new() };
+    let summary = &report.summary;
+    let mut links = Vec::new();
+    for peer in nodes_by_name(view.state).into_iter().filter(|peer| *peer != node) {
+        let responds = observation.live_nodes.contains(&peer) && !summary.silent_peers.contains(&peer);
+        let member = view.state.nodes.get(&peer).and_then(|peer| view.state.members.get(&peer.member));
+        for address in member.into_iter().flat_map(ControlMember::addresses) {
+            links.push(LinkLoad {
+                peer: view.state.node_name(peer),
+                address: address.clone(),
+                connected: responds && !summary.addresses.failed.contains(address),
+                slow: summary.measurements.poor_links.contains(&peer),
+            });
+        }
+    }
+    links
+}
+
+impl Api {
+    /// Implements `ReplicaService.DescribeIo`.
+    pub(crate) fn local_io(&self, request: &DescribeIoRequest) -> Result<DescribeIoResponse, Status> {
+        let volumes: Result<BTreeSet<VolumeId>, Status> =
+            request.volumes.iter().map(|uid| volume_id(uid)).collect();
+        let selection = if request.all_volumes { Selection::All } else { Selection::Volumes(volumes?) };
+        Ok(self.samples.lock().io(&selection, Instant::now()))
+    }
+
+    /// Implements `ReplicaService.DescribeLoad`.
+    pub(crate) fn local_load(&self) -> NodeLoad {
+        self.samples.lock().node_load(Instant::now())
+    }
+
+    async fn observation(&self) -> Result<Observation, Status> {
+        self.plane.member()?;
+        self.plane.observe().await.map_err(|failure| Reason::NotReady.status(failure.cause))
+    }
+
+    /// Looks something up in the local state. Only a failure is checked with a quorum.
+    async fn look_up<T>(
+        &self,
+        local: &State,
+        find: impl Fn(&State) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        if let Ok(found) = find(local) {
+            return Ok(found);
+        }
+        let read = self.read_state(true).await?;
+        find(&read.state).map_err(|error| read.lookup_error(error))
+    }
+
+    async fn selected_nodes(&self, state: &State, name: &str) -> Result<Vec<NodeId>, Status> {
+        if name.is_empty() {
+            return Ok(nodes_by_name(state));
+        }
+        self.scope.check_unlimited("read the statistics of a node")?;
+        let key = resource_id("nodes", name)?;
+        let find = |state: &State| -> Result<NodeId, Status> {
+            find_node(state, key)?
+                .ok_or_else(|| Reason::NoSuchResource.status(format!("node {key} not found")))
+        };
+        Ok(vec![self.look_up(state, find).await?])
+    }
+
+    /// Returns the request for all volumes that the caller's listings include.
+    fn request_for_scope(&self, state: &State) -> DescribeIoRequest {
+        if self.scope.project().is_none() {
+            return DescribeIoRequest { all_volumes: true, volumes: Vec::new() };
+        }
+        let listed = self.scope.volumes(state).filter(|(_, volume)| self.scope.lists(volume.project()));
+        DescribeIoRequest { all_volumes: false, volumes: listed.map(|(id, _)| id.to_string()).collect() }
+    }
+
+    /// Returns a client for another node, unless that is known to be down.
+    fn live_client(&self, observation: &Observation, node: NodeId) -> Option<ReplicaServiceClient<Channel>> {
+        if !observation.live_nodes.contains(&node) {
+            return None;
+        }
+        self.plane.channel(&observation.state.address(node)?).map(ReplicaServiceClient::new)
+    }
+
+    async fn fetch_io(
+        &self,
+        observation: &Observation,
+        node: NodeId,
+        request: &DescribeIoRequest,
+    ) -> Option<DescribeIoResponse> {
+        if node == self.agent.local().node {
+            return self.local_io(request).ok();
+        }
+        let mut client = self.live_client(observation, node)?;
+        let call = client.describe_io(self.plane.peer_request(request.clone()));
+        Some(tokio::time::timeout(NODE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
+    }
+
+    async fn fetch_load(&self, observation: &Observation, node: NodeId) -> Option<NodeLoad> {
+        if node == self.agent.local().node {
+            return Some(self.local_load());
+        }
+        let mut client = self.live_client(observation, node)?;
+        let call = client.describe_load(self.plane.peer_request(DescribeLoadRequest {}));
+        tokio::time::timeout(NODE_TIMEOUT, call).await.ok()?.ok()?.into_inner().load
+    }
+}
+
+#[tonic::async_trait]
+impl StatisticsService for Api {
+    async fn get_io_statistics(
+        &self,
+        request: Request<GetIoStatisticsRequest>,
+    ) -> Result<Response<GetIoStatisticsResponse>, Status> {
+        let GetIoStatisticsRequest { volume, node } = request.into_inner();
+        let observation = self.observation().await?;
+        let state = &observation.state;
+        let nodes = self.selected_nodes(state, &node).await?;
+        let (selection, serving) = if volume.is_empty() {
+            (self.request_for_scope(state), BTreeSet::from_iter(nodes.iter().copied()))
+        } else {
+            let key = resource_id("volumes", &volume)?;
+            let id = self.look_up(state, |state| resolve_in(state, &self.scope, key)).await?;
+            (
+                DescribeIoRequest { all_volumes: false, volumes: vec![id.to_string()] },
+                serving_nodes(state, id),
+            )
+        };
+        let calls = Vec::from_iter(nodes.iter().map(|node| self.fetch_io(&observation, *node, &selection)));
+        let responses = join_all(calls).await;
+        let parts = nodes.iter().zip(responses).map(|(node, response)| NodeIo {
+            name: state.node_name(*node),
+            may_have_served: serving.contains(node),
+            down_since_s: down_since_s(&observation, *node),
+            response,
+        });
+        Ok(Response::new(merge(&Vec::from_iter(parts), now_ms())))
+    }
+
+    async fn list_node_loads(
+        &self,
+        _: Request<ListNodeLoadsRequest>,
+    ) -> Result<Response<ListNodeLoadsResponse>, Status> {
+        let observation = self.observation().await?;
+        let nodes = nodes_by_name(&observation.state);
+        let calls = Vec::from_iter(nodes.iter().map(|node| self.fetch_load(&observation, *node)));
+        let loads = join_all(calls).await;
+        let mut response = ListNodeLoadsResponse::default();
+        for (id, load) in nodes.iter().zip(loads) {
+            let node = observation.state.node_name(*id);
+            match load {
+                Some(load) => response.nodes.push(NodeLoad { node, links: links(&observation, *id), ..load }),
+                None => response.unreachable_nodes.push(node),
+            }
+        }
+        Ok(Response::new(response))
+    }
+}

@@ -1,0 +1,95 @@
+//! I/O statistics and listings, with all nodes, after a failover, and without a quorum.
+
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::event_service_client::EventServiceClient;
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::operation_service_client::OperationServiceClient;
+use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
+use ashlar_proto::v1::statistics_service_client::StatisticsServiceClient;
+use ashlar_proto::v1::{
+    GetIoStatisticsRequest, GetIoStatisticsResponse, GetPolicyRequest, IoRates, ListEventsRequest,
+    ListNodeLoadsRequest, ListNodeLoadsResponse, ListNodesRequest, ListOperationsRequest, NodeLoad,
+};
+
+use crate::cluster::Member;
+use crate::devices::api;
+use crate::replication::{Overwrite, cluster, create, create_named, eventually, use_volume};
+use crate::volumes::temp_dir;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+
+fn statistics(member: &Member, volume: &str) -> GetIoStatisticsResponse {
+    let request = GetIoStatisticsRequest { volume: volume.to_owned(), node: String::new() };
+    let response = api(&member.dir, async |channel| {
+        StatisticsServiceClient::new(channel).get_io_statistics(request).await
+    });
+    response.expect("get statistics").into_inner()
+}
+
+fn loads(member: &Member) -> ListNodeLoadsResponse {
+    let response = api(&member.dir, async |channel| {
+        StatisticsServiceClient::new(channel).list_node_loads(ListNodeLoadsRequest {}).await
+    });
+    response.expect("list loads").into_inner()
+}
+
+fn has_writes(rates: &IoRates) -> bool {
+    rates.write_iops > 0.0 && rates.write_bytes_per_second > 0.0 && rates.write_latency_seconds.is_some()
+}
+
+fn has_past_writes(statistics: &GetIoStatisticsResponse) -> bool {
+    statistics.samples.iter().filter_map(|sample| sample.rates.as_ref()).any(has_writes)
+}
+
+#[test]
+fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let db = create(&members[0], 3).expect("create volume");
+    create_named(&members[0], "idle", 3).expect("create volume");
+    let write = |members: &[Member]| use_volume(members, &db.subsystem_nqn, Overwrite::any(1));
+    let primary = write(&members);
+    let other = (primary + 1) % 3;
+    eventually("another node has the history", || statistics(&members[other], "volumes/db"), has_past_writes);
+    assert!(has_past_writes(&statistics(&members[other], "")));
+    assert!(!has_past_writes(&statistics(&members[other], "volumes/idle")));
+    let is_complete = |node: &NodeLoad| {
+        node.cores.len() == 2 && node.links.iter().filter(|link| link.connected).count() == 2
+    };
+    eventually(
+        "all nodes report their cores and links",
+        || loads(&members[other]),
+        |seen| seen.nodes.len() == 3 && seen.nodes.iter().all(is_complete),
+    );
+
+    members[primary].kill();
+    let write_and_measure = || {
+        write(&members);
+        statistics(&members[other], "")
+    };
+    eventually("the new primary counts writes", write_and_measure, |seen| {
+        seen.volumes.get(&db.uid).is_some_and(has_writes) && seen.unreachable_nodes == [NAMES[primary]]
+    });
+
+    members[(primary + 2) % 3].kill();
+    let survivor = &members[other];
+    assert_eq!(statistics(survivor, "volumes/db").unreachable_nodes.len(), 2);
+    assert_eq!(loads(survivor).nodes.len(), 1);
+    let listed = api(&survivor.dir, async |channel| {
+        let request = ListNodesRequest { allow_stale: true };
+        let nodes = NodeServiceClient::new(channel.clone()).list_nodes(request).await?.into_inner();
+        assert!(nodes.stale && nodes.nodes.len() == 3, "{nodes:?}");
+        let request = ListEventsRequest { allow_stale: true, ..Default::default() };
+        let events = EventServiceClient::new(channel.clone()).list_events(request).await?.into_inner();
+        assert!(events.stale && !events.events.is_empty(), "{events:?}");
+        let request = ListOperationsRequest { allow_stale: true, ..Default::default() };
+        assert!(
+            OperationServiceClient::new(channel.clone()).list_operations(request).await?.into_inner().stale
+        );
+        let request = GetPolicyRequest { name: "policies/missing".to_owned(), allow_stale: true };
+        let error = PolicyServiceClient::new(channel).get_policy(request).await.expect_err("no such policy");
+        assert_eq!(Reason::from_status(&error), Some(Reason::NoLeader), "absence needs a quorum: {error}");
+        Ok(())
+    });
+    listed.expect("list without a quorum");
+}
