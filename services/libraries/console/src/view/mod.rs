@@ -11,6 +11,7 @@ mod icon;
 mod io;
 mod layout;
 pub(crate) mod notice;
+mod states;
 mod status;
 mod text;
 pub(crate) mod url;
@@ -22,5 +23,6 @@ pub(crate) use self::components::{
 pub(crate) use self::health::{conditions, health_badge};
 pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
+pub(crate) use self::states::{backup_badge, device_badge};
 pub(crate) use self::status::{Tone, badge, callout, reading};
 pub(crate) use self::text::{capitalize, prose, time};

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use ashlar_client::describe;
 use ashlar_client::naming::Naming;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Backup, BackupState, ListBackupsResponse, Volume};
@@ -13,8 +12,8 @@ use super::rows::Rows;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
 use crate::view::{
-    ButtonStyle, Tone, action_link, badge, callout, card_with, command, empty_state, prose, reading, table,
-    time, url,
+    ButtonStyle, Tone, action_link, backup_badge, callout, card_with, command, empty_state, prose, reading,
+    table, time, url,
 };
 
 /// Each damaged manifest can add an error of its own.
@@ -153,15 +152,8 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
 }
 
 fn state(backup: &Backup, freshness: Freshness) -> Markup {
-    let tone = match backup.state() {
-        BackupState::Unspecified => Tone::Unknown,
-        BackupState::Pending if backup.error.is_empty() => Tone::Info,
-        BackupState::Pending => Tone::Warning,
-        BackupState::Complete => Tone::Good,
-        BackupState::Failed | BackupState::Damaged => Tone::Critical,
-    };
     html! {
-        (badge(tone, &describe::backup::state(backup), freshness))
+        (backup_badge(backup, freshness))
         @if !backup.error.is_empty() { div.muted.backup-error { (prose(&backup.error)) } }
     }
 }

@@ -9,8 +9,8 @@ use super::summary::unknown;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
 use crate::view::{
-    ButtonStyle, Tone, action_link, badge, callout, card, command, empty_state, prose, reading, table, url,
-    usage_bar,
+    ButtonStyle, Tone, action_link, callout, card, command, device_badge, empty_state, prose, reading, table,
+    url, usage_bar,
 };
 
 /// Rows of each table, so that the page of a large cluster stays small. A node's page has the others.
@@ -115,12 +115,6 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> M
     // The nodes are read more often than the devices, whose last report can predate the failure of their node.
     let is_unreachable = node.is_some_and(|node| node.unreachable);
     let health = if is_unreachable { DeviceHealth::Unspecified } else { device.health() };
-    let tone = match health {
-        DeviceHealth::Unspecified => Tone::Unknown,
-        DeviceHealth::Healthy => Tone::Good,
-        DeviceHealth::AtRisk => Tone::Warning,
-        DeviceHealth::Damaged | DeviceHealth::Missing => Tone::Critical,
-    };
     let drive = device.drive.as_ref();
     let smart = if is_unreachable { None } else { drive.and_then(|drive| drive.smart.as_ref()) };
     html! {
@@ -129,7 +123,7 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> M
             div.muted { "pool " (device.pool) }
         }
         td {
-            (badge(tone, describe::device::health(health), freshness))
+            (device_badge(health, freshness))
             @if !device.reason.is_empty() { div.muted { (prose(&device.reason)) } }
             @if let Some(bytes) = describe::device::bytes_to_move(device) {
                 div.muted { "draining, " (format_bytes(bytes)) " left" }

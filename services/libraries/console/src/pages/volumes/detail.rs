@@ -1,0 +1,190 @@
+//! The page of one volume.
+
+use std::collections::BTreeMap;
+
+use ashlar_client::describe::volume as describe;
+use ashlar_client::display::{counted, describe_population, percent};
+use ashlar_client::units::{format_bytes, format_count};
+use ashlar_proto::v1::Volume;
+use axum::extract::Path;
+use axum::response::Response;
+use maud::{Markup, html};
+
+use super::selection::Selection;
+use super::status::{health_badge, is_observed};
+use super::topology_graph::Surroundings;
+use super::{attach, history, latency, topology};
+use crate::cluster::query::{self, Subject};
+use crate::cluster::{Query, Reading};
+use crate::context::Context;
+use crate::view::{self, ButtonStyle, Page, Section, url};
+
+pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
+    let reading = cx.read(query::Volume { uid }).await;
+    let page = match (&reading, reading.value()) {
+        (Reading::NotFound { .. }, _) => view::not_found(
+            Section::Volumes,
+            "This volume does not exist. If it was deleted, it may be in the trash.",
+        ),
+        (_, None) => {
+            Page::new(Section::Volumes, "Volume", view::reading(&reading, "volume", |_, _| html! {}))
+        }
+        (_, Some(volume)) => {
+            let body = sections(&cx, volume, &reading).await;
+            Page::new(Section::Volumes, &volume.display_name, body)
+                .status(health_badge(volume.health(), reading.freshness()))
+                .subtitle(subtitle(volume))
+                .actions(actions(&cx, volume))
+        }
+    };
+    page.parent("Volumes", "/volumes").render(&cx).await
+}
+
+async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> Markup {
+    let uid = || volume.uid.clone();
+    let (nodes, devices, connections, statistics, snapshots, backups, latency) = tokio::join!(
+        read_if_visible(cx, query::Nodes),
+        read_if_visible(cx, query::Devices),
+        cx.read(query::Connections),
+        cx.read(query::IoStatistics { subject: Subject::Volume(uid()) }),
+        cx.read(query::Snapshots { volume: uid() }),
+        cx.read(query::OwnBackups),
+        measure_latency(cx, volume),
+    );
+    // The drawing has one freshness, that of the volume, so it leaves out other data that is stale.
+    let surroundings = Surroundings {
+        nodes: nodes.as_ref().and_then(current).map(Vec::as_slice).unwrap_or_default(),
+        devices: devices.as_ref().and_then(current).map(Vec::as_slice).unwrap_or_default(),
+        connections: current(&connections),
+    };
+    view::reading(reading, "volume", |volume, freshness| {
+        html! {
+            div.stack {
+                @if !volume.conditions.is_empty() {
+                    (view::card("Conditions", view::conditions(&volume.conditions, freshness)))
+                }
+                (view::card("Data path", topology::render(volume, surroundings, freshness)))
+                (view::io_charts(cx, &statistics))
+                div.grid-2 {
+                    (view::card("Details", facts(cx, volume)))
+                    div.stack {
+                        (view::card("Latency breakdown", latency))
+                        (view::card("Attach", attach::render(volume)))
+                    }
+                }
+                (view::card("Snapshots and backups", history::render(cx, volume, &snapshots, &backups)))
+            }
+        }
+    })
+}
+
+async fn read_if_visible<Q: Query>(cx: &Context, query: Q) -> Option<Reading<Q::Output>> {
+    if cx.sees_cluster() { Some(cx.read(query).await) } else { None }
+}
+
+fn current<T>(reading: &Reading<T>) -> Option<&T> {
+    match reading {
+        Reading::Fresh(value) => Some(value),
+        _ => None,
+    }
+}
+
+/// A measurement occupies all nodes with a replica, so a volume without hosts is not measured.
+async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
+    if !is_observed(volume) {
+        return html! { p.muted { "The latency is unknown, because no primary has reported on the volume." } };
+    }
+    if volume.connected_host_nqns.is_empty() {
+        return html! {
+            p.muted { "No host is connected. Once one sends I/O, this shows where its commands spend their time." }
+        };
+    }
+    view::reading(&cx.read(query::Latency { volume: volume.uid.clone() }).await, "latency", latency::render)
+}
+
+fn subtitle(volume: &Volume) -> Markup {
+    html! {
+        "Volume of " (format_bytes(volume.size_bytes)) " with " (counted(volume.replica_count as usize, "replica"))
+        @if let Some(claim) = describe::claim(volume) { " · claim " (claim) }
+        @if let Some(activity) = describe::activity(volume) { " · " (activity) }
+    }
+}
+
+pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
+    let link = |label: &str, action: &str, style: ButtonStyle| {
+        view::action_link(cx, label, url::action(action, &[("volume", &volume.uid)]), style)
+    };
+    html! {
+        // An incomplete volume has no contents to copy.
+        @if volume.population.is_none() {
+            (link("Take snapshot", "create-snapshot", ButtonStyle::Plain))
+            (link("Back up", "back-up", ButtonStyle::Plain))
+            (link("Clone", "clone-volume", ButtonStyle::Plain))
+            @if !volume.read_only { (link("Resize", "resize-volume", ButtonStyle::Plain)) }
+        }
+        (link("Delete volume", "delete-volume", ButtonStyle::Danger))
+    }
+}
+
+pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
+    let used = match volume.used_bytes {
+        Some(bytes) => format!("{} per replica ({})", format_bytes(bytes), percent(bytes, volume.size_bytes)),
+        None => "unknown".to_owned(),
+    };
+    let mut placement = format!("{}, one per {}", volume.replica_count, volume.failure_domain);
+    if !volume.class.is_empty() {
+        placement += &format!(", in pools of class {}", volume.class);
+    }
+    let encryption = volume.encrypted.then(|| format!("under master key {}", volume.master_key_id));
+    let population = describe_population(volume);
+    let texts = [
+        ("Project", Some(volume.project.clone())),
+        ("Size", Some(format_bytes(volume.size_bytes))),
+        ("Used", Some(used)),
+        ("Replicas", Some(placement)),
+        ("Contents", population.map(|text| text.trim_end().to_owned())),
+        ("Origin", describe::origin(volume)),
+        ("Locality", Some(describe::locality(volume))),
+        ("Block size", Some(format!("{} bytes", volume.block_size))),
+        ("Write cache", Some(describe::write_cache(volume).to_owned())),
+        ("File system", (!volume.filesystem.is_empty()).then(|| volume.filesystem.clone())),
+        ("I/O limit", describe::io_limits(volume.io_limits)),
+        ("Encryption", Some(encryption.unwrap_or_else(|| "off".to_owned()))),
+        ("Hosts must use", describe::required_security(volume.required_security).map(str::to_owned)),
+        ("Delete protection", volume.delete_protection.then(|| "on".to_owned())),
+    ];
+    let mut rows =
+        Vec::from_iter(texts.into_iter().filter_map(|(label, text)| Some((label, view::prose(&text?)))));
+    rows.push(("Last scrub", last_scrub(cx, volume)));
+    if !volume.labels.is_empty() {
+        rows.push(("Labels", labels(volume)));
+    }
+    rows.push(("ID", html! { span.mono { (volume.uid) } }));
+    rows.push(("NQN", html! { span.mono { (volume.subsystem_nqn) } }));
+    rows.push(("Addresses", html! { span.mono { (volume.addresses.join(", ")) } }));
+    view::facts(rows)
+}
+
+fn last_scrub(cx: &Context, volume: &Volume) -> Markup {
+    let Some(scrub) = &volume.scrub else { return html! { "unknown" } };
+    let blocks = volume.blocks.unwrap_or_default();
+    html! {
+        @if let Some(time) = &scrub.end_time { (view::time(cx, time)) } @else { "never" }
+        @if blocks.corrupted > 0 {
+            "; " (counted(blocks.corrupted as usize, "corrupted block"))
+            ", " (format_count(blocks.repaired)) " repaired"
+        }
+    }
+}
+
+/// Each label links to a search for it.
+fn labels(volume: &Volume) -> Markup {
+    html! {
+        span.volume-labels {
+            @for (key, value) in BTreeMap::from_iter(&volume.labels) {
+                @let label = format!("{key}={value}");
+                a.tag href=(Selection::search_url(&label)) { (label) }
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The deleted volumes that can still be undeleted.
+
+use ashlar_client::describe::volume::trash_settings;
+use ashlar_client::naming::Naming;
+use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::ListTrashResponse;
+use axum::response::Response;
+use maud::{Markup, html};
+
+use super::status::health_badge;
+use crate::cluster::{Freshness, query};
+use crate::context::Context;
+use crate::view::{self, ButtonStyle, Page, Section, url};
+
+pub(super) async fn page(cx: Context) -> Response {
+    let trash = cx.read(query::Trash).await;
+    let body = view::reading(&trash, "trash", |trash, freshness| render(&cx, trash, freshness));
+    let subtitle = html! {
+        @if let Some(settings) = trash.value().and_then(|trash| trash.settings) {
+            (view::capitalize(&trash_settings(settings))) "."
+        }
+    };
+    Page::new(Section::Volumes, "Trash", body)
+        .parent("Volumes", "/volumes")
+        .subtitle(subtitle)
+        .render(&cx)
+        .await
+}
+
+pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshness) -> Markup {
+    if trash.volumes.is_empty() {
+        let text =
+            "A deleted volume stays here with its data until it expires, and can be undeleted until then.";
+        return view::empty_state("The trash is empty", text, html! {});
+    }
+    let naming = cx.user.project.as_deref().map(Naming::within).unwrap_or_default();
+    let head = html! {
+        th scope="col" { "Deleted volume" }
+        th scope="col" { "Health" }
+        th.num scope="col" { "Size" }
+        th.num scope="col" { "Provisioned" }
+        th scope="col" { "Deleted" }
+        th scope="col" { "Expires" }
+        @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
+    };
+    let rows = html! {
+        @for volume in trash.volumes.iter().rev() {
+            tr id={ "trashed-" (volume.uid) } {
+                th scope="row" {
+                    (naming.name(&volume.project, &volume.display_name))
+                    @if !volume.claim.is_empty() { span.volume-note { "claim " (volume.claim) } }
+                }
+                td { (health_badge(volume.health(), freshness)) }
+                td.num { (format_bytes(volume.size_bytes)) }
+                td.num { (format_bytes(volume.provisioned_bytes)) }
+                td { @if let Some(time) = &volume.delete_time { (view::time(cx, time)) } }
+                td { @if let Some(time) = &volume.expire_time { (view::time(cx, time)) } }
+                @if cx.can_change() {
+                    @let undelete = url::action("undelete-volume", &[("volume", &volume.uid)]);
+                    td.volume-actions { (view::action_link(cx, "Undelete", &undelete, ButtonStyle::Plain)) }
+                }
+            }
+        }
+    };
+    html! { div.card { (view::table("Volumes in the trash, newest first", head, rows)) } }
+}
