@@ -156,7 +156,6 @@ impl Console {
             cluster: cluster.clone(),
             mode: access.mode(),
             origins: urls.iter().map(PublicUrl::origin).collect(),
-            port: address.port(),
         };
         let logins = Logins::new(login_config, SystemTime::now());
         Ok(Self { listener, certificate, access, urls, cluster, logins })

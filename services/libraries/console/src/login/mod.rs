@@ -46,8 +46,6 @@ pub(crate) struct Config {
     pub(crate) mode: Mode,
     /// The origins under which browsers reach the console. The first is used in links and instructions.
     pub(crate) origins: Vec<String>,
-    /// The port that the console listens on.
-    pub(crate) port: u16,
 }
 
 /// What a request with a valid session may use.
@@ -88,7 +86,7 @@ impl Logins {
             cluster: config.cluster,
             mode: config.mode,
             origin: config.origins.first().cloned().unwrap_or_default(),
-            cookie: SessionCookie::new(&config.origins, config.port),
+            cookie: SessionCookie::new(&config.origins),
             local_links: Mutex::default(),
             signed_links: Mutex::new(SignedLinks::new(config.origins, now)),
             sessions: Mutex::default(),
@@ -229,7 +227,9 @@ async fn use_link(
 ) -> Response {
     let Some(token) = fields.token else { return logins.refuse(Denial::NoSession).into_response() };
     match logins.log_in(&token, &headers, SystemTime::now()).await {
-        Ok(cookie) => ([(SET_COOKIE, logins.0.cookie.set(&cookie))], Redirect::to("/")).into_response(),
+        Ok(cookie) => {
+            ([(SET_COOKIE, logins.0.cookie.set(&headers, &cookie))], Redirect::to("/")).into_response()
+        }
         Err(denial) => logins.refuse(denial).into_response(),
     }
 }
@@ -238,5 +238,5 @@ async fn log_out(Extension(logins): Extension<Logins>, headers: HeaderMap) -> Re
     if let Some(session) = logins.end_session(&headers) {
         tracing::info!(user = session.user, "logged out");
     }
-    ([(SET_COOKIE, logins.0.cookie.clear())], logins.refuse(Denial::LoggedOut)).into_response()
+    ([(SET_COOKIE, logins.0.cookie.clear(&headers))], logins.refuse(Denial::LoggedOut)).into_response()
 }

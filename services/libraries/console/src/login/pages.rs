@@ -1,11 +1,11 @@
-//! The pages for a browser without a session. They show nothing about the cluster, and load no script.
+//! The pages for a browser without a session. They show nothing about the cluster.
 
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
 
 use super::denial::Denial;
-use crate::assets::{icon_url, stylesheet_url};
+use crate::view::{command, prose, standalone_page};
 
 /// How a user gets a new link.
 #[derive(Debug, Clone)]
@@ -23,29 +23,6 @@ pub(crate) struct Refusal {
     pub(super) remedy: Remedy,
 }
 
-fn document(title: &str, content: &Markup) -> Html<String> {
-    let page = html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) " · Ashlar" }
-                link rel="icon" href=(icon_url());
-                link rel="stylesheet" href=(stylesheet_url());
-            }
-            body.login {
-                main {
-                    p.login-brand { img src=(icon_url()) alt="" width="28" height="28"; "Ashlar" }
-                    h1 { (title) }
-                    (content)
-                }
-            }
-        }
-    };
-    Html(page.into_string())
-}
-
 /// The page of a link. Only its button uses the link up, because chats and mail scanners open links too.
 pub(super) fn confirmation(token: &str) -> Response {
     let content = html! {
@@ -55,19 +32,19 @@ pub(super) fn confirmation(token: &str) -> Response {
             button.button.primary type="submit" autofocus { "Log in" }
         }
     };
-    document("Log in to the console", &content).into_response()
+    standalone_page(StatusCode::OK, "Log in to the console", content)
 }
 
 fn instructions(remedy: &Remedy) -> Markup {
     html! {
         @match remedy {
             Remedy::Terminal => {
-                p { "For a new link, press Enter in the terminal in which the console runs, or run:" }
-                pre { code { "ashlar console" } }
+                p { "For a new link, press Enter in the terminal in which you started the console, or start another:" }
+                (command("ashlar console"))
             }
             Remedy::Sign(origin) => {
                 p { "For a new link, run this on a machine that has your credential:" }
-                pre { code { "ashlar console login " (origin) } }
+                (command(&format!("ashlar console login {origin}")))
                 p.muted { "An administrator can create a credential with " code { "ashlar credential create" } "." }
             }
         }
@@ -92,13 +69,13 @@ impl IntoResponse for Refusal {
             | Denial::ForeignLink => (StatusCode::UNAUTHORIZED, "This link does not work"),
         };
         let content = html! {
-            p { (self.denial) }
+            p { (prose(&self.denial.to_string())) }
             @if status == StatusCode::SERVICE_UNAVAILABLE {
                 p { "Reload this page to try again." }
             } @else {
                 (instructions(&self.remedy))
             }
         };
-        (status, document(title, &content)).into_response()
+        standalone_page(status, title, content)
     }
 }
