@@ -17,6 +17,7 @@ use super::requests::Caller;
 use super::{Fixture, is_refused};
 use crate::cluster::TIMEOUT;
 use crate::credentials::methods;
+use crate::process::text;
 
 const GET_CALLER: &str = "CredentialService/GetCaller";
 
@@ -151,4 +152,17 @@ fn deleting_either_credential_ends_calls_and_watches() {
         let refusal = end.expect("the watch ends").expect_err("the credential is deleted");
         assert_eq!(Reason::from_status(&refusal), Some(Reason::BadCredential));
     }
+}
+
+#[test]
+fn audit_record_names_the_user_and_the_console() {
+    let mut fixture = Fixture::start(&[]);
+    let console = fixture.credential("web", "", Role::Console, "");
+    let caller = fixture.delegated(&console, &fixture.credential("alice", "", Role::Admin, ""));
+    let method = "VolumeService/DeleteVolume";
+    fixture.call(&caller, method, json!({ "name": "volumes/db" })).expect("delete volume");
+    let daemon = fixture.member.daemon.as_mut().expect("daemon is running");
+    let mut records = std::iter::repeat_with(|| daemon.log_line("API call"));
+    let record = records.find(|record| text(record, "method") == method).expect("the call is audited");
+    assert_eq!(text(&record, "principal"), "credential:alice via web");
 }
