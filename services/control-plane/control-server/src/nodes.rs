@@ -36,7 +36,8 @@ impl ControlPlane {
 
     /// Lists all nodes as this member knows them. Needs no quorum, and may be out of date.
     pub async fn local_nodes(&self) -> Result<Vec<Node>, Status> {
-        let observation = self.member()?.read_local(|member| Observation::new(member, now_ms()));
+        let raft = self.member()?;
+        let observation = raft.read_local(|member| Observation::new(member, now_ms()));
         let observation = observation.await.map_err(raft_error_status)?;
         Ok(describe(observation.view(), |id, _| !observation.live_nodes.contains(&id)))
     }
