@@ -9,6 +9,8 @@ mod summary;
 use axum::Router;
 use axum::routing::get;
 
+pub(crate) use self::summary::state_badge;
+
 pub(crate) fn routes() -> Router {
     Router::new().route("/nodes", get(list::show)).route("/nodes/{uid}", get(detail::show))
 }

@@ -15,7 +15,7 @@ pub(super) fn unknown() -> Markup {
     html! { span.muted { "unknown" } }
 }
 
-pub(super) fn state_badge(node: &Node, freshness: Freshness) -> Markup {
+pub(crate) fn state_badge(node: &Node, freshness: Freshness) -> Markup {
     let state = State::of(node);
     badge(tone(state), state.name(), freshness)
 }
