@@ -1,5 +1,7 @@
 //! The web console, against real clusters.
 
+mod actions;
+mod browser;
 mod failover;
 mod fixture;
 mod security;

@@ -1,0 +1,176 @@
+//! The forms of actions: their commands, and what happens if one is submitted late, twice or without confirmation.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::process::Command;
+
+use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::console::{Console, Reply, Visitor};
+use serde_json::Value;
+
+use super::fixture::{CREATE_VOLUME, run, volume_inputs};
+
+fn list(cluster: &Cluster, kind: &str) -> Vec<Value> {
+    let response: Value =
+        serde_json::from_str(&run(cluster, &format!("{kind} list -o json"))).expect("parse JSON");
+    response[format!("{kind}s")].as_array().cloned().unwrap_or_default()
+}
+
+/// Returns the UID of the object of a `kind` whose `field` has this `value`.
+fn uid(cluster: &Cluster, kind: &str, field: &str, value: &str) -> String {
+    let objects = list(cluster, kind);
+    let found =
+        objects.iter().find(|object| object[field] == value).and_then(|object| object["uid"].as_str());
+    found.unwrap_or_else(|| panic!("no {kind} has the {field} {value}: {objects:?}")).to_owned()
+}
+
+fn blank_disk(cluster: &Cluster, node: usize, name: &str) -> String {
+    let path = cluster.nodes[node].directory().join(name);
+    File::create_new(&path).and_then(|file| file.set_len(1 << 30)).expect("create file");
+    path.display().to_string()
+}
+
+fn post(console: &Console, user: &Visitor, path: &str, fields: &BTreeMap<String, String>) -> Reply {
+    user.post(path, fields, &[("origin", &console.origin)])
+}
+
+/// Runs the command that a form shows in a shell, once the form shows `expected` in it.
+fn run_shown(cluster: &Cluster, user: &Visitor, form: &str, expected: &str) {
+    let shown = || {
+        let page = user.get(&format!("/actions/{form}")).body;
+        let (_, rest) = page.split_once("id=\"action-command\"")?.1.split_once("<code>ashlar ")?;
+        Some(rest.split_once("</code>")?.0.replace("&quot;", "\""))
+    };
+    wait_until(&format!("{form} shows {expected}"), || shown().is_some_and(|line| line.contains(expected)));
+    let line = shown().expect("form has a command");
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!("\"$0\" {line}")).arg(ashlar().get_program());
+    succeed(shell.env("ASHLAR_API", cluster.nodes[0].directory().join("state/api.sock")));
+}
+
+#[test]
+fn cli_runs_the_command_of_every_form() {
+    let cluster = Cluster::start(3);
+    let target = tempfile::tempdir().expect("create directory");
+    run(&cluster, &format!("backup target add offsite {}", target.path().display()));
+    run(&cluster, "project create shop");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    let run_form = |form: &str, expected: &str| run_shown(&cluster, &user, form, expected);
+    let named = |kind: &str, name: &str| uid(&cluster, kind, "display_name", name);
+
+    run_form("create-volume?name=db&project=shop&size=8+MiB", "shop/db");
+    let volume = named("volume", "db");
+    cluster.wait_until_healthy("shop/db");
+    run_form(&format!("resize-volume?volume={volume}&size=16M"), "shop/db 16M");
+    run_form(&format!("create-snapshot?volume={volume}&name=one"), "shop/db@one");
+    let snapshot = named("snapshot", "one");
+    run_form(&format!("clone-volume?volume={volume}&snapshot={snapshot}&name=copy"), "shop/db@one shop/copy");
+    run_form(&format!("back-up?volume={volume}&name=nightly"), "--target offsite");
+    wait_until("the backup is complete", || list(&cluster, "backup")[0]["state"] == "BACKUP_STATE_COMPLETE");
+    let backup = format!("backupTargets/offsite/backups/{}", named("backup", "nightly"));
+    run_form(&format!("restore-backup?backup={backup}&name=back&project=default&replicas=1"), "default/back");
+    run_form(&format!("revert-volume?volume={volume}&snapshot={snapshot}"), "shop/db@one");
+    let copy = named("volume", "copy");
+    cluster.wait_until_healthy("shop/copy");
+    run_form(&format!("delete-volume?volume={copy}"), "shop/copy");
+    run_form(&format!("undelete-volume?volume={copy}&name=kept"), "--name kept");
+    assert_eq!(named("volume", "kept"), copy);
+    wait_until("the restore is complete", || cluster.volume("default/back")["population"].is_null());
+    run(&cluster, "volume delete default/back --yes --purge --force");
+
+    let node = named("node", "c");
+    run_form(&format!("start-maintenance?node={node}&reason=it's+$(due)"), "start-maintenance c");
+    assert_eq!(uid(&cluster, "node", "maintenance_reason", "it's $(due)"), node);
+    run_form(&format!("end-maintenance?node={node}"), "end-maintenance c");
+    let first = blank_disk(&cluster, 2, "first");
+    run_form(&format!("add-disk?node={node}&path={first}&pool=fast"), &format!("c:{first}"));
+    let device = uid(&cluster, "device", "path", &first);
+    let second = blank_disk(&cluster, 2, "second");
+    run_form(&format!("replace-disk?device={device}&path={second}"), &format!("c:{second}"));
+    run_form(&format!("drain-node?node={node}"), "drain c");
+    run_form(&format!("uncordon-node?node={node}"), "uncordon c");
+}
+
+#[test]
+fn deletion_needs_the_current_name_and_consequences() {
+    let cluster = Cluster::start(1);
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    user.submit(CREATE_VOLUME, &volume_inputs("db"));
+    cluster.wait_until_healthy("db");
+    let original = uid(&cluster, "volume", "display_name", "db");
+    let form = format!("/actions/delete-volume?volume={original}");
+    let status = |fields| post(&console, &user, &form, fields).status;
+
+    let mistyped = user.fill(&form, &[("confirm", "DB")]);
+    assert_eq!(status(&mistyped), 422);
+    assert_eq!(post(&console, &user, &format!("{form}&confirm=db"), &user.fill(&form, &[])).status, 422);
+
+    let before_rename = user.fill(&form, &[("confirm", "db")]);
+    run(&cluster, "volume rename db important");
+    user.submit(CREATE_VOLUME, &volume_inputs("db"));
+    user.wait_for(&form, "important");
+    assert_eq!(status(&before_rename), 409);
+
+    let with_trash = user.fill(&form, &[("confirm", "important")]);
+    run(&cluster, "trash set --retention 0");
+    user.wait_for(&form, "deleted permanently");
+    assert_eq!(status(&with_trash), 409);
+    assert_eq!(list(&cluster, "volume").len(), 2);
+
+    let late = user.fill(&form, &[("confirm", "important")]);
+    assert!(user.submit(&form, &[("confirm", "important")]).body.contains("was deleted permanently"));
+    assert_eq!(status(&late), 404);
+    assert_eq!(list(&cluster, "volume").len(), 1);
+}
+
+#[test]
+fn double_click_succeeds_once_and_a_refusal_keeps_the_input() {
+    let cluster = Cluster::start(1);
+    run(&cluster, "project create shop");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    let inputs = [&volume_inputs("db")[..], &[("project", "shop")]].concat();
+    let fields = user.fill(CREATE_VOLUME, &inputs);
+    let click = || post(&console, &user, CREATE_VOLUME, &fields);
+    let replies = std::thread::scope(|scope| {
+        [scope.spawn(click), scope.spawn(click)].map(|thread| thread.join().expect("join thread"))
+    });
+    assert_eq!(replies.each_ref().map(|reply| reply.status), [303, 303]);
+    let location = replies[0].header("location");
+    assert!(location.starts_with(&format!("/volumes/{}", uid(&cluster, "volume", "project", "shop"))));
+
+    let again = post(&console, &user, CREATE_VOLUME, &user.fill(CREATE_VOLUME, &inputs));
+    assert_eq!(again.status, 409);
+    assert!(
+        again.body.contains("value=\"8M\"") && again.body.contains("value=\"shop\" selected"),
+        "{}",
+        again.body
+    );
+}
+
+#[test]
+fn missing_device_is_replaced() {
+    let mut cluster = Cluster::start(1);
+    let lost = blank_disk(&cluster, 0, "lost");
+    run(&cluster, &format!("device add {lost} --pool second"));
+    run(&cluster, "volume create db --size 8M");
+    cluster.wait_until_healthy("db");
+    let device = uid(&cluster, "device", "path", &lost);
+    cluster.nodes[0].stop().expect("stop node");
+    fs::remove_file(&lost).expect("remove file");
+    cluster.nodes[0].restart().expect("restart node");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    user.wait_for("/", "DeviceMissing");
+
+    let form = format!("/actions/replace-disk?device={device}");
+    user.wait_for(&form, "is missing");
+    let new = blank_disk(&cluster, 0, "new");
+    user.submit(&form, &[("path", &new), ("confirm", &device[..8])]);
+    wait_until("the device is gone", || list(&cluster, "device").iter().all(|each| each["uid"] != device));
+    assert_eq!(uid(&cluster, "device", "pool", "second"), uid(&cluster, "device", "path", &new));
+    cluster.wait_until_healthy("db");
+}
