@@ -144,7 +144,7 @@ impl Action for Resize {
 
 pub(super) struct Delete {
     subject: NamedVolume,
-    trash: TrashSettings,
+    consequences: Vec<String>,
 }
 
 impl Action for Delete {
@@ -153,18 +153,25 @@ impl Action for Delete {
     async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
         let subject = NamedVolume::load(source, values).await?;
         let trash = source.require(query::Trash).await?.settings.unwrap_or_default();
-        Ok(Self { subject, trash })
+        let mut consequences = deletion_consequences(&subject.volume, &subject.name, trash);
+        let cluster = source.require(query::Cluster).await?;
+        // Version 0.4 has no trash.
+        if cluster.feature_level < cluster.max_feature_level {
+            consequences
+                .push("Until the cluster's upgrade is finalized, any deletion may be permanent.".to_owned());
+        }
+        Ok(Self { subject, consequences })
     }
 
     fn form(&self, _cx: &Context, _values: &Values) -> Form {
-        let NamedVolume { volume, name, .. } = &self.subject;
+        let name = &self.subject.name;
         Form {
             title: format!("Delete volume {name}"),
             parent: self.subject.link(),
             summary: "This deletes the volume itself. Its snapshots, clones and backups remain.".to_owned(),
             status: None,
             confirmation: Some(Confirmation {
-                consequences: deletion_consequences(volume, name, self.trash),
+                consequences: self.consequences.clone(),
                 subject: "the name of the volume",
                 expected: name.clone(),
             }),
