@@ -70,7 +70,7 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
     });
     let links = html! {
         @for action in actions(node) {
-            (action_link(cx, action.label, &url::action(action.name, &[("node", node.uid.as_str())]), action.style))
+            (action_link(cx, action.label, url::action(action.name, &[("node", node.uid.as_str())]), action.style))
         }
     };
     Page::new(Section::Nodes, &node.display_name, body)

@@ -193,7 +193,7 @@ fn disk_row(cx: &Context, scope: Scope<'_>, disk: &Disk) -> Markup {
                 td.num {
                     @if let Some(node) = scope.node(&disk.node) {
                         @let query = [("node", node.uid.as_str()), ("path", disk.path.as_str())];
-                        (action_link(cx, "Add", &url::action("add-disk", &query), ButtonStyle::Plain))
+                        (action_link(cx, "Add", url::action("add-disk", &query), ButtonStyle::Plain))
                     }
                 }
             }

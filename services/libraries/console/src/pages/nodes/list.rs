@@ -43,7 +43,7 @@ pub(super) async fn show(cx: Context) -> Response {
         let ready = nodes.iter().filter(|node| State::of(node) == State::Ready).count();
         page = page.subtitle(html! { (ready) " of " (nodes.len()) " ready" });
     }
-    let add = action_link(&cx, "Add disk", &url::action("add-disk", &[]), ButtonStyle::Primary);
+    let add = action_link(&cx, "Add disk", url::action("add-disk", &[]), ButtonStyle::Primary);
     page.actions(add).render(&cx).await
 }
 
