@@ -13,7 +13,9 @@ const PORT = 24420;
 // The devices are sparse files, of which the volumes fill about 3 GiB.
 const DEVICE_SIZE = '24GiB';
 const PROGRAM_TIMEOUT_MS = 300_000;
-const BURST_SECONDS = 8;
+const BURST_SECONDS = 10;
+const WRITE_IOPS = { 'orders-db': 90, 'orders-wal': 50, 'search-index': 20 };
+const HOST_NQN = 'nqn.2026-01.com.example:app-1';
 
 const VOLUMES = [
   { name: 'orders-db', size: '4G', written: '384M', replicas: 3, labels: ['app=shop', 'tier=gold'] },
@@ -31,7 +33,10 @@ export class ExampleCluster {
   #exits = new Set();
 
   socket = join(this.#directory, 'cluster/node-1/state/api.sock');
-  #options = { env: { ...process.env, ASHLAR_API: this.socket }, signal: this.#stopping.signal };
+  #options = {
+    env: { ...process.env, ASHLAR_API: this.socket, ASHLAR_HOST_NQN: HOST_NQN },
+    signal: this.#stopping.signal,
+  };
 
   // Aborted once `stop` is called.
   get signal() {
@@ -69,7 +74,7 @@ export class ExampleCluster {
     await this.#ashlar('backup target add offsite', target);
     for (const { name, size, written, replicas, labels } of VOLUMES) {
       const options = `--size ${size} --replicas ${replicas} --label ${labels.join(' --label ')}`;
-      await this.#ashlar(`volume create ${name} ${options} --allow-any-host`);
+      await this.#ashlar(`volume create ${name} ${options} --host ${HOST_NQN}`);
       await this.#ashlar(`io verify --volume ${name} --length ${written} --phase write --depth 4 --yes`);
     }
     await this.#ashlar('snapshot create orders-db@before-upgrade');
@@ -80,17 +85,16 @@ export class ExampleCluster {
     await this.#ashlar('policy set hourly --label app=shop --snapshots --every 1h --keep 24');
   }
 
-  // Runs a steady load on two volumes and bursts on a third, until the cluster stops.
+  // Runs steady writes and bursts of reads until the cluster stops.
   async runLoad() {
-    const perf = (volume, options) => `perf --volume ${volume} --length 64M --depth 4 --warmup 0s --yes ${options}`;
-    const steady = [
-      perf('orders-db', '--rw mixed --read-percent 70 --size 16k --rate 240 --time 1d'),
-      perf('orders-wal', '--rw write --pattern sequential --rate 60 --time 1d'),
-    ];
-    for (const line of steady) this.#spawn('ashlar', line.split(' '), 'ignore');
+    // Unlike `perf`, `io verify` connects to all paths, as a healthy host does.
+    for (const [volume, iops] of Object.entries(WRITE_IOPS)) {
+      const line = `io verify --volume ${volume} --length 64M --phase write --size 16k --depth 2 --yes`;
+      this.#spawn('ashlar', `${line} --rate ${iops} --time 1d`.split(' '), 'ignore');
+    }
     for (let burst = 0; !this.signal.aborted; burst++) {
-      const rate = Math.round(160 + 90 * Math.sin(burst / 1.5) + 40 * Math.sin(burst * 2.3));
-      const line = perf('search-index', `--rw mixed --read-percent 80 --size 32k --rate ${rate}`);
+      const iops = Math.round(420 + 130 * Math.sin(burst / 2.5) + 60 * Math.sin(burst * 2.3));
+      const line = `perf --volume orders-db --length 64M --size 16k --depth 2 --warmup 0s --rate ${iops}`;
       // A burst fails if a node is stopped by hand, which `--keep` allows.
       await this.#ashlar(`${line} --time ${BURST_SECONDS}s`).catch(() => sleep(1000));
     }
