@@ -236,10 +236,7 @@ impl Query for Snapshots {
 
 /// The list is incomplete if `next_page_token` is set. Fetching it sends requests to the targets, which may charge.
 #[derive(Debug, Clone)]
-pub(crate) struct Backups {
-    /// The display name of the only volume whose backups are listed.
-    pub(crate) volume: Option<String>,
-}
+pub(crate) struct Backups;
 
 impl Query for Backups {
     type Output = v1::ListBackupsResponse;
@@ -247,9 +244,7 @@ impl Query for Backups {
     const PACE: Pace = Pace { interval: Duration::from_secs(10), patience: SLOW_PATIENCE };
 
     async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request =
-            v1::ListBackupsRequest { volume: self.volume.unwrap_or_default(), ..Default::default() };
-        list_backups(channel, request).await
+        list_backups(channel, v1::ListBackupsRequest::default()).await
     }
 }
 
@@ -323,21 +318,6 @@ impl Query for BackupTargets {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct BackupSchedules;
-
-impl Query for BackupSchedules {
-    type Output = Vec<v1::BackupSchedule>;
-
-    const PACE: Pace = SETTLED;
-
-    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request = v1::ListBackupSchedulesRequest { allow_stale: true };
-        let response = BackupServiceClient::new(channel).list_backup_schedules(request).await?.into_inner();
-        Ok(Basis::from_stale(response.stale).of(response.schedules))
-    }
-}
-
-#[derive(Debug, Clone)]
 pub(crate) struct Policies;
 
 impl Query for Policies {
@@ -348,24 +328,6 @@ impl Query for Policies {
     async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
         let request = v1::ListPoliciesRequest { allow_stale: true };
         let response = PolicyServiceClient::new(channel).list_policies(request).await?.into_inner();
-        Ok(Basis::from_stale(response.stale).of(response))
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct Policy {
-    /// The resource name.
-    pub(crate) name: String,
-}
-
-impl Query for Policy {
-    type Output = v1::GetPolicyResponse;
-
-    const PACE: Pace = SETTLED;
-
-    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request = v1::GetPolicyRequest { name: self.name, allow_stale: true };
-        let response = PolicyServiceClient::new(channel).get_policy(request).await?.into_inner();
         Ok(Basis::from_stale(response.stale).of(response))
     }
 }
@@ -488,24 +450,6 @@ impl Query for Latency {
         let request = v1::MeasureLatencyRequest { name: format!("volumes/{}", self.volume), interval: None };
         let response = VolumeServiceClient::new(channel).measure_latency(request).await?.into_inner();
         Ok(Basis::Observation.of(response))
-    }
-}
-
-/// Needs a quorum, for which pages do not wait.
-#[derive(Debug, Clone)]
-pub(crate) struct Capacity {
-    pub(crate) replica_count: u32,
-}
-
-impl Query for Capacity {
-    type Output = v1::GetCapacityResponse;
-
-    const PACE: Pace = Pace { patience: SLOW_PATIENCE, ..SETTLED };
-
-    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request = v1::GetCapacityRequest { replica_count: self.replica_count, ..Default::default() };
-        let response = VolumeServiceClient::new(channel).get_capacity(request).await?.into_inner();
-        Ok(Basis::LocalState.of(response))
     }
 }
 

@@ -47,10 +47,3 @@ pub(crate) enum Freshness {
     Fresh,
     Stale,
 }
-
-impl Freshness {
-    /// Returns the freshness of something that is derived from two readings.
-    pub(crate) fn and(self, other: Self) -> Self {
-        if self == Self::Fresh { other } else { Self::Stale }
-    }
-}

@@ -28,7 +28,7 @@ pub(super) async fn show(cx: Context, Query(parameters): Query<Parameters>) -> R
         cx.read(query::BackupTargets),
         cx.read(query::Policies),
         cx.read(query::OwnBackups),
-        cx.read(query::Backups { volume: None }),
+        cx.read(query::Backups),
         cx.read(query::Volumes),
     );
     let rows = |id| Rows::new(id, &parameters.expand);
