@@ -90,7 +90,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("create directory");
         let path = directory.path().join(ashlar_proto::SOCKET);
         let _listener = UnixListener::bind(&path).expect("bind socket");
-        let failure = read_credential(&EndpointArgs::with_path(path)).err().expect("a socket has no key");
+        let failure = read_credential(&EndpointArgs::with_path(path)).expect_err("a socket has no key");
         assert!(failure.to_string().contains("ashlar credential create"), "{failure}");
     }
 }

@@ -6,9 +6,7 @@ use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::parse_volume_size;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{
-    CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, RevertVolumeRequest, Volume,
-};
+use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, RevertVolumeRequest};
 use clap::Args;
 
 use super::create::{NewVolumeOptions, print_created};
