@@ -163,7 +163,8 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
         let rows = html! { @for disk in disks.iter().take(ROWS_MAX) { (disk_row(cx, scope, disk)) } };
         html! {
             @for node in &unscanned {
-                (callout(Tone::Unknown, html! { "The disks of node " (node.node) " are unknown: " (prose(&node.reason)) }))
+                @let text = format!("The disks of node {} are unknown: {}", node.node, node.reason);
+                (callout(Tone::Unknown, prose(&text)))
             }
             @if !disks.is_empty() {
                 (table("Blank disks", head, rows))
@@ -225,7 +226,7 @@ mod tests {
     #[test]
     fn drive_reports_are_shown_and_escaped() {
         let text = render(&nvme_device(), &Node::default());
-        for expected in ["healthy", ">7%<", "41 °C", "&lt;b&gt;PM9A3"] {
+        for expected in ["Healthy", ">7%<", "41 °C", "&lt;b&gt;PM9A3"] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
     }
@@ -233,7 +234,7 @@ mod tests {
     #[test]
     fn device_of_an_unreachable_node_is_not_healthy() {
         let text = render(&nvme_device(), &Node { unreachable: true, ..Node::default() });
-        assert!(!text.contains("healthy") && !text.contains("°C"), "{text}");
+        assert!(!text.contains("Healthy") && !text.contains("°C"), "{text}");
     }
 
     #[test]
