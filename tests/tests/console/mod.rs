@@ -1,6 +1,7 @@
 //! The web console, against real clusters.
 
 mod actions;
+mod backups;
 mod browser;
 mod failover;
 mod fixture;
