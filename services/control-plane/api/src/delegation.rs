@@ -10,7 +10,7 @@ use ashlar_proto::delegation::{DELEGATION_HEADER, Delegation};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;
 use axum::http::HeaderMap;
-use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use ring::signature::{ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, UnparsedPublicKey};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Status};
@@ -21,6 +21,10 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_mins(5);
 /// The DER encoding of a P-256 SubjectPublicKeyInfo, up to the uncompressed point (RFC 5480).
 const P256_KEY_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
+
+/// The same for P-384.
+const P384_KEY_PREFIX: &[u8] =
+    b"\x30\x76\x30\x10\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x05\x2b\x81\x04\x00\x22\x03\x62\x00";
 
 /// A request has this extension if, and only if, its delegation has been verified.
 #[derive(Debug, Clone, Copy)]
@@ -56,11 +60,16 @@ pub(crate) fn verify(delegation: &Delegation, now: SystemTime) -> Result<(), Sta
     let certificate = CertificateDer::from(&*terms.certificate);
     let certificate = ParsedCertificate::try_from(&certificate).map_err(invalid)?;
     let key = certificate.subject_public_key_info();
-    let point = key.strip_prefix(P256_KEY_PREFIX).ok_or_else(|| {
-        invalid("the key is not an ECDSA P-256 key; use a credential from `ashlar credential create`")
-    })?;
-    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point)
-        .verify(&delegation.signed_message(), delegation.signature())
+    let key = if let Some(point) = key.strip_prefix(P256_KEY_PREFIX) {
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point)
+    } else if let Some(point) = key.strip_prefix(P384_KEY_PREFIX) {
+        UnparsedPublicKey::new(&ECDSA_P384_SHA384_ASN1, point)
+    } else {
+        return Err(invalid(
+            "the key is neither P-256 nor P-384; use a credential from `ashlar credential create`",
+        ));
+    };
+    key.verify(&delegation.signed_message(), delegation.signature())
         .map_err(|_| invalid("the signature is wrong"))
 }
 
@@ -136,6 +145,14 @@ mod tests {
         assert!(is_valid(issued_at() - CLOCK_SKEW_MAX));
         assert!(is_valid(issued_at() + LIFETIME - second));
         assert!(!is_valid(issued_at() + LIFETIME));
+    }
+
+    #[test]
+    fn both_curves_are_accepted() {
+        for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384] {
+            let key = KeyPair::generate_for(algorithm).expect("generate key");
+            verify(&delegation(&key, |message| key.sign(message)), issued_at()).expect("verify delegation");
+        }
     }
 
     #[test]
