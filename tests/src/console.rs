@@ -260,7 +260,9 @@ impl Visitor {
                 .map(|(key, value)| if is_action { key + "=" + value } else { key }.into_owned());
             if seen.insert((url.path().to_owned(), Vec::from_iter(parameters))) {
                 let reply = self.get(&link);
-                assert_eq!(reply.status, 200, "{link}: {}", reply.body);
+                // Events also link to volumes that have been deleted.
+                let is_gone = reply.status == 404 && url.path().starts_with("/volumes/");
+                assert!(reply.status == 200 || is_gone, "{link}: {}: {}", reply.status, reply.body);
                 queue.extend(reply.links());
                 pages.insert(link, reply);
                 assert!(pages.len() <= PAGES_MAX, "too many pages: {:?}", pages.keys());

@@ -34,7 +34,8 @@ fn only_the_holder_of_the_link_gets_in_and_other_sites_cannot_act() {
     for host in ["attacker.example", "127.0.0.1.attacker.example", "localhost.attacker.example:4480"] {
         assert_eq!(user.get_with("/", &[("host", host)]).status, 421, "{host}");
     }
-    assert_eq!(user.get_with("/", &[("host", "localhost:8080")]).status, 200);
+    let localhost = console.origin.replace("http://127.0.0.1", "localhost");
+    assert_eq!(user.get_with("/", &[("host", &localhost)]).status, 200);
 
     // Cross-site request forgery. Cookies do not distinguish ports, so a page on another port has the cookie.
     let form = user.fill(CREATE_VOLUME, &volume_inputs("forged"));
