@@ -91,7 +91,7 @@ async fn serve_connection(stream: TcpStream, tls: Option<TlsAcceptor>, router: R
 
 async fn serve_requests(stream: impl AsyncRead + AsyncWrite + Unpin, router: Router) -> io::Result<()> {
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_header_size(HEADER_BYTES_MAX);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
     if let Ok(outcome) = timeout(CONNECTION_AGE_MAX, connection.as_mut()).await {
         return outcome.map_err(io::Error::other);
