@@ -22,8 +22,8 @@ use crate::view::{self, ButtonStyle, Tone, url};
 const SHOW_ALL_QUERY: &str = "history=all";
 const RECENT_ROWS_MAX: usize = 8;
 
-/// The timeline covers at least this much, so that the markers of a new volume do not drift visibly.
-const SPAN_SECONDS_MIN: u64 = 3600;
+/// The timeline covers at least this much, so that the markers of a new volume move slowly.
+const SPAN_SECONDS_MIN: u64 = 600;
 
 /// A snapshot or backup on the timeline.
 struct Marker<'a> {
@@ -48,12 +48,14 @@ pub(super) fn render(
     html! {
         div #history .stack {
             (timeline(cx, snapshots.value().map(Vec::as_slice), own_backups.as_deref()))
-            div #snapshots .stack.tight {
+            div #snapshots .history.stack.tight {
                 h3.kind-snapshot { "Snapshots" }
                 p.muted { "Stored in the cluster, on the same devices as the volume." }
-                (view::reading(snapshots, "snapshots", |all, freshness| snapshot_table(cx, volume, all, freshness)))
+                (view::reading(snapshots, "snapshots", |all, freshness| {
+                    snapshot_table(cx, volume, all, own_backups.as_deref().unwrap_or_default(), freshness)
+                }))
             }
-            div #backups .stack.tight {
+            div #backups .history.stack.tight {
                 h3.kind-backup { "Backups" }
                 p.muted { "Stored in a backup target. They survive the loss of the cluster." }
                 (view::reading(backups, "backups", |all, freshness| backup_table(cx, volume, all, freshness)))
@@ -143,13 +145,20 @@ fn show_all_link(count: usize, noun: &str) -> Markup {
     html! { p { a href={ "?" (SHOW_ALL_QUERY) "#" (noun) "s" } { "Show all " (counted(count, noun)) } } }
 }
 
-fn snapshot_table(cx: &Context, volume: &Volume, all: &[Snapshot], freshness: Freshness) -> Markup {
+fn snapshot_table(
+    cx: &Context,
+    volume: &Volume,
+    all: &[Snapshot],
+    backups: &[&Backup],
+    freshness: Freshness,
+) -> Markup {
     if all.is_empty() {
         return html! { p { "This volume has no snapshots." } };
     }
     let shown = recent(cx, all, |snapshot| snapshot.create_time);
     let head = html! {
-        @for label in ["Snapshot", "State", "Taken", "Clones"] { th scope="col" { (label) } }
+        @for label in ["Snapshot", "State", "Taken"] { th scope="col" { (label) } }
+        th.wide-only scope="col" { "Clones" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
     };
     let rows = html! {
@@ -160,10 +169,20 @@ fn snapshot_table(cx: &Context, volume: &Volume, all: &[Snapshot], freshness: Fr
                 SnapshotState::Unspecified => Tone::Unknown,
             };
             tr id={ "snapshot-" (snapshot.uid) } {
-                th scope="row" { (snapshot.display_name) (schedule(&snapshot.schedule)) }
+                th scope="row" {
+                    (snapshot.display_name)
+                    // Its name starts with `backup:`, although it is no safer than any other snapshot.
+                    @if let Some(backup) = backups.iter().find(|backup| backup.snapshot_uid == snapshot.uid) {
+                        span.volume-note { "the snapshot from which backup " (backup.display_name) " is made" }
+                    } @else {
+                        (schedule(&snapshot.schedule))
+                    }
+                }
                 td { (view::badge(tone, describe::volume::snapshot_state(snapshot), freshness)) }
                 td { @if let Some(time) = &snapshot.create_time { (view::time(cx, time)) } }
-                td { @if snapshot.clones.is_empty() { span.muted { "none" } } @else { (snapshot.clones.join(", ")) } }
+                td.wide-only {
+                    @if snapshot.clones.is_empty() { span.muted { "none" } } @else { (snapshot.clones.join(", ")) }
+                }
                 @if cx.can_change() { td.volume-actions { (snapshot_actions(cx, volume, snapshot)) } }
             }
         }
@@ -198,7 +217,7 @@ fn backup_table(
     let shown = recent(cx, &all, |backup| backup.create_time);
     let head = html! {
         @for label in ["Backup", "State", "Taken", "Target"] { th scope="col" { (label) } }
-        th.num scope="col" { "Uploaded" }
+        th.num.wide-only scope="col" { "Uploaded" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
     };
     let rows = html! {
@@ -212,7 +231,7 @@ fn backup_table(
                 }
                 td { @if let Some(time) = &backup.create_time { (view::time(cx, time)) } }
                 td { (backup.target) }
-                td.num {
+                td.num.wide-only {
                     (format_bytes(backup.stored_bytes))
                     @if is_complete { span.volume-note { (describe::backup::kind(backup)) } }
                 }

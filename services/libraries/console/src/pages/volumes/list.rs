@@ -98,7 +98,7 @@ pub(super) fn render(
         }
     };
     html! {
-        div.stack.volume-list {
+        div.stack {
             (filters(volumes, projects, selection))
             @if listing.rows.is_empty() {
                 (view::empty_state(
@@ -133,10 +133,16 @@ fn hosts(volume: &Volume) -> Markup {
         @match volume.connected_host_nqns.as_slice() {
             [] if is_observed(volume) => { span.muted { "none" } }
             [] => { span.muted { "unknown" } }
-            [nqn] => { span.volume-host title=(nqn) { (host_name(nqn)) } }
+            [nqn] => { span.volume-host title=(nqn) { (short_host_name(nqn)) } }
             all => { (counted(all.len(), "host")) }
         }
     }
+}
+
+/// Leaves out the date and the domain of an NQN, which most hosts share and which would fill the column.
+fn short_host_name(nqn: &str) -> &str {
+    let name = host_name(nqn);
+    name.split_once(':').map_or(name, |(_, rest)| rest)
 }
 
 fn heading(selection: &Selection, column: Column, label: &str) -> Markup {

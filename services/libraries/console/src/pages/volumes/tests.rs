@@ -316,6 +316,14 @@ fn only_complete_backups_of_this_volume_can_be_restored() {
 }
 
 #[test]
+fn snapshot_of_a_backup_says_that_it_is_one() {
+    let backup = Backup { snapshot_uid: "uid-held".to_owned(), ..backup("weekly") };
+    let snapshots = vec![snapshot("held", 1), snapshot("other", 2)];
+    let markup = render_history(&context(CredentialRole::Admin), snapshots, vec![backup]);
+    assert_eq!(markup.matches("the snapshot from which backup weekly is made").count(), 1, "{markup}");
+}
+
+#[test]
 fn old_snapshots_are_listed_on_request() {
     let mut cx = context(CredentialRole::Admin);
     let snapshots = Vec::from_iter((0..30).map(|age| snapshot(&format!("s{age}"), age)));

@@ -37,9 +37,9 @@ pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshne
     let head = html! {
         th scope="col" { "Deleted volume" }
         th scope="col" { "Health" }
-        th.num scope="col" { "Size" }
-        th.num scope="col" { "Provisioned" }
-        th scope="col" { "Deleted" }
+        th.num.wide-only scope="col" { "Size" }
+        th.num.wide-only scope="col" { "Provisioned" }
+        th.wide-only scope="col" { "Deleted" }
         th scope="col" { "Expires" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
     };
@@ -51,9 +51,9 @@ pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshne
                     @if !volume.claim.is_empty() { span.volume-note { "claim " (volume.claim) } }
                 }
                 td { (health_badge(volume.health(), freshness)) }
-                td.num { (format_bytes(volume.size_bytes)) }
-                td.num { (format_bytes(volume.provisioned_bytes)) }
-                td { @if let Some(time) = &volume.delete_time { (view::time(cx, time)) } }
+                td.num.wide-only { (format_bytes(volume.size_bytes)) }
+                td.num.wide-only { (format_bytes(volume.provisioned_bytes)) }
+                td.wide-only { @if let Some(time) = &volume.delete_time { (view::time(cx, time)) } }
                 td { @if let Some(time) = &volume.expire_time { (view::time(cx, time)) } }
                 @if cx.can_change() {
                     @let undelete = url::action("undelete-volume", &[("volume", &volume.uid)]);
