@@ -19,7 +19,7 @@ use crate::view::{self, ButtonStyle, Page, Section, Tone, url};
 /// Lengths of the lists, each of which links to a page with more.
 const NODES_MAX: usize = 8;
 const OPERATIONS_MAX: usize = 4;
-const EVENTS_MAX: usize = 7;
+const EVENTS_MAX: usize = 6;
 
 /// What the user may see besides volumes.
 enum Scope {
@@ -54,8 +54,8 @@ async fn show(cx: Context) -> Response {
     let events =
         view::reading(&events, "events", |all, _| view::events(&cx, &all[..all.len().min(EVENTS_MAX)]));
     let body = html! {
-        (first_step(&cx, &scope, &volumes))
         (health_summary(&health))
+        (first_step(&cx, &scope, &volumes))
         (figures(&scope, &volumes))
         (view::io_charts(&cx, &io))
         div.grid-2 {
@@ -233,7 +233,7 @@ fn used_figure(capacity: &Capacity) -> Figure {
 fn provisioned_figure(capacity: &Capacity) -> Figure {
     Figure {
         value: format_bytes(capacity.provisioned_bytes),
-        detail: html! { (format_bytes(capacity.available_bytes)) " available, counting every replica" },
+        detail: html! { (format_bytes(capacity.available_bytes)) " available" br; "Every replica counts" },
     }
 }
 

@@ -13,7 +13,7 @@ const WIDTH: u32 = 1440;
 const HEIGHT: u32 = 480;
 
 /// The lengths of the time axis. The shortest that holds the data is used, so that a new cluster has a full chart.
-const WINDOWS_MINUTES: [u32; 5] = [2, 4, 10, 30, 60];
+const WINDOWS_MINUTES: [u32; 9] = [2, 4, 6, 10, 14, 20, 30, 40, 60];
 
 /// Samples that are more steps apart than this have a gap between them.
 const GAP_STEPS: f64 = 1.5;

@@ -54,6 +54,10 @@ impl Metric {
         }
     }
 
+    fn format_tick(self, value: f64) -> String {
+        self.format(value).replace(".00 ", " ").replace(".0 ", " ")
+    }
+
     /// Returns the top of the value axis. Its lower limit keeps an idle chart from magnifying noise.
     fn axis_max(self, peak: f64) -> f64 {
         match self {
@@ -150,8 +154,8 @@ fn tile(metric: Metric, history: &History<'_>) -> Markup {
             }
             div.chart-area title=(description) {
                 div.chart-y aria-hidden="true" {
-                    span { (metric.format(value_max)) }
-                    span { (metric.format(value_max / 2.0)) }
+                    span { (metric.format_tick(value_max)) }
+                    span { (metric.format_tick(value_max / 2.0)) }
                     span { "0" }
                 }
                 (chart::plot(&description, axes, &[("read", reads.as_slice()), ("write", writes.as_slice())]))
