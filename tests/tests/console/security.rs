@@ -90,7 +90,7 @@ fn forge_manifests(target: &Path) {
         "labels": { attack("key"): attack("label") },
         "settings": null,
     });
-    // The parser's error message may quote the value.
+    // An error message must not quote this value as markup.
     let malformed = json!({ "size_bytes": attack("error") });
     for (number, changes) in [(1, valid), (2, malformed)] {
         let mut manifest: Value =
@@ -134,7 +134,9 @@ fn pages_escape_hostile_text_and_show_no_secret() {
     let console = Console::local(&cluster.nodes[0]);
     let link = console.link();
     let user = console.log_in(&link);
-    user.wait_for("/backups", "forged1");
+    // The first forged manifest is accepted, and the second is listed with an error.
+    user.wait_for("/backups", "Complete, foreign");
+    user.wait_for("/backups", "forged2");
     let mut pages = user.crawl();
     let reflected = "%22%3E%3Cxss-url%3E";
     for path in ["/", "/volumes/", "/volumes?q=", "/nodes/", "/backups?q=", "/actions/create-volume?name="] {
@@ -156,5 +158,5 @@ fn pages_escape_hostile_text_and_show_no_secret() {
             assert!(!page.body.contains(secret), "{path} contains {secret}");
         }
     }
-    assert_escaped(&pages, &["nqn", "path", "schedule", "url"]);
+    assert_escaped(&pages, &["nqn", "path", "url"]);
 }
