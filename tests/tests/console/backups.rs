@@ -31,7 +31,7 @@ fn page_shows_unprotected_volumes_and_backups_of_deleted_ones_without_the_target
     fs::rename(&target, target.with_extension("unmounted")).expect("move target");
     let console = Console::local(&cluster.nodes[0]);
     let user = console.log_in(&console.link());
-    user.wait_for("/backups", "Backups of other clusters may be missing");
+    user.wait_for("/backups", "A target cannot be read");
     wait_until("the backup of the deleted volume can be restored", || {
         let page = user.get("/backups?q=gone").body;
         page.contains(">deleted<") && page.matches("/actions/restore-backup?").count() == 1

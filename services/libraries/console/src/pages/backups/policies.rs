@@ -54,20 +54,23 @@ pub(super) fn section(
         let head = html! {
             th scope="col" { "Policy" }
             th scope="col" { "State" }
-            th scope="col" { "Selects" }
+            th.wide-only scope="col" { "Selects" }
             th scope="col" { "Takes" }
-            th scope="col" { "Keeps" }
-            th scope="col" { "Next run" }
+            th.wide-only scope="col" { "Keeps" }
+            th.wide-only scope="col" { "Next run" }
         };
         let body = html! {
             @for policy in sorted.iter().take(rows.limit) {
                 tr {
                     td { strong { (describe::full_name(policy)) } }
                     td { (state_badge(policy, freshness)) }
-                    td { (describe::scope(policy)) div.muted { (counted(policy.volume_count as usize, "volume")) } }
+                    td.wide-only {
+                        (describe::scope(policy))
+                        div.muted { (counted(policy.volume_count as usize, "volume")) }
+                    }
                     td { (describe::action(policy)) div.muted { (describe::timing(policy)) } }
-                    td { (describe::retention(policy)) }
-                    td { @if let Some(next) = &policy.next_time { (time(cx, next)) } @else { "unknown" } }
+                    td.wide-only { (describe::retention(policy)) }
+                    td.wide-only { @if let Some(next) = &policy.next_time { (time(cx, next)) } @else { "unknown" } }
                 }
             }
         };
@@ -120,7 +123,7 @@ pub(super) fn unprotected(
         let can_back_up = cx.can_change() && target.is_some();
         let head = html! {
             th scope="col" { "Volume" }
-            th.num scope="col" { "Size" }
+            th scope="col" { "Size" }
             th scope="col" { "Last backup" }
             @if can_back_up { th scope="col" { span.visually-hidden { "Actions" } } }
         };
@@ -129,7 +132,7 @@ pub(super) fn unprotected(
                 @let uid = object.uid.as_str();
                 tr id={ "unprotected-" (uid) } {
                     td { a href=(url::volume(uid)) { (object.display_name) } }
-                    td.num { @if let Some(volume) = volumes.get(uid) { (format_bytes(volume.size_bytes)) } }
+                    td.nowrap { @if let Some(volume) = volumes.get(uid) { (format_bytes(volume.size_bytes)) } }
                     td {
                         @match newest.as_ref().map(|newest| newest.get(uid).and_then(|backup| backup.create_time)) {
                             Some(Some(created)) => { (time(cx, &created)) }

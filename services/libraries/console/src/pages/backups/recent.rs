@@ -16,7 +16,7 @@ use crate::view::{
     table, time, url,
 };
 
-/// Each damaged manifest can add an error of its own.
+/// Keeps the page short if the storage of many targets fails at once.
 const TARGET_ERRORS_MAX: usize = 5;
 
 const TRUNCATED: &str = "There are too many backups to read them all, so this page leaves out some volumes. \
@@ -53,14 +53,20 @@ impl<'a> Sources<'a> {
         found
     }
 
-    /// Why foreign backups may be missing from the list.
-    fn target_errors(&self) -> Vec<&'a str> {
+    /// Says if the targets could not be read.
+    fn target_problems(&self) -> Markup {
         match self.all {
-            Reading::Fresh(all) => Vec::from_iter(all.target_errors.iter().map(String::as_str)),
+            Reading::Fresh(all) => html! {
+                @for error in all.target_errors.iter().take(TARGET_ERRORS_MAX) {
+                    (callout(Tone::Warning, html! { strong { "A target cannot be read: " } (prose(error)) }))
+                }
+            },
             Reading::Stale { reason, .. }
             | Reading::Unknown { reason }
             | Reading::NotFound { reason }
-            | Reading::Forbidden { reason } => vec![reason],
+            | Reading::Forbidden { reason } => html! {
+                p.muted.small { "Backups of other clusters may be missing: " (prose(reason)) }
+            },
         }
     }
 }
@@ -82,9 +88,6 @@ pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: R
             @if is_truncated(own) || sources.all.value().is_some_and(is_truncated) {
                 (callout(Tone::Warning, prose(TRUNCATED)))
             }
-            @for error in sources.target_errors().into_iter().take(TARGET_ERRORS_MAX) {
-                (callout(Tone::Unknown, html! { "Backups of other clusters may be missing: " (prose(error)) }))
-            }
             @if !found.is_empty() {
                 (backup_table(cx, sources, &found[..found.len().min(rows.limit)], freshness))
                 (rows.footer(found.len()))
@@ -95,6 +98,7 @@ pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: R
                 @let all = html! { a.button href="/backups" { "Show all backups" } };
                 (empty_state("No matching backups", "No volume or backup has such a name.", all))
             }
+            (sources.target_problems())
         }
     });
     let form = html! {
@@ -110,12 +114,11 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
     let volumes = sources.volumes_by_uid();
     let naming = cx.user.project.as_deref().map_or_else(Naming::default, Naming::within);
     let head = html! {
-        th scope="col" { "Volume" }
-        th scope="col" { "Backup" }
+        th scope="col" { "Volume and backup" }
         th scope="col" { "State" }
-        th scope="col" { "Created" }
-        th scope="col" { "Target" }
-        th.num scope="col" { "Uploaded" }
+        th.wide-only scope="col" { "Created" }
+        th.wide-only scope="col" { "Target" }
+        th.num.wide-only scope="col" { "Uploaded" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
     };
     let rows = html! {
@@ -131,12 +134,18 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
                             " " span.tag { "deleted" }
                         }
                     }
+                    div.muted {
+                        (backup.display_name)
+                        @if !backup.schedule.is_empty() { ", by policy " (backup.schedule) }
+                    }
                 }
-                td { (backup.display_name) }
-                td { (state(backup, if backup.foreign { sources.all.freshness() } else { freshness })) }
-                td { @if let Some(created) = &backup.create_time { (time(cx, created)) } }
-                td { (backup.target) }
-                td.num { (format_bytes(backup.stored_bytes)) }
+                td {
+                    (state(backup, if backup.foreign { sources.all.freshness() } else { freshness }))
+                    @if let Some(created) = &backup.create_time { div.muted.backup-age { (time(cx, created)) } }
+                }
+                td.wide-only { @if let Some(created) = &backup.create_time { (time(cx, created)) } }
+                td.wide-only { (backup.target) }
+                td.num.wide-only { (format_bytes(backup.stored_bytes)) }
                 @if cx.can_change() {
                     td.num {
                         @if backup.state() == BackupState::Complete {
@@ -188,7 +197,7 @@ mod tests {
         let all = Reading::Unknown { reason: "timed out".to_owned() };
         let sources = Sources { own: &own, all: &all, volumes: &Reading::Fresh(Arc::default()) };
         assert_eq!(names(&sources, ""), ["db"]);
-        assert_eq!(sources.target_errors(), ["timed out"]);
+        assert!(sources.target_problems().into_string().contains("timed out"));
     }
 
     #[test]

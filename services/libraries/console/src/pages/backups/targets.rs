@@ -17,9 +17,9 @@ pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Mar
             th scope="col" { "Target" }
             th scope="col" { "Location" }
             th scope="col" { "Access" }
-            th scope="col" { "Encryption" }
-            th scope="col" { "Bandwidth limit" }
-            th scope="col" { "Verify interval" }
+            th.wide-only scope="col" { "Encryption" }
+            th.wide-only scope="col" { "Bandwidth limit" }
+            th.wide-only scope="col" { "Verify interval" }
         };
         table("Backup targets", head, html! { @for target in targets { (row(target, freshness)) } })
     });
@@ -57,9 +57,9 @@ fn row(target: &BackupTarget, freshness: Freshness) -> Markup {
                 @let access = backup_target::access(target);
                 @if target.secrets_lost { (badge(Tone::Critical, access, freshness)) } @else { (access) }
             }
-            td { @if target.key_id.is_empty() { "not encrypted" } @else { "encrypted" } }
-            td { (backup_target::bandwidth_limit(target)) }
-            td { (backup_target::verify_interval(target)) }
+            td.wide-only { @if target.key_id.is_empty() { "not encrypted" } @else { "encrypted" } }
+            td.wide-only { (backup_target::bandwidth_limit(target)) }
+            td.wide-only { (backup_target::verify_interval(target)) }
         }
     }
 }

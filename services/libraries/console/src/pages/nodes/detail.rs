@@ -56,7 +56,7 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
                 @if !operations.is_empty() { (card("Operations", view::operations(cx, &operations))) }
                 (io_charts(cx, &io))
                 div.grid-2 {
-                    (card("Load per core", load::cores(load)))
+                    (card("Load", load::cores(load)))
                     (card("Links", load::links(load)))
                 }
                 (devices::devices(cx, Scope::One(node), &devices))

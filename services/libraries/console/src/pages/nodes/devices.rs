@@ -39,16 +39,15 @@ impl<'a> Scope<'a> {
         self.is_all() || self.node(name).is_some()
     }
 
-    /// The first cell of a row, if the table has a column for the node.
-    fn cell(self, name: &str) -> Markup {
+    /// Names the node of a row, unless all rows have the same.
+    fn prefix(self, name: &str) -> Markup {
         html! {
             @if self.is_all() {
-                td.nowrap {
-                    @match self.node(name) {
-                        Some(node) => { a href=(url::node(&node.uid)) { (name) } }
-                        None => { (name) }
-                    }
+                @match self.node(name) {
+                    Some(node) => { a href=(url::node(&node.uid)) { (name) } }
+                    None => { (name) }
                 }
+                ", "
             }
         }
     }
@@ -65,7 +64,6 @@ pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Devi
         // Problems come first, so that the limit never hides one.
         shown.sort_by_key(|&device| (device.health() == DeviceHealth::Healthy, &device.node, &device.path));
         let head = html! {
-            @if scope.is_all() { th scope="col" { "Node" } }
             th scope="col" { "Device" }
             th scope="col" { "Health" }
             th scope="col" { "Capacity" }
@@ -77,7 +75,10 @@ pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Devi
         let rows = html! {
             @for device in shown.iter().take(ROWS_MAX) {
                 tr id={ "device-" (device.uid) } {
-                    (scope.cell(&device.node))
+                    td {
+                        div.mono.device-path { (device.path) }
+                        div.muted { (scope.prefix(&device.node)) "pool " (device.pool) }
+                    }
                     (device_cells(device, scope.node(&device.node), freshness))
                     @if cx.can_change() {
                         td.num {
@@ -119,10 +120,6 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> M
     let smart = if is_unreachable { None } else { drive.and_then(|drive| drive.smart.as_ref()) };
     html! {
         td {
-            div.mono.device-path { (device.path) }
-            div.muted { "pool " (device.pool) }
-        }
-        td {
             (device_badge(health, freshness))
             @if !device.reason.is_empty() { div.muted { (prose(&device.reason)) } }
             @if let Some(bytes) = describe::device::bytes_to_move(device) {
@@ -153,11 +150,10 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
             Vec::from_iter(scan.disks.iter().filter(|disk| disk.usable && scope.contains(&disk.node)));
         let unscanned = Vec::from_iter(scan.unscanned_nodes.iter().filter(|node| scope.contains(&node.node)));
         let head = html! {
-            @if scope.is_all() { th scope="col" { "Node" } }
             th scope="col" { "Disk" }
             th.num scope="col" { "Size" }
-            th scope="col" { "Medium" }
-            th scope="col" { "Model and serial" }
+            th.wide-only scope="col" { "Medium" }
+            th.wide-only scope="col" { "Model and serial" }
             (actions_header(cx))
         };
         let rows = html! { @for disk in disks.iter().take(ROWS_MAX) { (disk_row(cx, scope, disk)) } };
@@ -170,9 +166,10 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
                 (table("Blank disks", head, rows))
                 (omitted(disks.len()))
             } @else if unscanned.is_empty() {
-                @let text = "A new disk appears here within a minute. This command shows why the others \
-                             cannot be added.";
-                (empty_state("No blank disks", text, command("ashlar device scan --all")))
+                p.muted {
+                    "None found. A new disk appears here within a minute. To see why the others cannot be added:"
+                }
+                (command("ashlar device scan --all"))
             }
         }
     });
@@ -182,14 +179,13 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
 fn disk_row(cx: &Context, scope: Scope<'_>, disk: &Disk) -> Markup {
     html! {
         tr {
-            (scope.cell(&disk.node))
             td {
                 div.mono.device-path { (disk.path) }
-                @if disk.kernel_path != disk.path { div.mono.muted { (disk.kernel_path) } }
+                div.muted { (scope.prefix(&disk.node)) (disk.kernel_path) }
             }
             td.num { (format_bytes(disk.size_bytes)) }
-            td { @if disk.medium.is_empty() { (unknown()) } @else { (disk.medium) } }
-            td { (identity(&disk.model, &disk.serial)) }
+            td.wide-only { @if disk.medium.is_empty() { (unknown()) } @else { (disk.medium) } }
+            td.wide-only { (identity(&disk.model, &disk.serial)) }
             @if cx.can_change() {
                 td.num {
                     @if let Some(node) = scope.node(&disk.node) {

@@ -33,7 +33,7 @@ pub(super) async fn show(cx: Context) -> Response {
     let scope = Scope::All(nodes.value().map_or(&[], Vec::as_slice));
     let body = html! {
         div.stack {
-            div { (cards) }
+            div.stack { (cards) }
             (devices::devices(&cx, scope, &devices))
             (devices::blank_disks(&cx, scope, &disks))
         }

@@ -36,7 +36,7 @@ pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
     html! {
         dl.node-figures {
             div {
-                dt { "IOPS" }
+                dt { "Host IOPS" }
                 dd { @if let Some(io) = io { (format_rate(io.read_iops + io.write_iops)) } @else { (unknown()) } }
             }
             div {
@@ -74,6 +74,10 @@ pub(super) fn cores(load: Option<&NodeLoad>) -> Markup {
                 }
             }
         }
+        dl.node-figures.traffic {
+            div { dt { "Data sent" } dd { (bandwidth(load.sent_bytes_per_second)) } }
+            div { dt { "Data received" } dd { (bandwidth(load.received_bytes_per_second)) } }
+        }
     }
 }
 
@@ -96,13 +100,7 @@ pub(super) fn links(load: Option<&NodeLoad>) -> Markup {
             }
         }
     };
-    html! {
-        (table("Links to other nodes", head, rows))
-        p.muted.small {
-            "Volume data to and from hosts and nodes: sending " (bandwidth(load.sent_bytes_per_second))
-            ", receiving " (bandwidth(load.received_bytes_per_second)) "."
-        }
-    }
+    table("Links to other nodes", head, rows)
 }
 
 fn link_badge(link: &LinkLoad) -> Markup {
