@@ -13,6 +13,8 @@ const PORT = 24420;
 // The devices are sparse files, of which the volumes fill about 3 GiB.
 const DEVICE_SIZE = '24GiB';
 const PROGRAM_TIMEOUT_MS = 300_000;
+// Commands of 128 KiB. A higher rate would dwarf the later load in the charts.
+const FILL_IOPS = 80;
 const BURST_SECONDS = 10;
 const WRITE_IOPS = { 'orders-db': 90, 'orders-wal': 50, 'search-index': 20 };
 const HOST_NQN = 'nqn.2026-01.com.example:app-1';
@@ -75,7 +77,7 @@ export class ExampleCluster {
     for (const { name, size, written, replicas, labels } of VOLUMES) {
       const options = `--size ${size} --replicas ${replicas} --label ${labels.join(' --label ')}`;
       await this.#ashlar(`volume create ${name} ${options} --host ${HOST_NQN}`);
-      await this.#ashlar(`io verify --volume ${name} --length ${written} --phase write --depth 4 --yes`);
+      await this.#ashlar(`io verify --volume ${name} --length ${written} --phase write --rate ${FILL_IOPS} --yes`);
     }
     await this.#ashlar('snapshot create orders-db@before-upgrade');
     for (const name of ['orders-db', 'orders-wal', 'staging-db']) await this.#ashlar(`backup create ${name}@initial`);

@@ -49,6 +49,7 @@ async function captureAll(cluster, link, { pages: directory, warmup }) {
   const browser = await launch();
   try {
     const first = await logIn(browser, link, VARIANTS.light);
+    console.error('creating volumes, snapshots and backups');
     await cluster.populate();
     cluster.runLoad();
     console.error(`running load for ${warmup} s to fill the charts`);
