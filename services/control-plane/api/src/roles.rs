@@ -168,8 +168,8 @@ pub const METHODS: &[Method] = &[
 /// What a console may call for an administrator, besides the methods of viewers. None of these creates a credential,
 /// returns a key or the data of a volume, or sends data to a new place.
 ///
-/// The handlers add restrictions: a console may update only a volume's size, may not purge a volume or format a disk that
-/// is not blank, and its copies keep their source's protection and admit no hosts.
+/// The handlers add restrictions: a console may update only a volume's size, may not purge a volume or format a disk
+/// that is not blank, and its copies keep their source's protection and admit no hosts.
 const DELEGATED_CHANGES: &[&str] = &[
     "BackupService/CreateBackup",
     "BackupService/RestoreBackup",

@@ -31,7 +31,7 @@ pub(super) enum Denial {
     #[error("This link has expired. If it is new, check the clock of the machine that created it.")]
     ExpiredLink,
     #[error(
-        "This link was created before the console started. If it is new, check the clock of the machine that created it."
+        "This link is older than the console's start. If it is new, check the clock of the machine that created it."
     )]
     LinkPredatesStart,
     #[error(

@@ -59,9 +59,9 @@ struct UsedLink {
 
 /// The links that users have signed and used, until they expire.
 ///
-/// The table is lost in a restart, and yet no link works twice: a link is accepted only if it is dated between the start
-/// of the process and now, so one that an earlier process has accepted is dated before the start of this one. That is
-/// why there is no tolerance for a user's clock that is ahead.
+/// The table is lost in a restart, and yet no link works twice: a link is accepted only if it is dated between the
+/// start of the process and now, so one that an earlier process has accepted is dated before the start of this one.
+/// That is why there is no tolerance for a user's clock that is ahead.
 pub(super) struct SignedLinks {
     origins: Vec<String>,
     started_at: SystemTime,

@@ -1,8 +1,8 @@
 //! Logins with one-time links, and the sessions that they start (decision 85).
 //!
-//! In local mode, the console issues the links itself, and every session acts as whoever started the console. In network
-//! mode, a link is a delegation that a user has signed. The console cannot tell whether that is genuine, so it asks the
-//! API who the caller is: at the login, and again for every request.
+//! In local mode, the console issues the links itself, and every session acts as whoever started the console. In
+//! network mode, a link is a delegation that a user has signed. The console cannot tell whether that is genuine, so it
+//! asks the API who the caller is: at the login, and again for every request.
 
 mod denial;
 mod links;

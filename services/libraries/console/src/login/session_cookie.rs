@@ -14,8 +14,8 @@ impl SessionCookie {
         Self { is_secure: origins.iter().any(|origin| origin.starts_with("https:")) }
     }
 
-    /// Browsers share cookies between the ports of a host, so each port needs a name of its own. It is the port that the
-    /// browser sees, because two SSH tunnels can lead to consoles that listen on the same one. The prefix `__Host-`
+    /// Browsers share cookies between the ports of a host, so each port needs a name of its own. It is the port that
+    /// the browser sees, because two SSH tunnels can lead to consoles that listen on the same one. The prefix `__Host-`
     /// keeps other hosts of the domain from setting the cookie.
     fn name(&self, request: &HeaderMap) -> String {
         let prefix = if self.is_secure { "__Host-" } else { "" };
