@@ -18,7 +18,7 @@ use crate::view::{self, ButtonStyle, Page, Section, Tone, url};
 
 /// Lengths of the lists, each of which links to a page with more.
 const NODES_MAX: usize = 8;
-const OPERATIONS_MAX: usize = 4;
+const OPERATIONS_MAX: usize = 3;
 const EVENTS_MAX: usize = 6;
 
 /// What the user may see besides volumes.
@@ -64,7 +64,7 @@ async fn show(cx: Context) -> Response {
                     @let table = view::reading(nodes, "nodes", |all, freshness| node_table(all, freshness));
                     (view::card_with("Nodes", link("All nodes", "/nodes"), table))
                 }
-                (view::card("Running operations", operations))
+                (view::card_with("Running operations", link("All operations", "/activity"), operations))
             }
             (view::card_with("Recent events", link("All activity", "/activity"), events))
         }
@@ -185,11 +185,15 @@ fn volume_figure(volumes: &[Volume], freshness: Freshness) -> Figure {
         (VolumeHealth::Unknown, Tone::Unknown),
         (VolumeHealth::Healthy, Tone::Good),
     ];
+    let shown_health = |volume: &Volume| match (volume.health(), freshness) {
+        (VolumeHealth::Healthy, Freshness::Stale) | (VolumeHealth::Unspecified, _) => VolumeHealth::Unknown,
+        (health, _) => health,
+    };
     let detail = html! {
         div.row {
             @for (health, tone) in states {
                 @let name = health_name(health);
-                @let count = volumes.iter().filter(|volume| health_name(volume.health()) == name).count();
+                @let count = volumes.iter().filter(|volume| shown_health(volume) == health).count();
                 @if count > 0 {
                     a href=(url::with_query("/volumes", &[("health", name)])) {
                         (view::badge(tone, &format!("{count} {name}"), freshness))
@@ -206,7 +210,7 @@ fn node_figure(cluster: &Cluster, freshness: Freshness) -> Figure {
     let reachable = cluster.members.iter().filter(|member| !member.unreachable).count();
     let detail = match (cluster.leader_id, cluster.tolerated_failures) {
         (0, _) => view::badge(Tone::Critical, "no quorum", freshness),
-        (_, 0) => html! { "Quorum needs every reachable voter" },
+        (_, 0) => html! { "Quorum tolerates no failure" },
         (_, count) => html! { "Quorum tolerates " (counted(count as usize, "failure")) },
     };
     Figure { value: format!("{reachable} of {}", cluster.members.len()), detail }

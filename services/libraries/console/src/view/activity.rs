@@ -80,10 +80,7 @@ fn operation(operation: &Operation) -> Markup {
             }
             @if let Some(progress) = progress(operation) { p.muted.small { (progress) } }
             @if is_blocked {
-                p.small {
-                    (prose(&capitalize(&operation.blocked_reason)))
-                    ". The operation resumes when this is resolved."
-                }
+                p.muted.small { (prose(&capitalize(&operation.blocked_reason))) "; will resume automatically" }
             }
         }
     }

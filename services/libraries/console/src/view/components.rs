@@ -65,7 +65,9 @@ pub(crate) fn stat(label: &str, value: &str, detail: Markup) -> Markup {
 pub(crate) fn usage_bar(label: &str, used_bytes: Option<u64>, total_bytes: u64) -> Markup {
     let total = format_bytes(total_bytes);
     let Some(used_bytes) = used_bytes else {
-        return html! { div.usage { div.bar.unmeasured {} div.usage-text { "Unknown of " (total) } } };
+        return html! {
+            div.usage { div.bar.unmeasured {} div.usage-text { (total) ", usage unknown" } }
+        };
     };
     let percent = used_bytes as f64 * 100.0 / total_bytes.max(1) as f64;
     let tone = if percent >= USAGE_CRITICAL_PERCENT {

@@ -50,9 +50,11 @@ fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
                 (badge(tone(first.severity()), severity_name(first.severity()), freshness))
                 strong { (first.kind) }
             }
-            (causes(unfolded))
-            @if !folded.is_empty() {
-                details { summary { (folded.len()) " more" } (causes(folded)) }
+            div.stack.tight {
+                (causes(unfolded))
+                @if !folded.is_empty() {
+                    details { summary { (folded.len()) " more" } (causes(folded)) }
+                }
             }
         }
     }
