@@ -36,7 +36,7 @@ async function populate() {
   const trashed = (await findVolume('old')).uid;
   await ashlar('volume delete old --yes');
   await ashlar('project create shop');
-  await ashlar('node start-maintenance c --timeout 4m');
+  await ashlar('node start-maintenance c');
   const node = (await findNode('b')).uid;
   const [snapshot] = (await query('snapshot list db')).snapshots;
   const [backup] = (await query('backup list')).backups;

@@ -44,7 +44,7 @@ async function withAccess(volume, io) {
   await until(`volume ${volume} admits a host`, () => ashlar(`volume grant ${volume} ${host}`));
   await ashlar(`volume wait ${volume}`);
   const output = await io(`--volume ${volume} --host-nqn ${host}`);
-  await until('the host is revoked', () => ashlar(`volume revoke ${volume} ${host}`));
+  await ashlar(`volume revoke ${volume} ${host}`);
   return output;
 }
 

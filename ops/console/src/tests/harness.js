@@ -29,7 +29,8 @@ export async function control(request) {
 // Runs a command whose arguments contain no spaces, and returns its output.
 export async function ashlar(line, node = 'a') {
   const api = join(directories[node], 'state/api.sock');
-  return (await promisify(execFile)(program, [...line.split(' '), '--api', api])).stdout;
+  const words = [...line.split(' '), '--api', api, '--timeout', `${TIMEOUT_MS}ms`];
+  return (await promisify(execFile)(program, words)).stdout;
 }
 
 export async function query(line, node = 'a') {
