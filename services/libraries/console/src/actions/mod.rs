@@ -19,6 +19,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Form, Query, State};
@@ -31,6 +32,11 @@ use self::submissions::{Submission, Submissions};
 use self::values::{PREVIEW, Values};
 use crate::context::Context;
 use crate::view::notice;
+
+/// How often a submission reads a stale state again. On a busy cluster, a refresh is sometimes only late.
+const LOAD_ATTEMPTS: u32 = 40;
+
+const LOAD_INTERVAL: Duration = Duration::from_millis(250);
 
 type Parameters = BTreeMap<String, String>;
 
@@ -101,16 +107,28 @@ async fn show<A: Action>(cx: &Context, mut values: Values, problem: Option<Probl
 }
 
 async fn perform<A: Action>(cx: Context, mut values: Values) -> Result<Done, Problem> {
-    let mut source = Source::new(&cx);
-    let action = A::load(&mut source, &values).await?;
+    let action = load_for_submission::<A>(&cx, &values).await?;
     let fields = action.fields(cx.now);
     form::fill_defaults(&fields, &mut values);
     form::validate(&fields, &values)?;
     if let Some(confirmation) = action.form(&cx, &values).confirmation {
-        if let Some(reason) = source.into_stale_reason() {
-            return Err(Problem::Unavailable(format!("The consequences cannot be checked: {reason}")));
-        }
         confirmation.check(&values)?;
     }
     action.run(&cx, &values).await
+}
+
+/// A destructive action is confirmed only against the current state. For the others, the checks of the API suffice.
+async fn load_for_submission<A: Action>(cx: &Context, values: &Values) -> Result<A, Problem> {
+    let mut last_reason = String::new();
+    for _ in 0..LOAD_ATTEMPTS {
+        let mut source = Source::new(cx);
+        let action = A::load(&mut source, values).await?;
+        let is_destructive = action.form(cx, values).confirmation.is_some();
+        match source.into_stale_reason() {
+            Some(reason) if is_destructive => last_reason = reason,
+            _ => return Ok(action),
+        }
+        tokio::time::sleep(LOAD_INTERVAL).await;
+    }
+    Err(Problem::Unavailable(format!("Your request was not sent: {last_reason}")))
 }

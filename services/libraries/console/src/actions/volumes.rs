@@ -37,8 +37,8 @@ impl Action for Create {
     fn fields(&self, _now: SystemTime) -> Vec<Field> {
         let replicas = vec![
             Choice::new("1", "1: no redundancy"),
-            Choice::new("2", "2: survives one failure"),
-            Choice::new("3", "3: survives two failures"),
+            Choice::new("2", "2: one can be lost"),
+            Choice::new("3", "3: two can be lost"),
         ];
         let mut fields = self.projects.fields(DEFAULT_PROJECT);
         fields.extend([
@@ -228,7 +228,7 @@ fn deletion_consequences(volume: &Volume, name: &str, trash: TrashSettings) -> V
 
 /// Lists hosts in a stable order.
 pub(super) fn list_hosts(nqns: &[String]) -> String {
-    let mut names = Vec::from_iter(nqns.iter().map(|nqn| host_name(nqn)));
+    let mut names = Vec::from_iter(nqns.iter().map(|nqn| format!("`{}`", host_name(nqn))));
     names.sort();
     names.join(", ")
 }
