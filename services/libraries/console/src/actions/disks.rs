@@ -241,7 +241,25 @@ fn removal_consequence(old: &Device) -> String {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::Disk;
+
     use super::*;
+
+    #[test]
+    fn only_blank_disks_of_the_given_nodes_are_offered() {
+        let disk = |node: &str, path: &str| Disk {
+            node: node.to_owned(),
+            path: path.to_owned(),
+            usable: path != "/used",
+            ..Disk::default()
+        };
+        let disks = vec![disk("a", "/blank"), disk("a", "/used"), disk("b", "/remote")];
+        let scan = Reading::Fresh(Arc::new(ScanDisksResponse { disks, ..ScanDisksResponse::default() }));
+        let nodes = [Node { display_name: "a".to_owned(), ..Node::default() }];
+        let list = blank_disks(&scan, &nodes, |_, path| format!("/form{path}")).into_string();
+        assert!(list.contains("href=\"/form/blank\""), "{list}");
+        assert_eq!(list.matches("href=").count(), 1, "{list}");
+    }
 
     #[test]
     fn path_cannot_select_another_node() {
