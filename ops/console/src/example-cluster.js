@@ -87,13 +87,15 @@ export class ExampleCluster {
     await this.#ashlar('policy set hourly --label app=shop --snapshots --every 1h --keep 24');
   }
 
-  // Runs steady writes and bursts of reads until the cluster stops.
+  // Runs steady reads and writes, and bursts of reads, until the cluster stops.
   async runLoad() {
     // Unlike `perf`, `io verify` connects to all paths, as a healthy host does.
     for (const [volume, iops] of Object.entries(WRITE_IOPS)) {
       const line = `io verify --volume ${volume} --length 64M --phase write --size 16k --depth 2 --yes`;
       this.#spawn('ashlar', `${line} --rate ${iops} --time 1d`.split(' '), 'ignore');
     }
+    const reads = 'perf --volume search-index --length 64M --size 16k --depth 2 --rate 120 --time 1d';
+    this.#spawn('ashlar', reads.split(' '), 'ignore');
     for (let burst = 0; !this.signal.aborted; burst++) {
       const iops = Math.round(420 + 130 * Math.sin(burst / 2.5) + 60 * Math.sin(burst * 2.3));
       const line = `perf --volume orders-db --length 64M --size 16k --depth 2 --warmup 0s --rate ${iops}`;
