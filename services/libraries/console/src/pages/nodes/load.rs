@@ -95,7 +95,7 @@ pub(super) fn links(load: Option<&NodeLoad>) -> Markup {
         @for link in &load.links {
             tr {
                 td.nowrap { (link.peer) }
-                td.mono { (link.address) }
+                td.mono.nowrap { (link.address) }
                 td { (link_badge(link)) }
             }
         }
