@@ -50,7 +50,7 @@ pub(crate) fn routes() -> Router {
 
 async fn show(cx: Context, Query(filter): Query<Filter>) -> Response {
     let (operations, events) = tokio::join!(cx.read(query::Operations), cx.read(query::Events));
-    let operations = view::reading(&operations, "operations", |all, _| running(&cx, all, OPERATIONS_MAX));
+    let operations = view::reading(&operations, "operations", |all, _| running(all, OPERATIONS_MAX));
     let events = view::reading(&events, "events", |all, _| history(&cx, all, &filter));
     let body = html! {
         (view::card("Running operations", operations))
@@ -63,12 +63,12 @@ async fn show(cx: Context, Query(filter): Query<Filter>) -> Response {
 }
 
 /// Renders up to `shown_max` operations. Blocked ones come first, because they need attention.
-pub(super) fn running(cx: &Context, operations: &[Operation], shown_max: usize) -> Markup {
+pub(super) fn running(operations: &[Operation], shown_max: usize) -> Markup {
     let mut sorted = Vec::from_iter(operations);
     sorted.sort_by_key(|operation| operation.blocked_reason.is_empty());
     let shown = Vec::from_iter(sorted.into_iter().take(shown_max).cloned());
     html! {
-        (view::operations(cx, &shown))
+        (view::operations(&shown))
         @if operations.len() > shown_max {
             p.muted.small {
                 "And " (operations.len() - shown_max) " more. " code { "ashlar operation list" } " shows all."

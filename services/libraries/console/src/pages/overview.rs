@@ -50,7 +50,7 @@ async fn show(cx: Context) -> Response {
         cx.read(query::Operations),
         cx.read(query::Events),
     );
-    let operations = view::reading(&operations, "operations", |all, _| running(&cx, all, OPERATIONS_MAX));
+    let operations = view::reading(&operations, "operations", |all, _| running(all, OPERATIONS_MAX));
     let events =
         view::reading(&events, "events", |all, _| view::events(&cx, &all[..all.len().min(EVENTS_MAX)]));
     let body = html! {

@@ -47,7 +47,7 @@ impl EventCategory {
 }
 
 /// Renders operations with their progress, in the given order.
-pub(crate) fn operations(_cx: &Context, operations: &[Operation]) -> Markup {
+pub(crate) fn operations(operations: &[Operation]) -> Markup {
     html! {
         @if operations.is_empty() {
             p.muted { "No operations are running. Rebuilds, drains, backups and restores appear here." }

@@ -53,7 +53,7 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
             div.stack {
                 (summary::notices(node))
                 @if !node.conditions.is_empty() { (card("Problems", conditions(&node.conditions, freshness))) }
-                @if !operations.is_empty() { (card("Operations", view::operations(cx, &operations))) }
+                @if !operations.is_empty() { (card("Operations", view::operations(&operations))) }
                 (io_charts(cx, &io))
                 div.grid-2 {
                     (card("Load", load::cores(load)))
