@@ -21,7 +21,7 @@ use super::identity::Identity;
 use super::members::{Alternatives, Members};
 use super::query::{Caller, Query};
 use super::reading::Reading;
-use super::standby::Standby;
+use super::standby::{self, Standby};
 use super::verified::{Validity, VerifiedDelegations};
 
 /// How often the console looks for new members, a replaced credential file and a socket that works again.
@@ -29,6 +29,9 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the console tries to delete its temporary credential at exit. Without a quorum it cannot.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The name that the API gives to a caller on a node's socket.
+pub(crate) const LOCAL_USER: &str = "local";
 
 /// The calls of a query. Erasing their type lets all queries share one instance of the failover code.
 type Rpc = Arc<dyn Fn(Channel) -> BoxFuture<'static, Result<Answer<Value>, Status>> + Send + Sync>;
@@ -152,6 +155,10 @@ impl Drop for ChangeGuard<'_> {
 }
 
 impl Client {
+    pub(crate) fn mode(&self) -> Mode {
+        self.shared.mode
+    }
+
     /// Checks that this login may use its credential's cache.
     async fn admit(&self) -> Result<(), CallerError> {
         let Some(delegation) = self.identity.delegation() else { return Ok(()) };
@@ -192,12 +199,20 @@ impl Client {
             reading = self.read_cached(Caller).await;
         }
         match reading {
-            Reading::Fresh(value) | Reading::Stale { value, .. } => Ok(value),
+            Reading::Fresh(value) | Reading::Stale { value, .. } => Ok(self.as_user(value)),
             Reading::Forbidden { reason } => Err(CallerError::Rejected(reason)),
             Reading::Unknown { reason } | Reading::NotFound { reason } => {
                 Err(CallerError::Unavailable(reason))
             }
         }
+    }
+
+    /// After a failover from the socket, the API names the temporary credential, but the user is still the same.
+    fn as_user(&self, mut caller: Arc<GetCallerResponse>) -> Arc<GetCallerResponse> {
+        if self.mode() == Mode::Local && caller.display_name.starts_with(standby::NAME_PREFIX) {
+            LOCAL_USER.clone_into(&mut Arc::make_mut(&mut caller).display_name);
+        }
+        caller
     }
 
     pub(crate) async fn read<Q: Query>(&self, query: Q) -> Reading<Q::Output> {

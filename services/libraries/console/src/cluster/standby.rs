@@ -21,7 +21,7 @@ use super::identity::Identity;
 use super::members::{Alternatives, Members};
 
 /// The cluster does not warn about the expiry of a credential whose name starts with `temporary-`.
-const NAME_PREFIX: &str = "temporary-console-";
+pub(super) const NAME_PREFIX: &str = "temporary-console-";
 
 /// Half of this is how long the cluster may lack a quorum before the credential expires.
 const LIFETIME: Duration = Duration::from_hours(2);

@@ -33,13 +33,10 @@ pub(crate) use self::pages::Refusal;
 use self::pages::Remedy;
 use self::session_cookie::SessionCookie;
 use self::sessions::{Session, Sessions};
-use crate::cluster::{self, CallerError, Cluster, Identity, Mode};
+use crate::cluster::{self, CallerError, Cluster, Identity, LOCAL_USER, Mode};
 
 /// Maximum number of links that the API verifies at the same time. Anyone who reaches the console can submit one.
 const VERIFICATIONS_MAX: usize = 16;
-
-/// The user of all sessions in local mode.
-const LOCAL_USER: &str = "local";
 
 pub(crate) struct Config {
     pub(crate) cluster: Cluster,
