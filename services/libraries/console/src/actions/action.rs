@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use super::form::{Field, Form};
 use super::problem::Problem;
 use super::values::Values;
-use crate::cluster::{Query, Reading};
+use crate::cluster::{Mode, Query, Reading};
 use crate::context::Context;
 use crate::view::Section;
 
@@ -43,6 +43,10 @@ pub(super) struct Source<'a> {
 impl<'a> Source<'a> {
     pub(super) fn new(cx: &'a Context) -> Self {
         Self { cx, stale_reason: None }
+    }
+
+    pub(super) fn mode(&self) -> Mode {
+        self.cx.cluster.mode()
     }
 
     pub(super) async fn require<Q: Query>(&mut self, query: Q) -> Result<Arc<Q::Output>, Problem> {

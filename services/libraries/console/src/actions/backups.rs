@@ -106,7 +106,7 @@ impl Action for Restore {
     fn fields(&self, _now: SystemTime) -> Vec<Field> {
         let mut replicas = vec![Choice::new("", "As many as the original")];
         replicas.extend(["1", "2", "3"].map(|count| Choice::new(count, count)));
-        let mut fields = self.projects.fields(&self.backup.project);
+        let mut fields = self.projects.fields_of_copy(&self.backup.project);
         fields.push(Field::select("replicas", "Replicas", replicas));
         fields
     }

@@ -10,18 +10,20 @@ use super::action::Source;
 use super::form::{Choice, Field, Link};
 use super::problem::Problem;
 use super::values::Values;
-use crate::cluster::query;
+use crate::cluster::{Mode, query};
 use crate::view::url;
 
 /// The projects that the user sees.
 pub(super) struct Projects {
     names: Vec<String>,
+    mode: Mode,
 }
 
 impl Projects {
     pub(super) async fn load(source: &mut Source<'_>) -> Result<Self, Problem> {
         let listing = source.require(query::Projects).await?;
-        Ok(Self { names: listing.projects.iter().map(|project| project.display_name.clone()).collect() })
+        let names = listing.projects.iter().map(|project| project.display_name.clone()).collect();
+        Ok(Self { names, mode: source.mode() })
     }
 
     /// With several projects, a name always has its prefix, so that a command means the same in any shell.
@@ -35,7 +37,7 @@ impl Projects {
 
     /// Returns the fields for the name of a new volume and, if there is a choice, for its project.
     pub(super) fn fields(&self, preferred_project: &str) -> Vec<Field> {
-        let name = Field::required("name", "Name").with_help("Lowercase letters, digits and hyphens.");
+        let name = name_field();
         if self.names.len() < 2 {
             return vec![name];
         }
@@ -43,6 +45,18 @@ impl Projects {
         let choices = self.names.iter().map(|project| Choice::new(project, project)).collect();
         let default = if exists { preferred_project } else { DEFAULT_PROJECT };
         vec![name, Field::select("project", "Project", choices).with_default(default)]
+    }
+
+    /// Like [`Self::fields`], for a clone or a restore. The API lets no shared console copy data to another project.
+    pub(super) fn fields_of_copy(&self, source_project: &str) -> Vec<Field> {
+        let has_others = self.names.len() > 1 && self.names.iter().any(|project| project == source_project);
+        if self.mode == Mode::Local || !has_others {
+            return self.fields(source_project);
+        }
+        let project = Field::select("project", "Project", vec![Choice::new(source_project, source_project)])
+            .with_default(source_project)
+            .with_help("Only the `ashlar` command can copy data to another project.");
+        vec![name_field(), project]
     }
 
     /// Spells the name in [`Self::fields`] for a command.
@@ -54,6 +68,10 @@ impl Projects {
     pub(super) fn new_name(&self, values: &Values) -> Result<String, Problem> {
         Ok(self.spell(values.get("project"), values.volume_name("name")?))
     }
+}
+
+fn name_field() -> Field {
+    Field::required("name", "Name").with_help("Lowercase letters, digits, `-`, `_` and `.`")
 }
 
 /// The volume that the URL names.
@@ -89,9 +107,21 @@ impl NamedVolume {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::actions::form::validate;
 
     fn projects(names: &[&str]) -> Projects {
-        Projects { names: names.iter().map(|&name| name.to_owned()).collect() }
+        Projects { names: names.iter().map(|&name| name.to_owned()).collect(), mode: Mode::Local }
+    }
+
+    #[test]
+    fn shared_console_offers_no_other_project_for_a_copy() {
+        let values = Values::of(&[("name", "db"), ("project", "default")]);
+        let local = projects(&["default", "shop"]);
+        assert!(validate(&local.fields_of_copy("shop"), &values).is_ok());
+
+        let shared = Projects { mode: Mode::Network, ..local };
+        assert!(validate(&shared.fields_of_copy("shop"), &values).is_err());
+        assert!(validate(&shared.fields_of_copy("default"), &values).is_ok());
     }
 
     #[test]

@@ -116,7 +116,7 @@ impl Action for CreateClone {
             let label = format!("Snapshot {} ({})", snapshot.display_name, format_time(snapshot.create_time));
             sources.push(Choice::new(&snapshot.uid, &label));
         }
-        let mut fields = self.subject.projects.fields(&self.subject.volume.project);
+        let mut fields = self.subject.projects.fields_of_copy(&self.subject.volume.project);
         fields.push(Field::select("snapshot", "Source", sources));
         fields
     }
