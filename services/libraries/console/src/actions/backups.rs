@@ -15,6 +15,7 @@ use super::problem::Problem;
 use super::projects::{NamedVolume, Projects};
 use super::snapshots::name_field;
 use super::values::Values;
+use super::volumes::wait_until_open;
 use crate::cluster::query;
 use crate::context::Context;
 use crate::view::{Section, url};
@@ -151,7 +152,9 @@ impl Action for Restore {
         let started = cx
             .call(|channel| async { BackupServiceClient::new(channel).restore_backup(request).await })
             .await?;
-        let url = url::volume(&started.volume.unwrap_or_default().uid);
+        let uid = started.volume.unwrap_or_default().uid;
+        wait_until_open(cx, &uid).await;
+        let url = url::volume(&uid);
         Ok(Done { url, message: format!("The restore to volume {name} has started.") })
     }
 }

@@ -16,7 +16,7 @@ use super::form::{Choice, Confirmation, Field, Form};
 use super::problem::Problem;
 use super::projects::NamedVolume;
 use super::values::Values;
-use super::volumes::list_hosts;
+use super::volumes::{list_hosts, wait_until_open};
 use crate::cluster::query;
 use crate::context::Context;
 use crate::view::{Section, url};
@@ -165,6 +165,7 @@ impl Action for CreateClone {
             ));
         }
         let volume = created.volume.unwrap_or_default();
+        wait_until_open(cx, &volume.uid).await;
         Ok(Done { url: url::volume(&volume.uid), message: format!("Clone {name} was created.") })
     }
 }

@@ -1,6 +1,6 @@
 //! Creates, resizes, deletes and undeletes volumes.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use ashlar_client::display::{format_interval, format_time, host_name};
 use ashlar_client::requests::update_volume;
@@ -10,7 +10,9 @@ use ashlar_proto::v1::trash_service_client::TrashServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, DeleteVolumeRequest, TrashSettings, TrashedVolume, UndeleteVolumeRequest, Volume,
+    VolumeHealth,
 };
+use tokio::time::{sleep, timeout};
 use tonic::Response;
 
 use super::action::{Action, Done, Source};
@@ -22,6 +24,25 @@ use super::values::Values;
 use crate::cluster::query;
 use crate::context::Context;
 use crate::view::{Section, url};
+
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Gives the primary time to open a new volume, whose page would otherwise begin with a critical condition.
+pub(super) async fn wait_until_open(cx: &Context, uid: &str) {
+    let opened = async {
+        loop {
+            let volume = cx.read(query::Volume { uid: uid.to_owned() }).await;
+            if volume.value().is_none_or(|volume| volume.health() != VolumeHealth::Unavailable) {
+                return;
+            }
+            sleep(OPEN_POLL_INTERVAL).await;
+        }
+    };
+    // The action has succeeded either way, and the page explains why the volume is still unavailable.
+    timeout(OPEN_TIMEOUT, opened).await.ok();
+}
 
 pub(super) struct Create {
     projects: Projects,
@@ -283,6 +304,7 @@ impl Action for Undelete {
         let name = values.volume_name("name")?;
         let request = UndeleteVolumeRequest { name: self.volume.name.clone(), display_name: name.to_owned() };
         cx.call(|channel| async { TrashServiceClient::new(channel).undelete_volume(request).await }).await?;
+        wait_until_open(cx, &self.volume.uid).await;
         let message = format!("Volume {} was undeleted.", self.projects.spell(&self.volume.project, name));
         Ok(Done { url: url::volume(&self.volume.uid), message })
     }
