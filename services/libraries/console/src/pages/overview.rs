@@ -237,7 +237,7 @@ fn used_figure(capacity: &Capacity) -> Figure {
 fn provisioned_figure(capacity: &Capacity) -> Figure {
     Figure {
         value: format_bytes(capacity.provisioned_bytes),
-        detail: html! { (format_bytes(capacity.available_bytes)) " available" br; "Every replica counts" },
+        detail: html! { (format_bytes(capacity.available_bytes)) " available" br; "Counting every replica" },
     }
 }
 

@@ -114,7 +114,7 @@ pub(super) fn unprotected(
 ) -> Markup {
     let body = reading(policies, "policies", |all, _| {
         if all.volumes_without_backups == 0 {
-            return html! { p.muted { "No writable volume lacks a backup policy or schedule." } };
+            return html! { p.muted { "None. A policy or schedule backs up every writable volume." } };
         }
         let volumes = sources.volumes_by_uid();
         let newest =

@@ -32,7 +32,9 @@ fn no_targets(cx: &Context) -> Markup {
         return empty_state("No backup target", text, html! {});
     }
     let text = "Backups go to an S3 bucket, or to a directory that all nodes share. Create a key, keep a copy of it \
-                outside the cluster, and add a target.";
+                outside the cluster, and add a target. For S3, first export AWS_ACCESS_KEY_ID and \
+                AWS_SECRET_ACCESS_KEY, and add --endpoint unless the provider is AWS. For a directory, give its \
+                absolute path instead of the URL.";
     let commands = html! {
         div.stack {
             (command("openssl rand -hex 32 > backup.key"))
