@@ -67,7 +67,7 @@ impl Action for Create {
             command: Command::new("backup create")
                 .argument(&format!("{volume}@{}", values.get_or("name", "NAME")))
                 .option("--target", values.get_or("target", "TARGET"))
-                .argument("--no-wait"),
+                .flag("--no-wait"),
         }
     }
 
@@ -134,7 +134,7 @@ impl Action for Restore {
                 .argument(&self.projects.new_name_argument(values))
                 .option("--target", &backup.target)
                 .option("--replicas", values.get("replicas"))
-                .argument("--no-wait"),
+                .flag("--no-wait"),
         }
     }
 

@@ -4,35 +4,53 @@ use std::fmt;
 
 #[derive(Debug, Clone)]
 pub(super) struct Command {
-    words: Vec<String>,
+    subcommand: &'static str,
+    arguments: Vec<String>,
+    options: Vec<String>,
 }
 
 impl Command {
     /// Starts with a subcommand such as `volume create`.
     pub(super) fn new(subcommand: &'static str) -> Self {
-        Self { words: subcommand.split(' ').map(str::to_owned).collect() }
+        Self { subcommand, arguments: Vec::new(), options: Vec::new() }
     }
 
+    /// Adds a positional argument. It never becomes an option, although a link can fill in its value.
     pub(super) fn argument(mut self, value: &str) -> Self {
-        // Quotes do not keep a terminal from interpreting a pasted control character.
-        self.words.push(value.replace(char::is_control, "\u{fffd}"));
+        self.arguments.push(value.to_owned());
+        self
+    }
+
+    pub(super) fn flag(mut self, name: &'static str) -> Self {
+        self.options.push(name.to_owned());
         self
     }
 
     /// Adds an option, unless its value is empty.
-    pub(super) fn option(self, name: &'static str, value: &str) -> Self {
+    pub(super) fn option(mut self, name: &'static str, value: &str) -> Self {
         match value {
-            "" => self,
-            _ if value.starts_with('-') => self.argument(&format!("{name}={value}")),
-            _ => self.argument(name).argument(value),
+            "" => {}
+            _ if value.starts_with('-') => self.options.push(format!("{name}={value}")),
+            _ => self.options.extend([name.to_owned(), value.to_owned()]),
         }
+        self
     }
 }
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let line = shlex::try_join(self.words.iter().map(String::as_str)).expect("no word contains NUL");
-        write!(f, "ashlar {line}")
+        let words = if self.arguments.iter().any(|argument| argument.starts_with('-')) {
+            [self.options.as_slice(), &["--".to_owned()], &self.arguments].concat()
+        } else {
+            [self.arguments.as_slice(), &self.options].concat()
+        };
+        write!(f, "ashlar {}", self.subcommand)?;
+        for word in words {
+            // Quotes do not keep a terminal from interpreting a pasted control character.
+            let word = word.replace(char::is_control, "\u{fffd}");
+            write!(f, " {}", shlex::try_quote(&word).expect("NUL is a control character"))?;
+        }
+        Ok(())
     }
 }
 
@@ -46,6 +64,12 @@ mod tests {
         let line = Command::new("node drain").argument(hostile).option("--a", "").option("--b", "-1");
         let words = shlex::split(&line.to_string()).expect("split the command");
         assert_eq!(words, ["ashlar", "node", "drain", hostile, "--b=-1"]);
+    }
+
+    #[test]
+    fn argument_never_becomes_an_option() {
+        let line = Command::new("volume resize").argument("db").argument("--help").flag("--yes");
+        assert_eq!(line.to_string(), "ashlar volume resize --yes -- db --help");
     }
 
     #[test]

@@ -192,7 +192,7 @@ impl Action for Replace {
             command: Command::new("device replace")
                 .argument(&old.uid)
                 .argument(&disk_argument(&old.node, values))
-                .argument("--no-wait"),
+                .flag("--no-wait"),
         }
     }
 

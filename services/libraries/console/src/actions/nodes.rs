@@ -188,7 +188,7 @@ impl Action for Drain {
                 expected: name.clone(),
             }),
             button: "Drain node",
-            command: Command::new("node drain").argument(name).argument("--no-wait"),
+            command: Command::new("node drain").argument(name).flag("--no-wait"),
         }
     }
 

@@ -212,8 +212,8 @@ impl Action for Revert {
             button: "Revert volume",
             command: Command::new("volume revert")
                 .argument(&format!("{name}@{snapshot}"))
-                .argument("--yes")
-                .argument("--no-wait"),
+                .flag("--yes")
+                .flag("--no-wait"),
         }
     }
 

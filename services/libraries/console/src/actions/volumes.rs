@@ -197,7 +197,7 @@ impl Action for Delete {
                 expected: name.clone(),
             }),
             button: "Delete volume",
-            command: Command::new("volume delete").argument(name).argument("--yes"),
+            command: Command::new("volume delete").argument(name).flag("--yes"),
         }
     }
 
