@@ -78,7 +78,8 @@ async fn submit<A: Action>(
     if !values.get(PREVIEW).is_empty() {
         return show::<A>(&cx, values, None).await;
     }
-    let submission = Submission { path: cx.uri.path().to_owned(), values: values.clone() };
+    let submission =
+        Submission { user: cx.user.name.clone(), path: cx.uri.path().to_owned(), values: values.clone() };
     match submissions.run_once(submission, cx.now, perform::<A>(cx.clone(), values.clone())).await {
         Ok(done) => Redirect::to(&notice::attach(&cx, &done.url, &done.message)).into_response(),
         Err(problem) => show::<A>(&cx, values, Some(problem)).await,

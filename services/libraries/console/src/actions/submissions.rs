@@ -16,6 +16,9 @@ use super::values::Values;
 /// Bounds the memory and the number of tasks. People do not submit as many forms within [`REPEAT_WINDOW`].
 const SUBMISSIONS_MAX: usize = 256;
 
+/// The same for one user, who must not be able to keep the others from making changes.
+const USER_SUBMISSIONS_MAX: usize = 16;
+
 /// How long after a submission an identical one counts as an accident. The result soon becomes misleading.
 const REPEAT_WINDOW: Duration = Duration::from_secs(10);
 
@@ -23,6 +26,7 @@ type Outcome = Result<Done, Problem>;
 
 #[derive(PartialEq, Eq)]
 pub(super) struct Submission {
+    pub(super) user: String,
     pub(super) path: String,
     /// They include the session's CSRF token and the time at which the form was rendered.
     pub(super) values: Values,
@@ -62,7 +66,7 @@ impl Submissions {
         if let Some(entry) = entries.iter().find(|entry| entry.submission == submission) {
             return Ok(entry.outcome.clone());
         }
-        if entries.len() >= SUBMISSIONS_MAX {
+        if !make_room(&mut entries, &submission.user) {
             return Err(Problem::Refused("The console has too many requests; try again shortly".to_owned()));
         }
         let handle = tokio::spawn(work);
@@ -76,6 +80,20 @@ impl Submissions {
     }
 }
 
+/// Returns whether `user` can add an entry. At a limit, it replaces that user's oldest finished one.
+fn make_room(entries: &mut Vec<Entry>, user: &str) -> bool {
+    let is_own = |entry: &Entry| entry.submission.user == user;
+    let own_count = entries.iter().filter(|entry| is_own(entry)).count();
+    if own_count < USER_SUBMISSIONS_MAX && entries.len() < SUBMISSIONS_MAX {
+        return true;
+    }
+    let Some(index) = entries.iter().position(|entry| is_own(entry) && entry.task.is_finished()) else {
+        return false;
+    };
+    entries.remove(index);
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::{pending, ready};
@@ -87,7 +105,7 @@ mod tests {
     const START: SystemTime = SystemTime::UNIX_EPOCH;
 
     fn submission(name: &str) -> Submission {
-        Submission { path: String::new(), values: Values::of(&[("name", name)]) }
+        Submission { user: String::new(), path: String::new(), values: Values::of(&[("name", name)]) }
     }
 
     fn done(message: &str) -> Outcome {
@@ -108,10 +126,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn one_user_cannot_block_the_others() {
+        let submissions = Submissions::default();
+        for index in 0..SUBMISSIONS_MAX {
+            let finished =
+                submissions.run_once(submission(&format!("quick-{index}")), START, ready(done("")));
+            assert_eq!(finished.await, done(""));
+        }
+        let start = |index: usize| {
+            submissions.run_once(submission(&index.to_string()), START, pending()).now_or_never()
+        };
+        assert_eq!(
+            (0..SUBMISSIONS_MAX).filter(|index| start(*index).is_none()).count(),
+            USER_SUBMISSIONS_MAX
+        );
+        let other = Submission { user: "other".to_owned(), ..submission("a") };
+        assert_eq!(submissions.run_once(other, START, ready(done("other"))).await, done("other"));
+    }
+
+    #[tokio::test]
     async fn running_submissions_are_limited() {
         let submissions = Submissions::default();
         let start = |index: usize| {
-            submissions.run_once(submission(&index.to_string()), START, pending()).now_or_never()
+            let submission = Submission { user: index.to_string(), ..submission("a") };
+            submissions.run_once(submission, START, pending()).now_or_never()
         };
         assert!((0..SUBMISSIONS_MAX).all(|index| start(index).is_none()));
         assert!(matches!(start(SUBMISSIONS_MAX), Some(Err(Problem::Refused(_)))));
