@@ -27,6 +27,10 @@ fn console_outlives_its_node_and_the_quorum() {
     wait_until("both consoles can reach the other nodes", || temporary_credentials(&cluster) == 2);
     second.stop();
     assert_eq!(temporary_credentials(&cluster), 1);
+    let listing = run(&cluster, "credential list");
+    let name = listing.split_whitespace().find(|word| word.starts_with("temporary-console-"));
+    run(&cluster, &format!("credential delete {}", name.expect("the credential is listed")));
+    wait_until("the console replaces its deleted credential", || temporary_credentials(&cluster) == 1);
     let check = cluster.command(&["cluster", "check"]).output().expect("run command");
     assert!(!String::from_utf8_lossy(&check.stdout).contains("CredentialExpiring"));
 

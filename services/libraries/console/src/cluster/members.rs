@@ -237,7 +237,7 @@ impl Members {
             // The user's access does not depend on the standby credential.
             if status.code() == Code::Unauthenticated && self.has_standby() {
                 return Status::unavailable(
-                    "the console's node is unreachable, and its temporary credential has expired",
+                    "the console's node is unreachable, and its temporary credential has expired or was deleted",
                 );
             }
             status

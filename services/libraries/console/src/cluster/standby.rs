@@ -1,7 +1,7 @@
 //! The temporary credential with which a console on a node's socket reaches the other members when that node fails.
 //!
-//! Its key exists only in memory. It is replaced halfway through its lifetime and deleted at exit. A console that
-//! crashes leaves it behind, so each console deletes such leftovers when it creates its own.
+//! Its key exists only in memory. It is replaced halfway through its lifetime or if someone deletes it, and deleted at
+//! exit. A console that crashes leaves it behind, so each console deletes such leftovers when it creates its own.
 
 use std::time::{Duration, SystemTime};
 
@@ -54,12 +54,26 @@ impl Standby {
             registered.file = refreshed(registered.file.clone(), &cluster);
             members.set_alternatives(Alternatives::Standby(registered.file.clone()));
         }
-        let is_due = self.registered.as_ref().is_none_or(|registered| now >= registered.renew_at);
-        if !is_due || cluster.members.len() < 2 || cluster.leader_id == 0 {
+        if cluster.members.len() < 2 || cluster.leader_id == 0 {
             return Ok(());
         }
-        for name in leftovers(list(members).await?, now) {
-            delete(members, name).await?;
+        let credentials = list(members).await?;
+        match &self.registered {
+            Some(registered) if now < registered.renew_at => {
+                if credentials.iter().any(|credential| credential.name == registered.name) {
+                    return Ok(());
+                }
+                // Leftovers stay, or consoles in excess of the limit would keep deleting each other's credentials.
+                tracing::info!(
+                    credential = registered.name,
+                    "temporary credential was deleted; replacing it"
+                );
+            }
+            _ => {
+                for name in leftovers(credentials, now) {
+                    delete(members, name).await?;
+                }
+            }
         }
         let registered = register(members, &cluster, now).await?;
         members.set_alternatives(Alternatives::Standby(registered.file.clone()));
