@@ -171,8 +171,11 @@ impl Client {
                 "a console on a node's socket cannot act for other users".to_owned(),
             )),
             Validity::Unverified => {
-                let verified =
-                    self.shared.members.read(&self.identity, |channel| Caller.fetch(channel)).await;
+                let verified = self
+                    .shared
+                    .members
+                    .read_unverified(&self.identity, |channel| Caller.fetch(channel))
+                    .await;
                 verified.map_err(|status| match status.code() {
                     Code::Unauthenticated | Code::PermissionDenied => {
                         CallerError::Rejected(status.message().to_owned())

@@ -4,6 +4,8 @@
 //! one first. The first to prove a quorum becomes current. If none does, the first that responds at all becomes
 //! current, so that the console can still show what that member knows. A read that was waiting continues on the new
 //! member. A change is sent only once, so its member is probed beforehand.
+//!
+//! A member without a quorum may have missed the deletion of a credential, so it never overrules one that refuses it.
 
 use std::path::PathBuf;
 use std::pin::pin;
@@ -60,6 +62,8 @@ pub(super) enum Alternatives {
 enum Standing {
     Unreachable,
     Responsive,
+    /// It does not accept the credential, so whether it has a quorum is unknown.
+    Refusing,
     HasQuorum,
 }
 
@@ -101,8 +105,12 @@ impl Member {
             EventServiceClient::new(channel).list_events(request).await
         });
         // This limit includes connecting.
-        let has_quorum = matches!(timeout(limit, probe).await, Ok(Ok(_)));
-        if has_quorum { Standing::HasQuorum } else { standing }
+        let outcome = timeout(limit, probe).await;
+        match outcome {
+            Ok(Ok(_)) => Standing::HasQuorum,
+            Ok(Err(status)) if status.code() == Code::Unauthenticated => Standing::Refusing,
+            _ => standing,
+        }
     }
 
     async fn read<T, F: Future<Output = Result<Answer<T>, Status>>>(
@@ -138,15 +146,17 @@ async fn choose(probes: Vec<impl Future<Output = Standing>>, head_start: Duratio
             }
             (index, probe.await)
         }));
+    let mut refusing = Vec::new();
     let mut responsive = Vec::new();
     while let Some((index, standing)) = probes.next().await {
         match standing {
             Standing::HasQuorum => return Some(index),
+            Standing::Refusing => refusing.push(index),
             Standing::Responsive => responsive.push(index),
             Standing::Unreachable => {}
         }
     }
-    responsive.into_iter().min()
+    refusing.into_iter().min().or(responsive.into_iter().min())
 }
 
 impl Members {
@@ -180,25 +190,40 @@ impl Members {
         matches!(self.roster.lock().alternatives, Alternatives::Standby(_))
     }
 
+    /// Probes the members, `preferred` first. Returns `None` if there is no choice, or if none responds.
+    async fn best(&self, preferred: &Arc<Member>, identity: &Identity) -> Option<Arc<Member>> {
+        let others = self.roster.lock().others.clone();
+        if others.is_empty() {
+            return None;
+        }
+        let mut candidates = vec![Arc::clone(preferred)];
+        for member in std::iter::once(Arc::clone(&self.endpoint)).chain(others) {
+            if !Arc::ptr_eq(&member, preferred) {
+                candidates.push(member);
+            }
+        }
+        let mut probes = Vec::new();
+        for member in &candidates {
+            probes.push(async move {
+                match member.probe(identity, PROBE_TIMEOUT).await {
+                    // The refusal of the standby credential says nothing about the user of the socket.
+                    Standing::Refusing if self.has_standby() => Standing::Unreachable,
+                    standing => standing,
+                }
+            });
+        }
+        let chosen = choose(probes, HEAD_START).await?;
+        Some(Arc::clone(&candidates[chosen]))
+    }
+
     /// Returns the member to use instead of `suspect`, if there is a better one.
     async fn replacement(&self, suspect: &Arc<Member>, identity: &Identity) -> Option<Arc<Member>> {
         let asked_at = Instant::now();
         let mut selected_at = self.selected_at.lock().await;
-        let others = self.roster.lock().others.clone();
         // Readers that have waited for another's selection use its result.
-        if *selected_at < asked_at && Arc::ptr_eq(&self.current(), suspect) && !others.is_empty() {
-            let mut candidates = vec![Arc::clone(suspect)];
-            for member in std::iter::once(Arc::clone(&self.endpoint)).chain(others) {
-                if !Arc::ptr_eq(&member, suspect) {
-                    candidates.push(member);
-                }
-            }
-            let mut probes = Vec::new();
-            for member in &candidates {
-                probes.push(member.probe(identity, PROBE_TIMEOUT));
-            }
-            if let Some(chosen) = choose(probes, HEAD_START).await {
-                self.roster.lock().current = Arc::clone(&candidates[chosen]);
+        if *selected_at < asked_at && Arc::ptr_eq(&self.current(), suspect) {
+            if let Some(chosen) = self.best(suspect, identity).await {
+                self.roster.lock().current = chosen;
             }
             *selected_at = Instant::now();
         }
@@ -270,6 +295,17 @@ impl Members {
         }
     }
 
+    /// Makes a read for a login that may be forged. It neither changes the current member nor delays its selection.
+    pub(super) async fn read_unverified<T, F: Future<Output = Result<Answer<T>, Status>>>(
+        &self,
+        identity: &Identity,
+        rpc: impl FnOnce(Channel) -> F,
+    ) -> Result<Answer<T>, Status> {
+        let current = self.current();
+        let member = self.best(&current, identity).await.unwrap_or(current);
+        member.read(identity, rpc).await
+    }
+
     /// Makes a call exactly once.
     pub(super) async fn change<T, F: Future<Output = Result<T, Status>>>(
         &self,
@@ -288,7 +324,7 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{HasQuorum, Responsive, Unreachable};
+    use super::Standing::{HasQuorum, Refusing, Responsive, Unreachable};
     use super::*;
 
     /// `None` is a probe that never ends.
@@ -312,6 +348,13 @@ mod tests {
         for current in [Some(Unreachable), None, Some(Responsive)] {
             assert_eq!(chosen([current, None, Some(HasQuorum)], Duration::ZERO).await, Some(2));
         }
+    }
+
+    #[tokio::test]
+    async fn only_a_member_with_a_quorum_overrules_a_refusal() {
+        assert_eq!(chosen([Refusing, Responsive, Refusing].map(Some), Duration::ZERO).await, Some(0));
+        assert_eq!(chosen([Responsive, Unreachable, Refusing].map(Some), Duration::ZERO).await, Some(2));
+        assert_eq!(chosen([Refusing, Responsive, HasQuorum].map(Some), Duration::ZERO).await, Some(2));
     }
 
     #[tokio::test]
