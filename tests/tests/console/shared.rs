@@ -104,7 +104,15 @@ fn used_forged_expired_and_revoked_logins_get_nothing() {
     forged["certificate"] = read(&alice)["certificate"].take();
     let forged_path = bob.with_file_name("forged.json");
     fs::write(&forged_path, forged.to_string()).expect("write file");
-    assert_eq!(console.visitor().log_in(&console.link_for(&forged_path, "1h")).status, 401);
+    let forged_link = console.link_for(&forged_path, "1h");
+    let genuine_link = console.link_for(&alice, "1h");
+    // More than the console verifies at once. None may be turned away unverified.
+    thread::scope(|scope| {
+        for _ in 0..40 {
+            scope.spawn(|| assert_eq!(console.visitor().log_in(&forged_link).status, 401));
+        }
+        assert_eq!(console.visitor().log_in(&genuine_link).status, 303);
+    });
 
     let mut brief = console.visitor();
     wait_until("a short session starts", || brief.log_in(&console.link_for(&alice, "2s")).status == 303);

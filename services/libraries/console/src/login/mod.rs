@@ -36,6 +36,7 @@ use self::sessions::{Session, Sessions};
 use crate::cluster::{self, CallerError, Cluster, Identity, LOCAL_USER, Mode};
 
 /// Maximum number of links that the API verifies at the same time. Anyone who reaches the console can submit one.
+/// The others wait in order, one per connection, so that forged links delay a genuine one but cannot displace it.
 const VERIFICATIONS_MAX: usize = 16;
 
 pub(crate) struct Config {
@@ -160,7 +161,7 @@ impl Logins {
         let delegation = Delegation::parse(token.as_bytes())?;
         let terms = delegation.terms();
         self.0.signed_links.lock().check(terms, now)?;
-        let _permit = self.0.verifications.try_acquire().map_err(|_| Denial::Busy)?;
+        let _permit = self.0.verifications.acquire().await.map_err(|_| Denial::Busy)?;
         let identity = Identity::Delegated(delegation.clone());
         let caller = self.0.cluster.client(identity.clone()).caller().await?;
         self.0.signed_links.lock().redeem(terms, &caller.display_name, now)?;
