@@ -78,8 +78,9 @@ async fn submit<A: Action>(
     if !values.get(PREVIEW).is_empty() {
         return show::<A>(&cx, values, None).await;
     }
-    let submission =
-        Submission { user: cx.user.name.clone(), path: cx.uri.path().to_owned(), values: values.clone() };
+    // A project counts as one user, because its administrators can create more credentials.
+    let user = cx.user.project.as_ref().map_or_else(|| cx.user.name.clone(), |project| format!("{project}/"));
+    let submission = Submission { user, path: cx.uri.path().to_owned(), values: values.clone() };
     match submissions.run_once(submission, cx.now, perform::<A>(cx.clone(), values.clone())).await {
         Ok(done) => Redirect::to(&notice::attach(&cx, &done.url, &done.message)).into_response(),
         Err(problem) => show::<A>(&cx, values, Some(problem)).await,
