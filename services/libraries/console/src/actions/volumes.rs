@@ -29,7 +29,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Gives the primary time to open or reopen a volume, which the next page would otherwise show as unavailable.
+/// Gives the primary time to open a new volume, whose page would otherwise begin with a critical condition.
 pub(super) async fn wait_until_open(cx: &Context, uid: &str) {
     let opened = async {
         loop {
@@ -210,7 +210,6 @@ impl Action for Delete {
         Ok(if deleted.trashed_as.is_empty() {
             Done { url: "/volumes".to_owned(), message: format!("Volume {name} was deleted permanently.") }
         } else {
-            wait_until_open(cx, &volume.uid).await;
             Done { url: "/trash".to_owned(), message: format!("Volume {name} was moved to the trash.") }
         })
     }
