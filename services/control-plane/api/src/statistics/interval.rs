@@ -20,7 +20,7 @@ pub(super) fn add(sum: &mut VolumeLoad, more: &VolumeLoad) {
     *sum = combine(sum, more, u64::saturating_add);
 }
 
-/// Returns the increase between two readings. If the volume was exported anew, its counters have restarted from 0.
+/// Returns the increase between two readings. If the volume was exported again, its counters have restarted from 0.
 pub(super) fn increase(before: &VolumeLoad, now: &VolumeLoad) -> VolumeLoad {
     if now.reads < before.reads || now.writes < before.writes {
         return *now;

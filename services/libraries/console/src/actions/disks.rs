@@ -233,7 +233,7 @@ fn removal_consequence(old: &Device) -> String {
         )
     } else {
         format!(
-            "{device} is drained in the background, and then leaves its pool for good. Do not unplug it until it has \
+            "{device} is drained in the background, and then is removed from its pool. Do not unplug it until it has \
              disappeared from the node's page."
         )
     }

@@ -6,7 +6,7 @@ use ashlar_proto::delegation::Delegation;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Identity {
-    /// Whoever the console's own socket or credential stands for.
+    /// The identity of the console's own socket or credential.
     Local,
     Delegated(Delegation),
 }
