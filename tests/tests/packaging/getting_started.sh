@@ -208,9 +208,21 @@ deleted_volume_comes_back() {
     run node1 'ashlar status'
 }
 
-for step in install_the_package follow_the_guide volume_is_mounted clone_is_attached_and_not_formatted \
-    volume_in_use_is_neither_deleted_nor_detached writes_continue_on_a_new_path_and_after_a_failover \
-    mounts_survive_a_reboot deleted_volume_comes_back; do
+# The commands are those of docs/how-to/console.md.
+console_runs_as_a_service() {
+    local page
+    run node1 'ashlar credential create console console.json --role console'
+    run node1 'install -m 600 console.json /etc/ashlar/console.json && systemctl enable --now ashlar-console'
+    run node1 'ashlar credential create alice alice.json --role viewer'
+    wait_until "the console listens" ip netns exec node1 curl --insecure --noproxy '*' https://127.0.0.1:4480/healthz
+    run node1 'ashlar console login https://node1:4480 --api alice.json | grep -o "https://.*token=.*"'
+    page=$(ip netns exec node1 "$(dirname "$0")/console_login" "$(tail -n 1 <<< "$output")")
+    [[ $page == *db\</a\>* ]] || fail "the console does not list db: $page"
+}
+
+for step in install_the_package follow_the_guide console_runs_as_a_service volume_is_mounted \
+    clone_is_attached_and_not_formatted volume_in_use_is_neither_deleted_nor_detached \
+    writes_continue_on_a_new_path_and_after_a_failover mounts_survive_a_reboot deleted_volume_comes_back; do
     log "== $step"
     "$step"
 done

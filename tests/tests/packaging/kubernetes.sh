@@ -50,6 +50,7 @@ set_up() {
     # Some nodes have no kubelet, and must not be tainted as unreachable.
     start_cluster --controllers '*,-node-lifecycle-controller'
     sed -i 's/^storage: {/& project: shop,/' "$work/values.yaml"
+    echo 'console: { enabled: true }' >> "$work/values.yaml"
     add_absent_node control-plane 'plugin: here' '[{ key: node-role.kubernetes.io/control-plane, effect: NoSchedule }]'
 }
 
@@ -172,6 +173,21 @@ lost_secrets_are_replaced() {
     verify check
 }
 
+console_lists_the_volume() {
+    local link
+    link=$(ashlar console login https://localhost:4480 --api "$work/ashlar-admin.json" | grep -o 'https://.*token=.*')
+    [[ $("$here/console_login" "$link") == *db\</a\>* ]]
+}
+
+console_accepts_the_admin_credential() {
+    local forwarder
+    wait_until "the console is ready" k rollout status deployment/ashlar-console --timeout 5s
+    kubectl --namespace ashlar port-forward service/ashlar-console 4480:443 &> "$work/port-forward.log" &
+    forwarder=$!
+    wait_until "the console lists the volume" console_lists_the_volume
+    kill "$forwarder"
+}
+
 ca_of() { grep -o '"ca_certificate":"[^"]*"' "$work/$1.json"; }
 
 # trusts_only_the_current_ca SECRET KEY     Refreshing a copy of such a credential file leaves its CA unchanged.
@@ -249,9 +265,9 @@ nodes_move_to_a_storage_network() {
     verify check
 }
 
-run_steps set_up silent_node_prevents_the_bootstrap install_forms_a_cluster unsafe_drain_waits \
-    concurrent_drains_take_turns upgrade_without_devices_is_refused rolling_upgrade_from_0_4_is_refused \
-    rolling_update_waits_for_replicas \
+run_steps set_up silent_node_prevents_the_bootstrap install_forms_a_cluster console_accepts_the_admin_credential \
+    unsafe_drain_waits concurrent_drains_take_turns upgrade_without_devices_is_refused \
+    rolling_upgrade_from_0_4_is_refused rolling_update_waits_for_replicas \
     lost_secrets_are_replaced secrets_follow_a_ca_rotation reinstall_keeps_the_data \
     node_without_state_rejoins_and_spares_a_used_device cluster_without_any_state_is_recovered \
     nodes_move_to_a_storage_network
