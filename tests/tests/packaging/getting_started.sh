@@ -37,7 +37,7 @@ show_state() {
     set +e
     TIMEOUT_S=60
     for server in "${!server_pid[@]}"; do
-        on "$server" 'journalctl --no-pager --lines 40 --unit ashlard; ashlar cluster check'
+        on "$server" "journalctl --no-pager --lines 40 --unit 'ashlar*'; ashlar cluster check"
     done
     on node1 'ashlar host connections; ashlar events -n 30'
     on "$HOST" 'systemctl --no-pager list-jobs; systemctl --no-pager --failed; grep nvme /proc/mounts'

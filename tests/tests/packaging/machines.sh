@@ -69,6 +69,10 @@ run_server() {
     cd "$1"
     mount -t tmpfs -o mode=755 dev dev
     cp --archive /dev/{null,zero,full,random,urandom,tty,fd,stdin,stdout,stderr} dev
+    # Units with PrivateDevices need these.
+    mkdir dev/{pts,shm}
+    mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
+    ln --symbolic pts/ptmx dev/ptmx
     mount -t proc proc proc
     mount --bind --read-only proc/sys proc/sys
     mount -t sysfs --read-only sys sys
