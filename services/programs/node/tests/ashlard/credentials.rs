@@ -8,11 +8,12 @@ use ashlar_control::state::CredentialRole as Role;
 use ashlar_proto::credential::{Channel, Credential, connect};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CloneVolumeRequest, CreateCredentialRequest, CreateVolumeRequest, CredentialRole,
-    DeleteCredentialRequest, DeleteVolumeRequest, GetVolumeRequest, ListVolumesRequest, UpdateVolumeRequest,
-    Volume,
+    DeleteCredentialRequest, DeleteVolumeRequest, GetVolumeRequest, ListNodesRequest, ListVolumesRequest,
+    UpdateVolumeRequest, Volume,
 };
 use prost::Message as _;
 use prost_types::{FieldMask, FileDescriptorSet};
@@ -25,8 +26,6 @@ use crate::devices::api;
 use crate::process::{Daemon, text};
 use crate::replication::eventually;
 use crate::volumes::{device, temp_dir};
-
-const NODES: &str = "/ashlar.v1.NodeService/ListNodes";
 
 /// A host NQN without access to any volume.
 const UNKNOWN_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001";
@@ -248,12 +247,13 @@ fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
     let viewer = create(&member, "guest", CredentialRole::Viewer);
     // Deletion also applies to connections that are already open.
     let gone = with_credential(&viewer, async |channel| {
-        call(&channel, NODES, "").await.expect("list nodes as a viewer");
+        let mut nodes = NodeServiceClient::new(channel.clone());
+        nodes.list_nodes(ListNodesRequest::default()).await.expect("list nodes as a viewer");
         let request = DeleteCredentialRequest { name: "credentials/guest".to_owned() };
         let mut client = CredentialServiceClient::new(channel.clone());
         client.delete_credential(request.clone()).await.expect_err("a viewer cannot delete credentials");
         delete_as_admin(&admin, request).await;
-        call(&channel, NODES, "").await.expect_err("the credential was deleted")
+        nodes.list_nodes(ListNodesRequest::default()).await.expect_err("the credential was deleted")
     });
     assert_eq!(Reason::from_status(&gone), Some(Reason::BadCredential), "{gone}");
     assert_audited(member.daemon.as_mut().expect("daemon is running"));
