@@ -378,8 +378,9 @@ fn sources(directory: &Path, text: &mut String) {
 #[test]
 fn tests_cited_by_guarantees_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let document = fs::read_to_string(root.join("docs/reference/guarantees.md")).expect("read document");
-    let names = document.split('`').skip(1).step_by(2);
+    let guide = read_document("how-to/testing.md");
+    let section = guide.split("\n## ").find(|section| section.starts_with("Tests of the guarantees\n"));
+    let names = section.expect("find section").split('`').skip(1).step_by(2);
     // Treat identifiers of four or more words as test names.
     let names: Vec<&str> =
         names.filter(|name| name.matches('_').count() > 2 && !name.contains(['/', ' '])).collect();
@@ -389,7 +390,7 @@ fn tests_cited_by_guarantees_exist() {
     for name in names {
         assert!(
             text.contains(&format!("fn {name}(")),
-            "docs/reference/guarantees.md cites a test that does not exist: {name}"
+            "docs/how-to/testing.md cites a test that does not exist: {name}"
         );
     }
 }
