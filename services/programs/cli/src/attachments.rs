@@ -102,6 +102,11 @@ impl Cluster for Remote {
     }
 }
 
+/// Returns the name under which administrators see the attachments of this host.
+pub(crate) fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
 /// Runs `work` on the attachments of this host. `action` labels errors; see [`Failure::new`].
 pub(crate) fn run<T>(
     action: &str,

@@ -13,7 +13,9 @@ use tonic::{Code, Status};
 use super::detach::Unreachable;
 use super::reconcile::Standing;
 use super::system::already_mounted;
-use super::{Attacher, Cluster, Endpoint, MountRecord, Record, resource_name, volume_id, with_hint};
+use super::{
+    Attacher, Cluster, Endpoint, Lifetime, MountRecord, Record, resource_name, volume_id, with_hint,
+};
 use crate::filesystem::{self, FormatAction, FormatProgress, Recorded, UNKNOWN_CONTENT};
 use crate::host::{Disk, Host};
 use crate::mounts::{self, find_mount};
@@ -52,6 +54,7 @@ pub struct AttachRequest {
     pub program: PathBuf,
     pub is_shared: bool,
     pub is_read_only: bool,
+    pub lifetime: Lifetime,
     /// The directory on which to mount the file system.
     pub mount: Option<PathBuf>,
     pub mount_flags: Vec<String>,
@@ -306,8 +309,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             discovered: BTreeSet::new(),
             mount,
             is_detaching: false,
+            lifetime: request.lifetime,
         };
         let record = self.updated(&new, attachment)?;
+        self.store.mark_attached(volume)?;
         self.store.save(&record)?;
         self.store.clear_pending()?;
         self.store.remove_unused_credentials()?;

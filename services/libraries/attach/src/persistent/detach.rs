@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_proto::v1::DetachVolumeRequest;
 use tonic::Status;
+use uuid::Uuid;
 
 use super::reconcile::Standing;
 use super::{Attacher, Cluster, Endpoint, MountRecord, Record, resource_name, volume_id, with_hint};
@@ -105,6 +106,20 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         };
         self.store.remove(volume)?;
         Ok(detached)
+    }
+
+    /// Gives up an attachment that was to last until a reboot. Leaves it for a later call while a command runs, which
+    /// may be attaching the volume again.
+    pub(super) async fn expire(&self, volume: Uuid) -> Result<(), Status> {
+        let Some(_commands) = self.store.try_lock_commands()? else { return Ok(()) };
+        let Some(_volume) = self.store.try_lock_volume(volume)? else { return Ok(()) };
+        let Some(mut record) = self.store.load(volume)?.filter(|record| self.store.is_expired(record)) else {
+            return Ok(());
+        };
+        self.release_recorded(&record.api, &record).await?;
+        self.disconnect(&mut record, Unreachable::Refuse).await?;
+        self.store.remove(volume)?;
+        self.store.remove_unused_credentials()
     }
 
     /// Ends the attachment that the cluster has for a host.

@@ -31,8 +31,10 @@ use uuid::Uuid;
 pub use self::attach::{AttachRequest, Attached, Mkfs};
 pub use self::detach::{DetachRequest, Detached};
 use self::store::Store;
-pub use self::store::{Keys, MountRecord, Record};
-use crate::host::Host;
+pub use self::store::{Keys, Lifetime, MountRecord, Record};
+pub use self::system::link_by_name;
+use crate::host::{Disk, Host};
+use crate::paths;
 
 /// The cluster as a host sees it. `api` is the path of a socket or a credential file.
 pub trait Cluster {
@@ -110,6 +112,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     #[must_use]
     pub fn in_project(self, project: Option<String>) -> Self {
         Self { project, ..self }
+    }
+
+    /// Returns the block device of a volume, unless it is not connected.
+    pub fn disk(&self, volume: Uuid) -> Result<Option<Disk>, Status> {
+        paths::disk(&self.host, volume)
     }
 
     /// Returns the socket or credential file for a command that names `volume`.

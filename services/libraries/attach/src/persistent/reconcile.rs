@@ -94,6 +94,16 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     pub async fn reconcile(&self) -> Result<BTreeSet<String>, Status> {
         let reconcile = |volume: Uuid| async move {
             let record = match self.store.load(volume) {
+                Ok(Some(record)) if self.store.is_expired(&record) => {
+                    let failure = self.expire(volume).await.err();
+                    return Vec::from_iter(failure.map(|status| {
+                        format!(
+                            "volume {}: failed to detach it after the reboot: {}",
+                            record.name,
+                            status.message()
+                        )
+                    }));
+                }
                 Ok(Some(record)) if !record.is_detaching => record,
                 Ok(_) => return Vec::new(),
                 Err(status) => return vec![status.message().to_owned()],

@@ -6,6 +6,7 @@
 //!   credentials/DIGEST       a copy of each credential file that a record uses
 //!   pending                  the volume for which an attach has called the cluster, until its record is saved
 //! /run/ashlar-attach/        locks
+//!   ID.attached              the volume was attached since the host started
 //! ```
 
 use std::collections::BTreeSet;
@@ -57,6 +58,18 @@ pub struct Record {
     pub mount: Option<MountRecord>,
     /// A detach has begun, so the volume must not be connected again.
     pub is_detaching: bool,
+    #[serde(default)]
+    pub lifetime: Lifetime,
+}
+
+/// How long an attachment lasts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum Lifetime {
+    /// The host connects again after a reboot.
+    #[default]
+    UntilDetached,
+    /// After a reboot, the host gives the attachment up. This suits a hypervisor, whose guests may have moved.
+    UntilReboot,
 }
 
 /// The DH-HMAC-CHAP secrets of an attachment, in their text form.
@@ -194,12 +207,36 @@ impl Store {
 
     /// Like [`Self::lock_volume`], but returns `None` if a command has the lock.
     pub(super) fn try_lock_volume(&self, volume: Uuid) -> Result<Option<File>, Status> {
-        let locked = self.lock_file(&volume.to_string()).and_then(|file| match file.try_lock() {
+        self.try_lock(&volume.to_string())
+    }
+
+    /// Like [`Self::lock_commands`], but returns `None` if a command runs.
+    pub(super) fn try_lock_commands(&self) -> Result<Option<File>, Status> {
+        self.try_lock("commands")
+    }
+
+    fn try_lock(&self, name: &str) -> Result<Option<File>, Status> {
+        let locked = self.lock_file(name).and_then(|file| match file.try_lock() {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         });
-        locked.map_err(io_error("lock the volume"))
+        locked.map_err(io_error(format!("lock {}", self.locks.join(name).display())))
+    }
+
+    fn boot_marker(&self, volume: Uuid) -> PathBuf {
+        self.locks.join(format!("{volume}.attached"))
+    }
+
+    /// Notes that a volume is attached, in a place that a reboot clears.
+    pub(super) fn mark_attached(&self, volume: Uuid) -> Result<(), Status> {
+        write_file(&self.boot_marker(volume), &[], 0o600)
+    }
+
+    /// Returns whether a reboot has ended the lifetime of an attachment.
+    pub(super) fn is_expired(&self, record: &Record) -> bool {
+        record.lifetime == Lifetime::UntilReboot
+            && matches!(self.boot_marker(record.volume).try_exists(), Ok(false))
     }
 
     fn record_path(&self, volume: Uuid) -> PathBuf {
@@ -243,7 +280,8 @@ impl Store {
     }
 
     pub(super) fn remove(&self, volume: Uuid) -> Result<(), Status> {
-        remove_file(&self.record_path(volume))
+        remove_file(&self.record_path(volume))?;
+        remove_file(&self.boot_marker(volume))
     }
 
     /// Returns the path under which `api` stays usable: that of a socket, or of a copy of a credential file.

@@ -31,6 +31,11 @@ fn link_by_id(volume: Uuid) -> String {
     format!("/dev/disk/by-id/nvme-uuid.{volume}")
 }
 
+/// Returns the link that an attached volume gets, unless another has had its name first.
+pub fn link_by_name(name: &str) -> String {
+    format!("/dev/ashlar/{name}")
+}
+
 /// Converts a normalized absolute path to the name of a unit without its suffix, like `systemd-escape --path`.
 fn escape_path(path: &str) -> String {
     let escape = |(index, byte): (usize, u8)| match byte {
@@ -125,7 +130,7 @@ impl MountRecord {
 impl Record {
     /// Returns the stable link to the volume's block device.
     pub fn device(&self) -> String {
-        if self.has_link { format!("/dev/ashlar/{}", self.name) } else { link_by_id(self.volume) }
+        if self.has_link { link_by_name(&self.name) } else { link_by_id(self.volume) }
     }
 }
 

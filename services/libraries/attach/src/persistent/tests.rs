@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::{AttachRequest, Attacher, Cluster, DetachRequest, Detached, Endpoint, Mkfs, Record};
+use super::{AttachRequest, Attacher, Cluster, DetachRequest, Detached, Endpoint, Lifetime, Mkfs, Record};
 use crate::filesystem::FormatProgress;
 use crate::host::Mount;
 use crate::host::fake::{FakeHost, UNKNOWN, addresses, keys_of};
@@ -128,6 +128,7 @@ impl Fixture {
             program: "/usr/bin/ashlar".into(),
             is_shared: false,
             is_read_only: false,
+            lifetime: Lifetime::UntilDetached,
             mount: Some(root.path().join("data")),
             mount_flags: Vec::new(),
             mkfs: Mkfs::Any,

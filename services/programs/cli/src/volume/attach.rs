@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ashlar_attach::persistent::{AttachRequest, Attached, DetachRequest, Detached, Endpoint, Mkfs};
+use ashlar_attach::persistent::{AttachRequest, Attached, DetachRequest, Detached, Endpoint, Lifetime, Mkfs};
 use ashlar_client::api::EndpointArgs;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Format};
@@ -82,10 +82,11 @@ pub(super) fn attach(args: &AttachArgs, format: Format) -> Outcome {
         volume: args.name.clone(),
         endpoint: args.host.endpoint()?,
         host_nqn: host_nqn(args.host.host_nqn.as_deref())?,
-        host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        host_name: attachments::host_name(),
         program: std::env::current_exe().map_err(|error| Failure::file(&action, &error))?,
         is_shared: args.shared,
         is_read_only: args.read_only,
+        lifetime: Lifetime::UntilDetached,
         mount: args.mount.clone(),
         mount_flags: args.mount_options.clone(),
         mkfs: match &args.mkfs {
