@@ -151,6 +151,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-attach", &["ashlar-proto"]),
+    ("ashlar-proxmox", &["ashlar-attach", "ashlar-client", "ashlar-proto"]),
     ("ashlar-csi", &["ashlar-attach", "ashlar-client", "ashlar-proto", "ashlar-telemetry"]),
     // The CLI inspects offline devices through the store, and decodes their backups of the node state.
     (
@@ -164,6 +165,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-console",
             "ashlar-nvme",
             "ashlar-proto",
+            "ashlar-proxmox",
             "ashlar-io",
             "ashlar-reactor",
             "ashlar-store",

@@ -21,6 +21,7 @@ mod operation;
 mod policy;
 mod pool;
 mod project;
+mod proxmox;
 mod qualified;
 mod rebalance;
 mod replica;
@@ -145,6 +146,9 @@ enum Command {
     /// Print the candidates for the last word of a command line
     #[command(hide = true)]
     Complete(completion::CompleteArgs),
+    /// Run an operation of the storage plugin for Proxmox VE
+    #[command(hide = true)]
+    Proxmox(Box<proxmox::ProxmoxArgs>),
     /// Generate man pages
     #[command(hide = true)]
     Man(man::ManArgs),
@@ -204,6 +208,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Version => print_version(format),
         Command::List(args) => volume::run(&volume::VolumeCommand::List(args.clone()), format),
         Command::Complete(args) => completion::complete(args, definition()),
+        Command::Proxmox(args) => proxmox::run(args),
         Command::Man(args) => man::run(args, definition()),
     }
 }

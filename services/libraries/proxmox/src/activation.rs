@@ -1,0 +1,158 @@
+//! Gives a node access to a disk or a snapshot, and takes it from the others.
+//!
+//! Two nodes use a disk at once during a live migration, and must never do so after an HA restart. Proxmox activates
+//! the disk in the same way in both cases, but it has moved the guest's configuration to the new node only in the
+//! second. So the owner of a guest fences all other hosts before it attaches, and any other node fences nobody.
+//!
+//! A host cannot connect to a snapshot. It reads one through a view: a read-only clone that takes no space. A view that
+//! a crash leaves behind is used by the next activation, and is deleted with its snapshot at the latest.
+
+use std::time::{Duration, Instant};
+
+use ashlar_client::api::is_outcome_unknown;
+use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    Attachment, CloneVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, GetAttachmentRequest,
+    RevokeHostRequest, Volume,
+};
+use tonic::Status;
+
+use crate::names::{DiskName, SnapshotName, TEMPLATE_SNAPSHOT};
+use crate::node::{Access, GuestRole, Node};
+use crate::storage::{Disk, POLL_INTERVAL, Storage, if_found};
+
+/// How long to retry fencing a host. If it was also the volume's primary, the volume must fail over first.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(45);
+
+impl<N: Node> Storage<N> {
+    /// Makes a disk available at [`crate::StorageId::device_path`], until it is deactivated or the node restarts.
+    pub async fn activate(&self, name: &DiskName) -> Result<(), Status> {
+        let disk = self.disk(name).await?;
+        let volume = &disk.volume;
+        if !volume.reverting_to.is_empty() {
+            return Err(Status::failed_precondition(
+                "the disk is still being rolled back; wait until `ashlar operation list` no longer shows that",
+            ));
+        }
+        let own = self.own_attachment(volume).await?;
+        // Several nodes read a template at once, for example to make full clones of it.
+        if !name.is_template() && self.node.role(name.guest())? == GuestRole::Owner {
+            self.fence_others(volume, own.as_ref()).await?;
+        }
+        let is_read_only = match own {
+            Some(attachment) => attachment.read_only,
+            // A disk that was allocated under a template's name has yet to be filled.
+            None => name.is_template() && if_found(self.snapshot(&disk, TEMPLATE_SNAPSHOT).await)?.is_some(),
+        };
+        self.wait_until_open(volume).await?;
+        self.node.attach(volume, if is_read_only { Access::ReadOnly } else { Access::ReadWrite }).await
+    }
+
+    /// Succeeds if the disk is not active or does not exist.
+    pub async fn deactivate(&self, name: &DiskName) -> Result<(), Status> {
+        self.node.detach(&self.id.volume_name(name, None)).await
+    }
+
+    /// Makes a snapshot readable at [`crate::StorageId::device_path`].
+    pub async fn activate_snapshot(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
+        let disk = self.disk(name).await?;
+        let request = CloneVolumeRequest {
+            source: self.snapshot(&disk, &snapshot.in_ashlar()).await?.name,
+            volume: Some(CreateVolumeRequest {
+                display_name: self.id.volume_name(name, Some(snapshot)),
+                ..CreateVolumeRequest::default()
+            }),
+            read_only: true,
+        };
+        let response =
+            self.call(async |channel| VolumeServiceClient::new(channel).clone_volume(request).await);
+        let view = response.await?.into_inner().volume.unwrap_or_default();
+        self.wait_until_open(&view).await?;
+        self.node.attach(&view, Access::ReadOnly).await
+    }
+
+    /// Detaches a snapshot's view, and deletes it unless another node has attached it too.
+    pub async fn deactivate_snapshot(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
+        match self.detach_view(name, snapshot).await? {
+            Some(view) if view.host_nqns.is_empty() => self.purge_view(&view).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes a snapshot's view, if it has one. Other nodes lose it as in [`Self::release`].
+    pub(crate) async fn remove_view(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
+        let Some(view) = self.detach_view(name, snapshot).await? else { return Ok(()) };
+        self.take_from_others(name, &view).await?;
+        self.purge_view(&view).await
+    }
+
+    async fn detach_view(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<Option<Volume>, Status> {
+        let view_name = self.id.volume_name(name, Some(snapshot));
+        self.node.detach(&view_name).await?;
+        // A writable volume is not a view, whatever its name is, and must not be purged.
+        Ok(if_found(self.volume(&view_name).await)?.filter(|view| view.read_only))
+    }
+
+    async fn purge_view(&self, view: &Volume) -> Result<(), Status> {
+        let request = DeleteVolumeRequest { name: view.name.clone(), force: false, purge: true };
+        let deleted =
+            self.call(async |channel| VolumeServiceClient::new(channel).delete_volume(request).await);
+        if_found(deleted.await).map(drop)
+    }
+
+    /// Leaves a disk without hosts. Proxmox often leaves disks active that it no longer uses, also on other nodes.
+    /// Fails if the device is open on this node, or if another node is connected and this one does not own the guest.
+    pub(crate) async fn release(&self, disk: &Disk) -> Result<(), Status> {
+        self.deactivate(&disk.name).await?;
+        self.take_from_others(&disk.name, &self.volume(&disk.volume.uid).await?).await
+    }
+
+    /// Fences the hosts of a volume that this node has detached.
+    async fn take_from_others(&self, name: &DiskName, volume: &Volume) -> Result<(), Status> {
+        let is_connected = volume.host_nqns.iter().any(|nqn| volume.connected_host_nqns.contains(nqn));
+        if is_connected && self.node.role(name.guest())? != GuestRole::Owner {
+            return Err(Status::failed_precondition(format!(
+                "volume {} is active on another node; repeat this on the node of guest {}, or run `ashlar volume \
+                 revoke` if nothing uses it there",
+                volume.display_name,
+                name.guest()
+            )));
+        }
+        self.fence_others(volume, None).await
+    }
+
+    async fn own_attachment(&self, volume: &Volume) -> Result<Option<Attachment>, Status> {
+        let request = GetAttachmentRequest {
+            name: volume.name.clone(),
+            host_nqn: self.node.host_nqn()?,
+            include_usage: false,
+        };
+        let response =
+            self.call(async |channel| AttachmentServiceClient::new(channel).get_attachment(request).await);
+        Ok(if_found(response.await)?.and_then(|response| response.into_inner().attachment))
+    }
+
+    /// Returns once no write of any host but `own` can take effect.
+    async fn fence_others(&self, volume: &Volume, own: Option<&Attachment>) -> Result<(), Status> {
+        let start = Instant::now();
+        let hosts = volume.host_nqns.iter().chain(&volume.revoking_host_nqns);
+        for nqn in hosts.filter(|nqn| own.is_none_or(|own| own.nqn != **nqn)) {
+            while let Err(status) = self.revoke(volume, nqn).await {
+                if !is_outcome_unknown(&status) || start.elapsed() > FENCE_TIMEOUT {
+                    let reason = format!("failed to fence the previous host: {}", status.message());
+                    return Err(Status::new(status.code(), reason));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn revoke(&self, volume: &Volume, nqn: &str) -> Result<(), Status> {
+        let request = RevokeHostRequest { name: volume.name.clone(), host_nqn: nqn.to_owned() };
+        self.call(async |channel| VolumeServiceClient::new(channel).revoke_host(request).await)
+            .await
+            .map(drop)
+    }
+}

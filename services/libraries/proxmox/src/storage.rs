@@ -1,0 +1,291 @@
+//! A storage entry: its credential, its capacity and the volumes that are its disks.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use ashlar_client::api::is_outcome_unknown;
+use ashlar_client::reconnecting::{Endpoint, ReconnectingClient};
+use ashlar_client::requests::{all_volumes, fetch_volume};
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
+use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{
+    CredentialRole, GetCallerRequest, GetCapacityRequest, GetSnapshotRequest, GetVolumeRequest, Snapshot,
+    Volume, VolumeHealth,
+};
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use crate::names::{DiskName, StorageId};
+use crate::node::Node;
+
+/// The label with the storage entry that a disk belongs to.
+const STORAGE_LABEL: &str = "proxmox-storage";
+
+/// The label with Proxmox's name of a disk.
+const NAME_LABEL: &str = "proxmox-name";
+
+/// The label with the name of the template that a linked clone was made from.
+const PARENT_LABEL: &str = "proxmox-parent";
+
+/// All labels that this plugin sets. An administrator may add others.
+pub(crate) const LABELS: [&str; 3] = [STORAGE_LABEL, NAME_LABEL, PARENT_LABEL];
+
+/// Timeout for one call. The cluster gives up on a snapshot after 50 s, and Proxmox on its storage lock after 60 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(55);
+
+/// Timeout for the status. Proxmox asks all storage entries in turn, every 10 s.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a volume that was just created or is failing over may take to open.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Interval for polling the cluster.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The settings of a storage entry for new disks. Those that are unset have the cluster's defaults.
+#[derive(Debug, Clone, Default)]
+pub struct Placement {
+    pub replicas: Option<u32>,
+    pub class: Option<String>,
+}
+
+/// The space of a storage entry in bytes, as the sizes of disks count it: without replicas, and whether written or not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Capacity {
+    pub total: u64,
+    pub available: u64,
+    pub used: u64,
+}
+
+/// A disk as Proxmox lists it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DiskInfo {
+    /// The name, which for a linked clone follows that of its template: `base-100-disk-0/vm-101-disk-0`.
+    pub volname: String,
+    pub name: String,
+    pub vmid: u32,
+    /// In bytes.
+    pub size: u64,
+    /// The template of a linked clone.
+    pub parent: Option<String>,
+    /// Bytes allocated in one replica, if they were measured.
+    pub used: Option<u64>,
+}
+
+/// A volume that belongs to a storage entry.
+#[derive(Debug, Clone)]
+pub(crate) struct Disk {
+    pub(crate) name: DiskName,
+    pub(crate) parent: Option<DiskName>,
+    pub(crate) volume: Volume,
+}
+
+impl Disk {
+    /// Returns `None` unless the volume is a disk of `storage`. The labels alone do not make it one, because a backup
+    /// that is restored beside the original has them too.
+    fn recognize(storage: &StorageId, volume: Volume) -> Option<Self> {
+        let name = volume.labels.get(NAME_LABEL)?.parse().ok()?;
+        let is_own = volume.labels.get(STORAGE_LABEL)? == storage.as_str()
+            && volume.display_name == storage.volume_name(&name, None);
+        let parent = volume.labels.get(PARENT_LABEL).and_then(|parent| parent.parse().ok());
+        is_own.then_some(Self { name, parent, volume })
+    }
+
+    /// Returns the resource name of the snapshot that has this name in Ashlar.
+    pub(crate) fn snapshot_resource(&self, name: &str) -> String {
+        format!("{}/snapshots/{name}", self.volume.name)
+    }
+
+    pub(crate) fn info(&self) -> DiskInfo {
+        DiskInfo {
+            volname: match &self.parent {
+                Some(parent) => format!("{parent}/{}", self.name),
+                None => self.name.to_string(),
+            },
+            name: self.name.to_string(),
+            vmid: self.name.guest(),
+            size: self.volume.size_bytes,
+            parent: self.parent.as_ref().map(DiskName::to_string),
+            used: self.volume.used_bytes,
+        }
+    }
+}
+
+/// Returns the labels that make a volume a disk of `storage`.
+pub(crate) fn labels(
+    storage: &StorageId,
+    name: &DiskName,
+    parent: Option<&DiskName>,
+) -> HashMap<String, String> {
+    let mut labels = HashMap::from([
+        (STORAGE_LABEL.to_owned(), storage.as_str().to_owned()),
+        (NAME_LABEL.to_owned(), name.to_string()),
+    ]);
+    labels.extend(parent.map(|parent| (PARENT_LABEL.to_owned(), parent.to_string())));
+    labels
+}
+
+/// Turns the error for a missing resource into `None`.
+pub(crate) fn if_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
+    match result {
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// An entry of Proxmox's `storage.cfg`, as one node uses it.
+#[derive(Debug)]
+pub struct Storage<N> {
+    pub(crate) id: StorageId,
+    pub(crate) node: N,
+    client: ReconnectingClient,
+}
+
+impl<N: Node> Storage<N> {
+    /// Does not connect yet. The credential determines the project.
+    pub fn new(id: StorageId, credential: PathBuf, node: N) -> Self {
+        Self { id, node, client: ReconnectingClient::for_all_projects(Endpoint::Path(credential)) }
+    }
+
+    pub(crate) async fn call<T>(
+        &self,
+        rpc: impl AsyncFnOnce(Channel) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        self.client.call_as(None, CALL_TIMEOUT, |channel| rpc(channel)).await
+    }
+
+    /// Checks that the credential may manage the volumes of one project and no others. Returns that project.
+    pub async fn check(&self) -> Result<String, Status> {
+        let caller = self
+            .call(async |channel| CredentialServiceClient::new(channel).get_caller(GetCallerRequest {}).await)
+            .await?
+            .into_inner();
+        if caller.project.is_empty() || caller.role() != CredentialRole::Admin {
+            return Err(Status::failed_precondition(format!(
+                "credential {} must have the admin role and be limited to a project; create one with `ashlar \
+                 credential create NAME --role admin --project PROJECT`",
+                caller.display_name
+            )));
+        }
+        Ok(caller.project)
+    }
+
+    /// Returns the size of this entry's disks, and the room for more within the pools and the project's quota.
+    pub async fn capacity(&self, placement: &Placement) -> Result<Capacity, Status> {
+        let request = GetCapacityRequest {
+            replica_count: placement.replicas.unwrap_or_default(),
+            class: placement.class.clone().unwrap_or_default(),
+            ..GetCapacityRequest::default()
+        };
+        let measure = async {
+            let room =
+                self.call(async |channel| VolumeServiceClient::new(channel).get_capacity(request).await);
+            let available = room.await?.into_inner().available_bytes;
+            let used =
+                self.disks().await?.iter().map(|disk| disk.volume.size_bytes).fold(0, u64::saturating_add);
+            Ok(Capacity { total: available.saturating_add(used), available, used })
+        };
+        tokio::time::timeout(STATUS_TIMEOUT, measure).await.unwrap_or_else(|_| {
+            Err(Status::deadline_exceeded(format!("the cluster did not respond within {STATUS_TIMEOUT:?}")))
+        })
+    }
+
+    /// Lists the disks, with one call for each 1,000 volumes of the project. It does not measure their usage.
+    pub async fn list(&self) -> Result<Vec<DiskInfo>, Status> {
+        Ok(self.disks().await?.iter().map(Disk::info).collect())
+    }
+
+    /// Describes a disk, with its usage if the nodes report it.
+    pub async fn info(&self, name: &DiskName) -> Result<DiskInfo, Status> {
+        let mut disk = self.disk(name).await?;
+        let request =
+            GetVolumeRequest { name: disk.volume.name.clone(), include_usage: true, ..Default::default() };
+        let response = self.call(async |channel| VolumeServiceClient::new(channel).get_volume(request).await);
+        disk.volume = response.await?.into_inner().volume.unwrap_or_default();
+        Ok(disk.info())
+    }
+
+    pub(crate) async fn disks(&self) -> Result<Vec<Disk>, Status> {
+        let volumes = self.call(all_volumes).await?;
+        Ok(volumes.into_iter().filter_map(|volume| Disk::recognize(&self.id, volume)).collect())
+    }
+
+    /// Fetches a volume by its name in Ashlar, or by its ID.
+    pub(crate) async fn volume(&self, name: &str) -> Result<Volume, Status> {
+        self.call(async |channel| fetch_volume(channel, name).await).await
+    }
+
+    pub(crate) async fn disk(&self, name: &DiskName) -> Result<Disk, Status> {
+        let volume = if_found(self.volume(&self.id.volume_name(name, None)).await)?;
+        let disk = volume.and_then(|volume| Disk::recognize(&self.id, volume));
+        disk.ok_or_else(|| Status::not_found(format!("storage {} has no disk {name}", self.id.as_str())))
+    }
+
+    /// Fetches a snapshot by its name in Ashlar.
+    pub(crate) async fn snapshot(&self, disk: &Disk, name: &str) -> Result<Snapshot, Status> {
+        let request = GetSnapshotRequest { name: disk.snapshot_resource(name), include_space: false };
+        let response =
+            self.call(async |channel| SnapshotServiceClient::new(channel).get_snapshot(request).await);
+        Ok(response.await?.into_inner().snapshot.unwrap_or_default())
+    }
+
+    /// Polls a volume until `condition` holds, also through an election. Returns whether it did within `limit`.
+    pub(crate) async fn wait_for(
+        &self,
+        volume: &Volume,
+        limit: Duration,
+        condition: impl Fn(&Volume) -> bool,
+    ) -> Result<bool, Status> {
+        let start = Instant::now();
+        while start.elapsed() < limit {
+            match self.volume(&volume.uid).await {
+                Ok(current) if condition(&current) => return Ok(true),
+                Err(status) if !is_outcome_unknown(&status) => return Err(status),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+        Ok(false)
+    }
+
+    /// Gives a volume time to open. If it does not, the next step fails with the cluster's own explanation.
+    pub(crate) async fn wait_until_open(&self, volume: &Volume) -> Result<(), Status> {
+        let is_open = |volume: &Volume| {
+            matches!(
+                volume.health(),
+                VolumeHealth::Healthy | VolumeHealth::Resyncing | VolumeHealth::Degraded
+            )
+        };
+        if !is_open(volume) {
+            self.wait_for(volume, OPEN_TIMEOUT, is_open).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_needs_both_the_labels_and_the_name_of_its_entry() {
+        let storage: StorageId = "fast".parse().expect("ID is valid");
+        let name: DiskName = "vm-101-disk-0".parse().expect("name is valid");
+        let parent: DiskName = "base-100-disk-0".parse().expect("name is valid");
+        let volume = Volume {
+            display_name: storage.volume_name(&name, None),
+            labels: labels(&storage, &name, Some(&parent)),
+            ..Volume::default()
+        };
+        let disk = Disk::recognize(&storage, volume.clone()).expect("volume is a disk");
+        assert_eq!(disk.info().volname, "base-100-disk-0/vm-101-disk-0");
+        assert_eq!(disk.info().vmid, 101);
+
+        assert!(Disk::recognize(&"slow".parse().expect("ID is valid"), volume.clone()).is_none());
+        let restored = Volume { display_name: "restored".to_owned(), ..volume.clone() };
+        assert!(Disk::recognize(&storage, restored).is_none());
+        assert!(Disk::recognize(&storage, Volume { labels: HashMap::new(), ..volume }).is_none());
+    }
+}
