@@ -34,10 +34,10 @@ my $STREAM_FORMAT = 'raw+size';
 
 my $DISK = qr/(?:vm|base)-[0-9]+-[A-Za-z0-9_.-]+/;
 my %PATTERN = (
-    'device class' => qr/[A-Za-z0-9][A-Za-z0-9_.-]*/,
     'device path' => qr{/[A-Za-z0-9_.:@/-]+},
     'disk name' => $DISK,
     'number' => qr/[0-9]+/,
+    'pool class' => qr/[A-Za-z0-9][A-Za-z0-9_.-]*/,
     'snapshot name' => qr/[A-Za-z0-9_-]+/,
     'storage ID' => qr/[A-Za-z][A-Za-z0-9_.-]*/,
     'volume name' => qr{(?:$DISK/)?$DISK},
@@ -84,7 +84,7 @@ sub placement_options {
     my ($scfg) = @_;
     return (
         option('replicas', 'number', $scfg->{'ashlar-replicas'}),
-        option('class', 'device class', $scfg->{'ashlar-class'}),
+        option('class', 'pool class', $scfg->{'ashlar-class'}),
     );
 }
 
@@ -116,8 +116,8 @@ sub run_with_credential {
     return $result if $result;
 
     # The web interface shows only the last line of a failed task.
-    my $cause = join(' ', split(' ', "@messages" || $@)) =~ s/\Aerror: //r;
-    die "storage '$storeid': " . join(' ', $operation, @arguments) . " failed: $cause\n";
+    my $message = join(' ', split(' ', "@messages" || $@)) =~ s/\Aerror: //r;
+    die "storage '$storeid': $message\n";
 }
 
 sub run {
@@ -176,7 +176,7 @@ sub plugindata {
 sub properties {
     return {
         'ashlar-replicas' => { description => 'Number of replicas of new disks.', type => 'integer', minimum => 1 },
-        'ashlar-class' => { description => 'Device class of new disks.', type => 'string' },
+        'ashlar-class' => { description => 'Pool class of new disks.', type => 'string' },
     };
 }
 
@@ -259,7 +259,7 @@ sub volume_size_info {
     my $info = run($storeid, 'info', disk_name($volname));
     my $size = number($info->{size});
     return $size if !wantarray;
-    # Proxmox VE treats a volume without a usage as an error, so an unknown usage counts as full.
+    # Proxmox VE needs a number, so an unknown usage counts as full.
     return ($size, 'raw', number($info->{used} // $size), $info->{parent} && checked('disk name', $info->{parent}));
 }
 
