@@ -36,15 +36,16 @@ demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace
 build: toolchain ## build the optimized ashlard, ashlar and ashlar-csi in target/release
 	$(CARGO) build --locked --release $(BINARIES)
 
-deb: build ## build a Debian package
+deb: build ## build the Debian packages
 	@ops/scripts/setup deb
 	@ops/deb/build
+	@ops/proxmox/build
 
 image: build ## build the container image with buildah, podman or docker, and name it IMAGE
 	@ops/scripts/setup dist
 	@ops/container/build
 
-dist: build ## build the release files: binaries, package, image for REGISTRY, chart, SBOM and checksums
+dist: build ## build the release files: binaries, packages, image for REGISTRY, chart, SBOM and checksums
 	@ops/scripts/setup dist
 	@ops/scripts/dist $(DIST)
 

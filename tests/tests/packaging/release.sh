@@ -53,6 +53,10 @@ for notices in {"$unpacked",{"$unpacked","$image"}/usr/share/doc/ashlar}/THIRD-P
         grep -qF "$text" "$notices" || fail "$notices lacks '$text'"
     done
 done
+dpkg-deb --extract ashlar-proxmox_*_all.deb "$unpacked"
+perl -T -I "$repository/tests/tests/proxmox/stand_in" -c "$unpacked/usr/share/perl5/PVE/Storage/Custom/AshlarPlugin.pm"
+[[ $(dpkg-deb --field ashlar-proxmox_*.deb Depends) = "ashlar (= $(dpkg-deb --field ashlar_*.deb Version))"* ]] ||
+    fail "the Proxmox VE plugin does not depend on this version of ashlar"
 rm -r "$unpacked"
 
 packages=$(jq -r '.packages[].externalRefs[]? | select(.referenceType == "purl").referenceLocator' ashlar_*.spdx.json)
