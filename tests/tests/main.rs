@@ -15,6 +15,7 @@ mod linux_reactor;
 mod linux_tls;
 mod monitoring;
 mod packaging;
+mod proxmox;
 mod traces;
 mod upgrade;
 mod volumes;

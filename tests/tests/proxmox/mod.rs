@@ -1,0 +1,3 @@
+//! The storage plugin for Proxmox VE.
+
+mod plugin;
