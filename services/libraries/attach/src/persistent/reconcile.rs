@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Attacher, Cluster, Keys, Record};
+use super::{Attacher, Cluster, Keys, Lifetime, Record};
 use crate::host::Host;
 use crate::paths;
 
@@ -97,11 +97,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 Ok(Some(record)) if self.store.is_expired(&record) => {
                     let failure = self.expire(volume).await.err();
                     return Vec::from_iter(failure.map(|status| {
-                        format!(
-                            "volume {}: failed to detach it after the reboot: {}",
-                            record.name,
-                            status.message()
-                        )
+                        format!("volume {}: failed to end its attachment: {}", record.name, status.message())
                     }));
                 }
                 Ok(Some(record)) if !record.is_detaching => record,
@@ -138,6 +134,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         match standing {
             Standing::Ended => {
                 paths::disconnect_revoked(&self.host, record.volume, &controllers).await?;
+                if record.lifetime == Lifetime::UntilReboot {
+                    self.store.mark_expired(record.volume)?;
+                    return Ok(vec!["it was deleted or taken from this host".to_owned()]);
+                }
                 let remedy = format!("run `ashlar volume detach {}`, or attach it again", record.name);
                 return Ok(vec![format!("it was deleted or taken from this host; {remedy}")]);
             }

@@ -68,7 +68,8 @@ pub enum Lifetime {
     /// The host connects again after a reboot.
     #[default]
     UntilDetached,
-    /// After a reboot, the host gives the attachment up. This suits a hypervisor, whose guests may have moved.
+    /// The host gives the attachment up after a reboot, and forgets it once it is fenced. This suits a hypervisor,
+    /// whose guests may have moved.
     UntilReboot,
 }
 
@@ -233,7 +234,12 @@ impl Store {
         write_file(&self.boot_marker(volume), &[], 0o600)
     }
 
-    /// Returns whether a reboot has ended the lifetime of an attachment.
+    /// Makes an attachment that was to last until a reboot expire now.
+    pub(super) fn mark_expired(&self, volume: Uuid) -> Result<(), Status> {
+        remove_file(&self.boot_marker(volume))
+    }
+
+    /// Returns whether the host should give an attachment up.
     pub(super) fn is_expired(&self, record: &Record) -> bool {
         record.lifetime == Lifetime::UntilReboot
             && matches!(self.boot_marker(record.volume).try_exists(), Ok(false))

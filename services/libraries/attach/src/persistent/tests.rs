@@ -231,6 +231,38 @@ async fn interrupted_commands_are_completed_by_repeating_them() {
 }
 
 #[tokio::test]
+async fn attachment_until_reboot_is_given_up_after_a_reboot_or_a_revocation() {
+    let mut fixture = Fixture::new();
+    fixture.request.lifetime = Lifetime::UntilReboot;
+    fixture.request.mount = None;
+    fixture.request.mkfs = Mkfs::Never;
+    let reboot = || {
+        fixture.reboot();
+        fs::remove_dir_all(fixture.root.path().join("run/ashlar-attach")).expect("clear /run");
+    };
+    fixture.attach().await.expect("attach volume");
+    reboot();
+    fixture.attach().await.expect("attach again before the service runs");
+    assert_eq!(fixture.reconcile().await, "");
+    assert_eq!(fixture.connected().len(), 2);
+
+    reboot();
+    fixture.set_outage(Some(Code::Unavailable));
+    assert!(fixture.reconcile().await.contains("failed to end its attachment"));
+    assert!(fixture.connected().is_empty());
+    fixture.set_outage(None);
+    assert_eq!(fixture.reconcile().await, "");
+    assert!(fixture.connected().is_empty() && fixture.fake.state().volume.host_nqns.is_empty());
+    assert!(fixture.files("var").is_empty());
+
+    fixture.attach().await.expect("attach volume");
+    fixture.fake.state().volume.host_nqns.clear();
+    assert!(fixture.reconcile().await.contains("taken from this host"));
+    assert_eq!(fixture.reconcile().await, "");
+    assert!(fixture.connected().is_empty() && fixture.files("var").is_empty());
+}
+
+#[tokio::test]
 async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_mount() {
     let fixture = Fixture::attached().await;
     assert!(fixture.text("etc/systemd").contains(&format!("What=/dev/disk/by-id/nvme-uuid.{ID}\n")));
