@@ -1,3 +1,4 @@
 //! The storage plugin for Proxmox VE.
 
 mod plugin;
+mod storage;

@@ -1,0 +1,272 @@
+//! The plugin's operations on a real cluster. The Proxmox nodes use the user-space host in place of the kernel's.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::str::FromStr;
+use std::time::Duration;
+
+use ashlar_proto::credential::{Channel, connect_from};
+use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
+use ashlar_proto::v1::{AttachVolumeRequest, Attachment, DetachVolumeRequest, Volume};
+use ashlar_proxmox::{Access, DiskName, GuestRole, Node, Placement, SnapshotName, Storage, StorageId};
+use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+const STORAGE: &str = "fast";
+
+/// The size of an EFI disk, which is not a multiple of a MiB.
+const EFI_BYTES: u64 = 528 << 10;
+
+fn parse<T: FromStr<Err = String>>(text: &str) -> T {
+    text.parse().expect("name is valid")
+}
+
+/// Returns the name in Ashlar of a disk or of a snapshot's view.
+fn volume_name(disk: &DiskName, snapshot: Option<&SnapshotName>) -> String {
+    parse::<StorageId>(STORAGE).device_path(disk, snapshot).replace("/dev/ashlar/", "")
+}
+
+/// A Proxmox node that has the same role for all guests.
+struct TestNode {
+    name: &'static str,
+    credential: PathBuf,
+    role: Cell<GuestRole>,
+    /// By the name of the volume. As on a real node, an entry remains when the node is fenced.
+    attachments: RefCell<BTreeMap<String, Attachment>>,
+}
+
+impl Node for &TestNode {
+    fn host_nqn(&self) -> Result<String, Status> {
+        Ok(format!("nqn.2026-01.com.example:{}", self.name))
+    }
+
+    fn role(&self, _: u32) -> Result<GuestRole, Status> {
+        Ok(self.role.get())
+    }
+
+    async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
+        let request = AttachVolumeRequest {
+            name: volume.name.clone(),
+            host_nqn: self.host_nqn()?,
+            host_name: self.name.to_owned(),
+            shared: true,
+            read_only: access == Access::ReadOnly,
+            authenticate: false,
+        };
+        let response = self.client().await.attach_volume(request).await?.into_inner();
+        self.attachments
+            .borrow_mut()
+            .insert(volume.display_name.clone(), response.attachment.unwrap_or_default());
+        Ok(())
+    }
+
+    async fn detach(&self, name: &str) -> Result<(), Status> {
+        let request = DetachVolumeRequest { name: format!("volumes/{name}"), host_nqn: self.host_nqn()? };
+        self.client().await.detach_volume(request).await?;
+        self.attachments.borrow_mut().remove(name);
+        Ok(())
+    }
+
+    fn device_bytes(&self, _: &Volume) -> Result<Option<u64>, Status> {
+        Ok(None)
+    }
+}
+
+impl TestNode {
+    fn new(cluster: &Cluster, name: &'static str, role: GuestRole) -> Self {
+        let credential = cluster.nodes[0].directory().join(name);
+        succeed(
+            cluster
+                .command(&["credential", "create", name, "--role=admin", "--project=pve"])
+                .arg(&credential),
+        );
+        Self { name, credential, role: Cell::new(role), attachments: RefCell::default() }
+    }
+
+    fn storage(&self, id: &str) -> Storage<&Self> {
+        Storage::new(parse(id), self.credential.clone(), self)
+    }
+
+    async fn client(&self) -> AttachmentServiceClient<Channel> {
+        let connection = connect_from(&self.credential, Duration::from_secs(10), 0, None).await;
+        AttachmentServiceClient::new(connection.expect("connect to the API").channel(None))
+    }
+
+    /// Builds an `ashlar io` command for the first 4 KiB of a volume, as the attachment that this node has.
+    fn io(&self, verb: &str, volume: &str) -> Command {
+        let attachment = self.attachments.borrow()[volume].clone();
+        let volume = attachment.volume.unwrap_or_default();
+        let mut command = ashlar();
+        command.args(["io", verb, "--length=4k", "--reconnect=2s", "--host-nqn", &attachment.nqn]);
+        command.args(["-n", &volume.subsystem_nqn, "-a", &volume.addresses.join(",")]);
+        command
+    }
+
+    fn can_write(&self, volume: &str, letter: &str) -> bool {
+        let file = self.credential.with_extension("data");
+        std::fs::write(&file, letter.repeat(4096)).expect("write file");
+        self.io("write", volume)
+            .args(["--yes", "--from"])
+            .arg(file)
+            .output()
+            .expect("run command")
+            .status
+            .success()
+    }
+
+    /// Nodes learn of a new attachment asynchronously, so the first attempt may be refused.
+    fn write(&self, volume: &str, letter: &str) {
+        wait_until("the write succeeds", || self.can_write(volume, letter));
+    }
+
+    /// Returns the letter with which the volume starts.
+    fn read(&self, volume: &str) -> String {
+        wait_until("a read succeeds", || {
+            self.io("read", volume).output().is_ok_and(|read| read.status.success())
+        });
+        succeed(&mut self.io("read", volume))[..1].to_owned()
+    }
+}
+
+fn start_cluster() -> Cluster {
+    let cluster = Cluster::start(1);
+    cluster.run(&["project", "create", "pve"]);
+    cluster
+}
+
+fn one_replica() -> Placement {
+    Placement { replicas: Some(1), class: None }
+}
+
+async fn allocate(storage: &Storage<&TestNode>, guest: u32) -> DiskName {
+    parse(&storage.allocate(guest, None, EFI_BYTES, &one_replica()).await.expect("allocate disk").name)
+}
+
+#[tokio::test]
+async fn restart_elsewhere_fences_the_old_node_and_live_migration_does_not() {
+    let cluster = start_cluster();
+    let first = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let second = TestNode::new(&cluster, "second", GuestRole::Other);
+    let disk = allocate(&first.storage(STORAGE), 100).await;
+    let volume = volume_name(&disk, None);
+    first.storage(STORAGE).activate(&disk).await.expect("start the guest");
+    first.write(&volume, "a");
+
+    // The target starts while the source has the configuration, which then moves with its lock.
+    first.role.set(GuestRole::Migrating);
+    second.storage(STORAGE).activate(&disk).await.expect("activate on the target");
+    first.storage(STORAGE).activate(&disk).await.expect("activate again on the source");
+    first.role.set(GuestRole::Other);
+    second.role.set(GuestRole::Migrating);
+    second.storage(STORAGE).activate(&disk).await.expect("activate again on the target");
+    assert!(first.can_write(&volume, "b"), "the source was fenced");
+    assert_eq!(second.read(&volume), "b");
+    first.storage(STORAGE).deactivate(&disk).await.expect("stop the source");
+    second.role.set(GuestRole::Owner);
+    second.storage(STORAGE).activate(&disk).await.expect("activate for a backup");
+    assert!(second.can_write(&volume, "c"), "the owner fenced itself");
+
+    // HA moves the configuration away from a node that still runs the guest.
+    first.role.set(GuestRole::Owner);
+    first.storage(STORAGE).activate(&disk).await.expect("restart the guest");
+    assert!(!second.can_write(&volume, "d"), "the old node was not fenced");
+    assert_eq!(first.read(&volume), "c");
+
+    // An attachment that was left on the new owner does not spare the old one.
+    second.role.set(GuestRole::Other);
+    second.storage(STORAGE).activate(&disk).await.expect("leave the disk active");
+    second.role.set(GuestRole::Owner);
+    second.storage(STORAGE).activate(&disk).await.expect("restart the guest again");
+    assert!(!first.can_write(&volume, "e"), "the old node was not fenced");
+}
+
+#[tokio::test]
+async fn disk_keeps_its_contents_through_snapshots_templates_and_renames() {
+    let cluster = start_cluster();
+    let node = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let storage = node.storage(STORAGE);
+    let disk = allocate(&storage, 100).await;
+    let volume = volume_name(&disk, None);
+    let snapshot: SnapshotName = parse("Before_Upgrade");
+    storage.activate(&disk).await.expect("activate");
+    node.write(&volume, "a");
+    storage.create_snapshot(&disk, &snapshot).await.expect("take snapshot");
+    node.write(&volume, "b");
+    let repeated = storage.create_snapshot(&disk, &snapshot).await;
+    assert_eq!(repeated.map_err(|status| status.code()), Err(Code::AlreadyExists));
+
+    let view = volume_name(&disk, Some(&snapshot));
+    storage.activate_snapshot(&disk, &snapshot).await.expect("activate snapshot");
+    assert_eq!(node.read(&view), "a");
+    assert!(!node.can_write(&view, "x"));
+    assert_eq!(storage.list().await.expect("list").len(), 1, "the view is listed");
+    storage.deactivate_snapshot(&disk, &snapshot).await.expect("deactivate snapshot");
+    assert!(!cluster.run(&["volume", "list", "-o", "json"]).contains(&view));
+    // This view is left behind, as by a backup that crashes.
+    storage.activate_snapshot(&disk, &snapshot).await.expect("activate snapshot");
+
+    assert_eq!(storage.resize(&disk, 8 << 20).await.expect("resize"), 8 << 20);
+    storage.rollback(&disk, &snapshot).await.expect("roll back");
+    storage.activate(&disk).await.expect("activate at once");
+    assert_eq!(node.read(&volume), "a");
+
+    let template: DiskName = parse(&storage.make_template(&disk).await.expect("make template").name);
+    let clone = storage.clone_disk(&template, None, 101).await.expect("clone");
+    assert_eq!(clone.volname, "base-100-disk-0/vm-101-disk-0");
+    let renamed = storage.rename(&parse(&clone.name), 102, None).await.expect("rename");
+    assert_eq!(renamed.volname, "base-100-disk-0/vm-102-disk-0");
+    let clone: DiskName = parse(&renamed.name);
+    storage.activate(&clone).await.expect("activate clone");
+    assert_eq!(node.read(&volume_name(&clone, None)), "a");
+    node.write(&volume_name(&clone, None), "c");
+    storage.activate(&template).await.expect("activate template");
+    assert_eq!(node.read(&volume_name(&template, None)), "a");
+    assert!(!node.can_write(&volume_name(&template, None), "x"));
+
+    let refusal = storage.free(&template).await.expect_err("the template has a clone");
+    assert!(refusal.message().contains("vm-102-disk-0"), "{refusal}");
+    for disk in [&clone, &template, &template] {
+        storage.free(disk).await.expect("free");
+    }
+    assert!(!cluster.run(&["volume", "list", "-o", "json"]).contains("disk-0"));
+    assert!(!cluster.run(&["snapshot", "list", "-o", "json"]).contains("disk-0"));
+    assert!(cluster.run(&["trash", "list", "-o", "json"]).contains("vm-102-disk-0"));
+}
+
+#[tokio::test]
+async fn entries_see_only_their_own_disks_and_concurrent_allocations_get_distinct_names() {
+    let cluster = start_cluster();
+    let node = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let fast = node.storage(STORAGE);
+    let disks = join_all((0..4).map(|_| allocate(&fast, 100))).await;
+    assert_eq!(BTreeSet::from_iter(disks.iter().map(DiskName::to_string)).len(), 4);
+
+    let command = |credential: &Path, args: &[&str]| {
+        let mut command = ashlar();
+        command.args(["proxmox", "--storage=slow", "--credential"]).arg(credential).args(args);
+        command
+    };
+    let slow = |args: &[&str]| -> Value {
+        serde_json::from_str(&succeed(&mut command(&node.credential, args))).expect("parse JSON")
+    };
+    assert_eq!(slow(&["check"]), json!({ "project": "pve" }));
+    assert_eq!(slow(&["list"]), json!([]));
+    node.storage("slow").free(&disks[0]).await.expect("free a disk that only the other entry has");
+    assert_eq!(fast.list().await.expect("list").len(), 4);
+
+    let name = "vm-100-state-Before_Upgrade";
+    slow(&["allocate", "--vmid=100", "--name", name, "--size=540672", "--replicas=1"]);
+    let listed = json!({ "volname": name, "name": name, "vmid": 100, "size": EFI_BYTES, "parent": null, "used": null });
+    assert_eq!(slow(&["list"]), json!([listed]));
+    assert_eq!(slow(&["status", "--replicas=1"])["used"], EFI_BYTES);
+
+    let unlimited = node.credential.with_extension("unlimited");
+    succeed(cluster.command(&["credential", "create", "root", "--role=admin"]).arg(&unlimited));
+    let refusal = command(&unlimited, &["check"]).output().expect("run command");
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("limited to a project"), "{refusal:?}");
+}
