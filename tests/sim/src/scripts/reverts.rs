@@ -1,4 +1,4 @@
-//! Reverts (SNAPSHOTS H10, A7, CONTROL C49).
+//! Reverts (SNAPSHOTS H10, CONTROL C49).
 
 use std::time::Duration;
 

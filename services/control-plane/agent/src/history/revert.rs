@@ -1,4 +1,4 @@
-//! Carries out a revert (SNAPSHOTS A7).
+//! Carries out a revert (CONTROL C49).
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::CopyStage;
