@@ -91,7 +91,9 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             );
         }
         if let Some(reason) = &node.maintenance {
-            let remedy = format!("afterward, run `ashlar node end-maintenance {name}` or `kubectl uncordon`");
+            let remedy = format!(
+                "afterward, run `ashlar node end-maintenance {name}` (on Kubernetes, `kubectl uncordon`)"
+            );
             raise(Kind::NodeCordoned, &format!("in maintenance: {reason}"), &remedy);
         } else if node.scheduling != SchedulingState::Ready {
             let drain = view.state.is_draining(id).then(|| node_progress(view, id));
