@@ -72,7 +72,10 @@ sub number {
 # Returns `--NAME=VALUE`, or nothing for an undefined or empty value.
 sub option {
     my ($name, $kind, $value) = @_;
-    return length($value // '') ? "--$name=" . checked($kind, $value) : ();
+    return if !length $value;
+    # In a statement of its own, because one that also reads the tainted value has a tainted result.
+    my $untainted = checked($kind, $value);
+    return "--$name=$untainted";
 }
 
 sub snapshot_option {
