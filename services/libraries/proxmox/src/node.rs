@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ashlar_attach::host::Host;
 use ashlar_attach::io_error;
@@ -27,6 +27,28 @@ pub enum GuestRole {
 }
 
 impl GuestRole {
+    /// Finds the role of a node in its directory of Proxmox's cluster file system. Fails if that is not mounted, so that
+    /// an owner never skips the fence.
+    fn read(directory: &Path, guest: u32) -> Result<Self, Status> {
+        let metadata = fs::metadata(directory).map_err(io_error(format!("read {}", directory.display())))?;
+        // A node that is cut off still sees the guests that HA has moved away, and would fence their new owner.
+        if metadata.permissions().readonly() {
+            return Err(Status::unavailable(
+                "this node has no quorum in the Proxmox VE cluster, so it cannot tell whether it owns the guest; \
+                 check `pvecm status`",
+            ));
+        }
+        for kind in ["qemu-server", "lxc"] {
+            let path = directory.join(format!("{kind}/{guest}.conf"));
+            match fs::read(&path) {
+                Ok(text) => return Ok(Self::with_configuration(&String::from_utf8_lossy(&text))),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(io_error(format!("read {}", path.display()))(error)),
+            }
+        }
+        Ok(Self::Other)
+    }
+
     /// Returns the role of the node that has this configuration.
     fn with_configuration(text: &str) -> Self {
         // Sections in brackets follow the current settings, and describe snapshots and pending changes.
@@ -80,17 +102,7 @@ impl<H: Host, C: Cluster> Node for LinuxNode<'_, H, C> {
     }
 
     fn role(&self, guest: u32) -> Result<GuestRole, Status> {
-        // If the cluster file system is not mounted, an owner would look like any other node, and would not fence.
-        fs::metadata(&self.directory).map_err(io_error(format!("read {}", self.directory.display())))?;
-        for kind in ["qemu-server", "lxc"] {
-            let path = self.directory.join(format!("{kind}/{guest}.conf"));
-            match fs::read(&path) {
-                Ok(text) => return Ok(GuestRole::with_configuration(&String::from_utf8_lossy(&text))),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(io_error(format!("read {}", path.display()))(error)),
-            }
-        }
-        Ok(GuestRole::Other)
+        GuestRole::read(&self.directory, guest)
     }
 
     async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
@@ -138,7 +150,27 @@ impl<H: Host, C: Cluster> Node for LinuxNode<'_, H, C> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
+
+    #[test]
+    fn node_owns_the_guests_in_its_directory_only_while_it_has_a_quorum() {
+        let root = tempfile::tempdir().expect("create temp directory");
+        let directory = root.path();
+        for (kind, guest) in [("qemu-server", 100), ("lxc", 101)] {
+            fs::create_dir(directory.join(kind)).expect("create directory");
+            fs::write(directory.join(format!("{kind}/{guest}.conf")), "cores: 2\n").expect("write file");
+            assert_eq!(GuestRole::read(directory, guest).ok(), Some(GuestRole::Owner));
+        }
+        assert_eq!(GuestRole::read(directory, 10).ok(), Some(GuestRole::Other));
+        assert!(GuestRole::read(&directory.join("unmounted"), 100).is_err());
+
+        let set_mode = |mode| fs::set_permissions(directory, fs::Permissions::from_mode(mode));
+        set_mode(0o555).expect("remove the quorum");
+        assert!(GuestRole::read(directory, 100).is_err());
+        set_mode(0o755).expect("allow the cleanup");
+    }
 
     #[test]
     fn only_a_current_migration_lock_suspends_ownership() {
