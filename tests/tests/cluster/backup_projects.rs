@@ -1,4 +1,4 @@
-//! Backups of projects that share a target and a volume name (BACKUP B21, B22, CONTROL C70).
+//! Backups of projects that share a target and a volume name (BACKUP B21, CONTROL C70).
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Backups that fail, standbys that lag (BACKUP B10), and incomplete sandboxes (B13).
+//! Backups that fail, standbys that lag (BACKUP B9), and incomplete sandboxes (B13).
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;

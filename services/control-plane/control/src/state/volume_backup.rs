@@ -72,7 +72,7 @@ impl BackupTarget {
         self.url.starts_with('/')
     }
 
-    /// Returns whether a project may store backups in the target, and read its own from it (BACKUP B22).
+    /// Returns whether a project may store backups in the target, and read its own from it (BACKUP B21).
     pub fn is_open_to(&self, project: &str) -> bool {
         self.projects.is_empty() || self.projects.contains(project)
     }
