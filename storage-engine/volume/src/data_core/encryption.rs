@@ -1,4 +1,4 @@
-//! Encrypts and decrypts the data of a volume on the core where a request enters (ENCRYPTION E3, E4).
+//! Encrypts and decrypts the data of a volume on the core where a request enters (ENCRYPTION E3).
 
 use std::cell::RefCell;
 

@@ -213,7 +213,7 @@ impl<C: GateCalls> IoGate<C> {
     }
 
     /// Returns the data to store at a byte offset: `source` or else the contents of `buffer`, encrypted if the volume
-    /// is. Both must have the same length. The result can be submitted any number of times (ENCRYPTION E4).
+    /// is. Both must have the same length. The result can be submitted any number of times.
     ///
     /// # Errors
     /// Fails with [`IoError::NotPrimary`] if the volume is locked.
