@@ -27,8 +27,8 @@ pub enum GuestRole {
 }
 
 impl GuestRole {
-    /// Finds the role of a node in its directory of Proxmox's cluster file system. Fails if that is not mounted, so that
-    /// an owner never skips the fence.
+    /// Finds the role of a node in its directory of Proxmox's cluster file system. Fails if that is not mounted, so
+    /// that an owner never skips the fence.
     fn read(directory: &Path, guest: u32) -> Result<Self, Status> {
         let metadata = fs::metadata(directory).map_err(io_error(format!("read {}", directory.display())))?;
         // A node that is cut off still sees the guests that HA has moved away, and would fence their new owner.
