@@ -2,7 +2,7 @@
 //!
 //! Two nodes use a disk at once during a live migration, and must never do so after an HA restart. Proxmox activates
 //! the disk in the same way in both cases, but it has moved the guest's configuration to the new node only in the
-//! second. So the owner of a guest fences all other hosts before it attaches, and any other node fences nobody.
+//! second. So the owner of a guest fences all other hosts before it attaches, and any other node does not.
 //!
 //! A host cannot connect to a snapshot. It reads one through a view: a read-only clone that takes no space. A view that
 //! a crash leaves behind is used by the next activation, and is deleted with its snapshot at the latest.
