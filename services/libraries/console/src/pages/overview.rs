@@ -11,6 +11,7 @@ use maud::{Markup, html};
 
 use super::activity::running;
 use super::nodes::state_badge;
+use super::volumes::health_tone;
 use crate::cluster::query::{self, Subject};
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
@@ -179,11 +180,11 @@ fn tile<T>(label: &str, reading: &Reading<T>, figure: impl FnOnce(&T, Freshness)
 
 fn volume_figure(volumes: &[Volume], freshness: Freshness) -> Figure {
     let states = [
-        (VolumeHealth::Unavailable, Tone::Critical),
-        (VolumeHealth::Degraded, Tone::Warning),
-        (VolumeHealth::Resyncing, Tone::Info),
-        (VolumeHealth::Unknown, Tone::Unknown),
-        (VolumeHealth::Healthy, Tone::Good),
+        VolumeHealth::Unavailable,
+        VolumeHealth::Degraded,
+        VolumeHealth::Resyncing,
+        VolumeHealth::Unknown,
+        VolumeHealth::Healthy,
     ];
     let shown_health = |volume: &Volume| match (volume.health(), freshness) {
         (VolumeHealth::Healthy, Freshness::Stale) | (VolumeHealth::Unspecified, _) => VolumeHealth::Unknown,
@@ -191,12 +192,12 @@ fn volume_figure(volumes: &[Volume], freshness: Freshness) -> Figure {
     };
     let detail = html! {
         div.row {
-            @for (health, tone) in states {
+            @for health in states {
                 @let name = health_name(health);
                 @let count = volumes.iter().filter(|volume| shown_health(volume) == health).count();
                 @if count > 0 {
                     a href=(url::with_query("/volumes", &[("health", name)])) {
-                        (view::badge(tone, &format!("{count} {name}"), freshness))
+                        (view::badge(health_tone(health), &format!("{count} {name}"), freshness))
                     }
                 }
             }

@@ -16,6 +16,8 @@ mod trash;
 use axum::Router;
 use axum::routing::get;
 
+pub(crate) use self::status::health_tone;
+
 pub(crate) fn routes() -> Router {
     Router::new()
         .route("/volumes", get(list::page))

@@ -7,7 +7,7 @@ use maud::Markup;
 use crate::cluster::Freshness;
 use crate::view::{self, Tone};
 
-fn health_tone(health: VolumeHealth) -> Tone {
+pub(crate) fn health_tone(health: VolumeHealth) -> Tone {
     match health {
         VolumeHealth::Healthy => Tone::Good,
         VolumeHealth::Resyncing => Tone::Info,
