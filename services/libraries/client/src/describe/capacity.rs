@@ -35,4 +35,9 @@ impl Capacity {
         }
         sum
     }
+
+    /// Returns the bytes allocated in all pools, unless one of them has not reported.
+    pub fn total_used_bytes(&self) -> Option<u64> {
+        (self.unmeasured_pools == 0).then_some(self.used_bytes)
+    }
 }

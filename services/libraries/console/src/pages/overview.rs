@@ -217,10 +217,6 @@ fn node_figure(cluster: &Cluster, freshness: Freshness) -> Figure {
     Figure { value: format!("{reachable} of {}", cluster.members.len()), detail }
 }
 
-fn used_bytes(capacity: &Capacity) -> Option<u64> {
-    (capacity.unmeasured_pools == 0).then_some(capacity.used_bytes)
-}
-
 fn used_figure(capacity: &Capacity) -> Figure {
     let used = format_bytes(capacity.used_bytes);
     match capacity.unmeasured_pools {
@@ -271,7 +267,7 @@ fn node_table(nodes: &[Node], freshness: Freshness) -> Markup {
                     @if capacity.pools == 0 {
                         span.muted { "No disks" }
                     } @else {
-                        (view::usage_bar("Used capacity", used_bytes(&capacity), capacity.total_bytes))
+                        (view::usage_bar("Used capacity", capacity.total_used_bytes(), capacity.total_bytes))
                     }
                 }
             }

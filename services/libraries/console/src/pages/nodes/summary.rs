@@ -1,6 +1,7 @@
 //! What both the list and a node's page say about a node: its state, role, capacity and drain.
 
 use ashlar_client::describe;
+use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::describe::node::State;
 use ashlar_client::display::counted;
 use ashlar_client::units::format_bytes;
@@ -51,17 +52,12 @@ pub(super) fn role(node: &Node, cluster: &Reading<Cluster>) -> Markup {
     }
 }
 
-/// The bytes allocated in all pools, unless one of them has not reported.
-fn used_bytes(node: &Node) -> Option<u64> {
-    node.pools.iter().try_fold(0u64, |sum, pool| Some(sum.saturating_add(pool.used_bytes?)))
-}
-
 pub(super) fn capacity(node: &Node) -> Markup {
     if node.pools.is_empty() {
         return html! { p.muted { "This node has no devices, so it stores no replicas." } };
     }
-    let capacity_bytes = node.pools.iter().map(|pool| pool.capacity_bytes).fold(0, u64::saturating_add);
-    usage_bar("Used", used_bytes(node), capacity_bytes)
+    let capacity = Capacity::of(std::slice::from_ref(node));
+    usage_bar("Used", capacity.total_used_bytes(), capacity.total_bytes)
 }
 
 /// Says why the node is in maintenance, and how far its drain is.
@@ -100,6 +96,7 @@ mod tests {
     fn usage_is_unknown_while_a_pool_has_not_reported() {
         let pool = |used_bytes| Pool { used_bytes, ..Pool::default() };
         let node = |pools| Node { pools, ..Node::default() };
+        let used_bytes = |node: &Node| Capacity::of(std::slice::from_ref(node)).total_used_bytes();
         assert_eq!(used_bytes(&node(vec![pool(Some(3)), pool(Some(4))])), Some(7));
         assert_eq!(used_bytes(&node(vec![pool(Some(3)), pool(None)])), None);
     }
