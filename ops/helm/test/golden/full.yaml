@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 
 ---
 # Source: ashlar/templates/fencing.yaml
@@ -26,8 +26,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 ---
 # Source: ashlar/templates/rbac.yaml
 # Minimal permissions for the controller's sidecars. The node plugin does not use the Kubernetes API.
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: v1
@@ -55,8 +55,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 ---
 # Source: ashlar/templates/storage.yaml
 apiVersion: v1
@@ -71,8 +71,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 ---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
@@ -84,8 +84,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
 provisioner: csi.ashlar.io
@@ -112,8 +112,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -134,8 +134,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -154,8 +154,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 rules:
   - apiGroups: ['']
     resources: [nodes]
@@ -174,8 +174,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 rules:
   # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
   - apiGroups: ['']
@@ -249,8 +249,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 rules:
   # A cluster is created only after all labeled nodes have reported.
   - apiGroups: ['']
@@ -271,8 +271,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-fencing }
 subjects:
   - { kind: ServiceAccount, name: ashlar-fencing, namespace: ashlar }
@@ -288,8 +288,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -304,8 +304,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-storage }
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
@@ -321,8 +321,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 rules:
   # Leader election.
   - apiGroups: [coordination.k8s.io]
@@ -351,8 +351,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 rules:
   # RBAC cannot restrict `create` by name, so the admission policy of the same name does.
   - apiGroups: ['']
@@ -389,8 +389,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -407,8 +407,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage }
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
@@ -425,8 +425,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   type: ClusterIP
   selector:
@@ -445,8 +445,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   selector:
     app.kubernetes.io/name: ashlar
@@ -465,8 +465,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -486,8 +486,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   selector:
     matchLabels:
@@ -519,7 +519,7 @@ spec:
         storage: "true"
       initContainers:
         - name: load-nvme-tcp
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           # Only some read-only mounts need the first two.
           command: [sh, -c, 'modprobe -qa loop dm-snapshot; test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
           terminationMessagePolicy: FallbackToLogsOnError
@@ -531,7 +531,7 @@ spec:
           volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME), '--topology=topology.kubernetes.io/region=$(REGION)', '--topology=topology.kubernetes.io/zone=$(ZONE)']
           env:
@@ -627,8 +627,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations: { ashlar.io/feature-level: '14' }
 spec:
   selector:
@@ -664,7 +664,7 @@ spec:
       tolerations: [{ operator: Exists }]
       containers:
         - name: ashlard
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
             - bash
             - -euc
@@ -745,7 +745,7 @@ spec:
             - { name: dev, mountPath: /dev }
             - { name: keyring, mountPath: /run/keyring, readOnly: true }
         - name: bootstrap
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
             - bash
             - -euc
@@ -809,8 +809,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   # Sessions, and the list of used login links, are in the memory of one pod.
   replicas: 1
@@ -852,7 +852,7 @@ spec:
               app.kubernetes.io/component: console
       containers:
         - name: console
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar, console]
           args:
             - --api=/etc/ashlar/console.json
@@ -893,8 +893,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   replicas: 3
   selector:
@@ -933,7 +933,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --preferred-topology]
           readinessProbe:
@@ -1136,8 +1136,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   # One may be on the node that fails.
   replicas: 2
@@ -1177,7 +1177,7 @@ spec:
               app.kubernetes.io/component: fencing
       containers:
         - name: fencing
-          image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi, fencing]
           args:
             - --after=5m
@@ -1209,8 +1209,8 @@ metadata:
     app.kubernetes.io/component: driver
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true
@@ -1234,8 +1234,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
     release: kube-prometheus-stack
 spec:
   selector:
@@ -1261,8 +1261,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
     release: kube-prometheus-stack
 spec:
   selector:
@@ -1287,14 +1287,14 @@ metadata:
     app.kubernetes.io/component: drain-guard
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 template:
   metadata:
     labels:
       app.kubernetes.io/name: ashlar
       app.kubernetes.io/component: drain-guard
-    annotations: { ashlar.io/image: "registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000" }
+    annotations: { ashlar.io/image: "registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000" }
   spec:
     automountServiceAccountToken: false
     # A kubelet refuses a pod whose selector does not match, even if the pod names its node.
@@ -1311,7 +1311,7 @@ template:
       - name: registry
     containers:
       - name: idle
-        image: registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+        image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
         command: [sleep, infinity]
         securityContext:
           allowPrivilegeEscalation: false
@@ -1332,8 +1332,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
     release: kube-prometheus-stack
 spec:
   jobName: ashlar
@@ -1354,8 +1354,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   address: ashlar-snapshot-metadata.ashlar.svc:443
   audience: ashlar-snapshot-metadata.ashlar.svc
@@ -1372,8 +1372,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   matchConditions:
     - name: account
@@ -1406,8 +1406,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   matchConditions:
     - name: account
@@ -1441,8 +1441,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   matchConditions:
     - name: account
@@ -1507,8 +1507,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   paramKind: { apiVersion: storage.k8s.io/v1, kind: VolumeAttachment }
   matchConstraints:
@@ -1536,8 +1536,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   policyName: ashlar-csi-controller
   validationActions: [Deny]
@@ -1552,8 +1552,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   policyName: ashlar-fencing
   validationActions: [Deny]
@@ -1568,8 +1568,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   policyName: ashlar-storage
   validationActions: [Deny]
@@ -1584,8 +1584,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
 spec:
   policyName: ashlar-uninstall
   # The policy is evaluated for each attachment.
@@ -1603,8 +1603,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     groupsnapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.ashlar.io
@@ -1620,8 +1620,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
     velero.io/csi-volumesnapshot-class: "true"
   annotations:
     groupsnapshot.storage.kubernetes.io/is-default-class: "false"
@@ -1638,8 +1638,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.ashlar.io
@@ -1655,8 +1655,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
     velero.io/csi-volumesnapshot-class: "true"
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "false"
@@ -1675,8 +1675,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.4.0"
-    helm.sh/chart: ashlar-0.4.0
+    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: ashlar-0.5.0
   annotations:
     helm.sh/hook: pre-delete
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
