@@ -1,4 +1,4 @@
-//! Validates packet captures with Wireshark's NVMe/TCP dissector, an independent implementation (NVME N15).
+//! Validates packet captures with Wireshark's NVMe/TCP dissector, an independent implementation.
 
 use std::collections::BTreeSet;
 use std::io;

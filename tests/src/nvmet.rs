@@ -1,4 +1,4 @@
-//! Runs the Linux NVMe/TCP target (nvmet) in a guest, as an independent check of Ashlar's initiator (NVME N15).
+//! Runs the Linux NVMe/TCP target (nvmet) in a guest, as an independent check of Ashlar's initiator.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests the CLI's initiator against the Linux nvmet target (NVME N15).
+//! Tests the CLI's initiator against the Linux nvmet target.
 
 use std::error::Error;
 use std::path::PathBuf;

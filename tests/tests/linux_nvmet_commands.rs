@@ -1,5 +1,5 @@
 //! Runs every initiator command against Linux nvmet with each combination of connection options. Testing only against
-//! Ashlar's target would hide a misreading of the specification shared by both sides (NVME N15).
+//! Ashlar's target would hide a misreading of the specification shared by both sides.
 
 use std::error::Error;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! NVMe/TCP with TLS between a Linux host and `ashlard` (NVME N22 to N24).
+//! NVMe/TCP with TLS between a Linux host and `ashlard` (NVME N23).
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -139,7 +139,7 @@ fn tls_interoperates_with_linux() -> Outcome<()> {
         Fixture::start(guest, Mechanism::PreSharedKey, &keys, include_str!("linux_host/tls.sh"))?;
     fixture.run(guest)?;
 
-    // The guest cannot use SHA-384 (NVME N22).
+    // The guest cannot use SHA-384 (NVME N23).
     fixture.handle_request(&["keys", "KEY_384"])?;
     let mut verify = ashlar();
     verify.args(["io", "verify", "--length", "256k", "--yes", "--subsystem", &fixture.subsystem]);

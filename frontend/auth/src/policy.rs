@@ -45,7 +45,7 @@ pub struct SecurityPolicy {
     pub tls: Requirement,
     /// Keys by host NQN. A key does not grant access; the host must also be allowed to connect.
     pub hosts: BTreeMap<Nqn, Arc<HostKeys>>,
-    /// The only addresses from which these hosts may connect, in canonical form. Other hosts may use any (NVME N29).
+    /// The only addresses from which these hosts may connect, in canonical form. Other hosts may use any.
     pub addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
 }
 
@@ -54,7 +54,7 @@ pub struct SecurityPolicy {
 pub enum TlsCredential {
     /// A key that the operator gave to both sides.
     Configured(TlsKey),
-    /// The result of a DH-HMAC-CHAP transaction with secure channel concatenation (NVME N24).
+    /// The result of a DH-HMAC-CHAP transaction with secure channel concatenation (NVME N23).
     Generated {
         /// The generated PSK.
         key: TlsKey,

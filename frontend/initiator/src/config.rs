@@ -16,7 +16,7 @@ pub const QUEUE_ENTRIES_MAX: u16 = 4096;
 /// Minimum queue size. With flow control, one entry always stays empty.
 pub const QUEUE_ENTRIES_MIN: u16 = 2;
 
-/// Whether the host asks to disable submission queue flow control (NVMe Base 2.0 §6.3, NVME N1).
+/// Whether the host asks to disable submission queue flow control (NVMe Base 2.0 §6.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum FlowControl {
     /// Every completion carries SQHD, and reads end with a response.

@@ -28,7 +28,7 @@ use crate::queue_state::QueueState;
 use crate::slot::Owner;
 use crate::tls;
 
-/// In-capsule data size supported by every admin queue, and by any queue for its Connect command (NVME N4).
+/// In-capsule data size supported by every admin queue, and by any queue for its Connect command.
 pub(crate) const ADMIN_IN_CAPSULE: u32 = 8192;
 
 /// How long a termination request may take to be sent before the socket is closed.

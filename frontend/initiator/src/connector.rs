@@ -104,7 +104,7 @@ impl QueueConnector {
         Ok(ConnectionGuard { connection })
     }
 
-    /// Authenticates on a temporary connection without TLS, and returns the PSK that this generates (NVME N24).
+    /// Authenticates on a temporary connection without TLS, and returns the PSK that this generates (NVME N23).
     async fn generate_tls_key(&self) -> Result<TlsCredential, HostError> {
         let keys = self.config.dhchap.as_ref().ok_or(HostError::AuthenticationRequired)?;
         let link = self.open(Qid::ADMIN, ADMIN_ENTRIES).await?;

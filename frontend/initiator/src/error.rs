@@ -125,7 +125,7 @@ pub enum ProtocolError {
     /// LAST_PDU is set too early or is missing from the final PDU.
     #[error("C2HData for command {cid:#06x}: LAST does not mark the end of its data")]
     LastFlag { cid: u16 },
-    /// The success flag although flow control is on (NVME N1).
+    /// The success flag although flow control is on.
     #[error("C2HData for command {cid:#06x} has the success flag, but flow control is enabled")]
     SuccessFlag { cid: u16 },
     /// A successful completion before all data was transferred.

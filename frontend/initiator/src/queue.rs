@@ -73,7 +73,7 @@ impl IoQueue {
         self.connection().with_queue_state(|queue_state| queue_state.depth())
     }
 
-    /// Returns whether flow control is disabled, which lets reads complete without a response capsule (NVME N1).
+    /// Returns whether flow control is disabled, which lets reads complete without a response capsule.
     #[must_use]
     pub fn flow_control_is_disabled(&self) -> bool {
         self.connection().with_queue_state(|queue_state| queue_state.sqhd_mode == SqhdMode::Disabled)

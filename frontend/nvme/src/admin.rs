@@ -59,7 +59,7 @@ impl IdentifyCommand {
 /// Whether reading a log clears its events (RAE).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetainEvent {
-    /// RAE 0: the event is unmasked again (NVME N11).
+    /// RAE 0: the event is unmasked again.
     Clear,
     /// RAE 1: the event stays masked.
     Retain,

@@ -129,7 +129,7 @@ pub struct Cqe {
     pub dw0: U32,
     /// Command specific result, high half (Property Get).
     pub dw1: U32,
-    /// Submission queue head pointer; FFFFh when flow control is disabled (NVME N1).
+    /// Submission queue head pointer; FFFFh when flow control is disabled.
     pub sqhd: U16,
     /// Submission queue identifier; reserved (0) over Fabrics (NVMe Base 2.0 §3.3.3.2.2).
     pub sqid: U16,

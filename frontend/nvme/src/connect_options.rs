@@ -1,6 +1,6 @@
 //! The recommended `nvme connect` command for Linux hosts.
 
-/// Recommended `nvme connect` options for multipath hosts: detect an unreachable node within 2 s (PROTOCOL R18),
+/// Recommended `nvme connect` options for multipath hosts: detect an unreachable node within 2 s,
 /// reconnect as soon as it returns, and queue I/O indefinitely while all paths are down.
 pub const NVME_CONNECT_OPTIONS: &str = "--keep-alive-tmo=1 --reconnect-delay=1 --ctrl-loss-tmo=-1";
 

@@ -19,7 +19,7 @@ bits! {
     ConnectAttributes: u8 {
         /// Priority class; only with weighted round robin.
         prio, with_prio: 0..2 as u8;
-        /// The host asks to disable submission queue flow control (NVME N1).
+        /// The host asks to disable submission queue flow control.
         disable_flow_control, with_disable_flow_control: 2..1 as bool;
         /// The host supports deletion of individual I/O queues.
         individual_queue_deletion, with_individual_queue_deletion: 3..1 as bool;

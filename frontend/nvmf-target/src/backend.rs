@@ -17,7 +17,7 @@ pub trait OpenBackend: Send + Sync + 'static {
     /// Returns the backend's constant properties, which are the same on all cores.
     fn info(&self) -> BackendInfo;
 
-    /// Returns the name that hosts see in Identify Namespace (NVME N28).
+    /// Returns the name that hosts see in Identify Namespace.
     fn name(&self) -> Option<&str> {
         None
     }

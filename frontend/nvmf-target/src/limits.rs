@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Maximum in-capsule data on an I/O queue, in bytes. Writes up to this size need no R2T round trip.
 pub const IN_CAPSULE_BYTES: u32 = 16 * 1024;
 
-/// Maximum in-capsule data on an admin queue, in bytes. NVMe/TCP requires 8 KiB regardless of IOCCSZ (NVME N4).
+/// Maximum in-capsule data on an admin queue, in bytes. NVMe/TCP requires 8 KiB regardless of IOCCSZ.
 pub const ADMIN_IN_CAPSULE_BYTES: u32 = 8 * 1024;
 
 /// Largest transfer of one command, in bytes.
@@ -27,7 +27,7 @@ pub const CONCURRENT_SLICES: usize = 4;
 pub const R2TS_PER_COMMAND: usize = 4;
 
 /// Largest Write Zeroes in bytes. Linux truncates the block count to 16 bits and honors only WZSL, so this is 65536
-/// blocks of the smallest size (NVME N9).
+/// blocks of the smallest size (NVME N2).
 pub const WRITE_ZEROES_BYTES_MAX: u64 = 65536 * 512;
 
 /// WZSL for [`WRITE_ZEROES_BYTES_MAX`] in units of 4 KiB (CAP.MPSMIN), as a power of two.

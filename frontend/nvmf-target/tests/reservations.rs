@@ -1,4 +1,4 @@
-//! Reservations as a host sees them, and the fencing of commands that are in progress (NVME N25 to N27).
+//! Reservations as a host sees them, and the fencing of commands that are in progress (NVME N26).
 
 use std::net::SocketAddr;
 use std::ops::Deref;

@@ -1,4 +1,4 @@
-//! Master keys, and the file that has one on each line (ENCRYPTION E9).
+//! Master keys, and the file that has one on each line.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};

@@ -1,4 +1,4 @@
-//! Encrypts logical blocks with AES-256-XTS (IEEE 1619), with the block's address as the tweak (ENCRYPTION E1, E2).
+//! Encrypts logical blocks with AES-256-XTS (IEEE 1619), with the block's address as the tweak (ENCRYPTION E1).
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The space allocated to a volume, which hosts see as NUSE (NVME N28).
+//! The space allocated to a volume, which hosts see as NUSE.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

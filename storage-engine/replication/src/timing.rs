@@ -1,4 +1,4 @@
-//! The time that replicas take for the requests of hosts, as the primary sees it and as their lanes do (PROTOCOL Q5).
+//! The time that replicas take for the requests of hosts, as the primary sees it and as their lanes do.
 //!
 //! The difference between the two is spent in the network, so no message carries a timestamp and no clocks are
 //! compared. The counters are cumulative, and are kept in the state of each shard that a request touches anyway.

@@ -481,7 +481,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Durably makes the lost blocks in this core's parts of `range` readable as they are, and returns their number
-    /// (PROTOCOL R29). Other blocks do not change. The data is taken from the replica `from`. By default, a damaged
+    /// (PROTOCOL R27). Other blocks do not change. The data is taken from the replica `from`. By default, a damaged
     /// block is preferred to an older intact one. A block that cannot be read at all becomes zeroes.
     ///
     /// # Errors

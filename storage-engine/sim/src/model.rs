@@ -4,7 +4,7 @@
 //! The model tracks the values that each block may hold. Starting a write adds its value, and acknowledging it removes
 //! the values that preceded it. A read must return one of the candidates, and eliminates those that it proves obsolete.
 //! A crash leaves in-flight writes in doubt until a read resolves them. Losing a volatile cache may also undo unflushed
-//! writes (PROTOCOL R19).
+//! writes.
 //!
 //! Media faults weaken one guarantee; see [`Model::with_media_faults`].
 

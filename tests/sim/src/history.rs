@@ -49,7 +49,7 @@ impl History {
     }
 
     /// Records a committed configuration. Unflushed writes may be lost only if every in-sync replica of a segment has
-    /// lost its cache, or if some have and the others have crashed and their copies are damaged (PROTOCOL R19).
+    /// lost its cache, or if some have and the others have crashed and their copies are damaged.
     pub(crate) fn observe(
         &mut self,
         id: VolumeId,

@@ -95,7 +95,7 @@ impl WaitChecker {
             for (old, new) in old.segments.iter().zip(&new.segments) {
                 let old = members(before, old);
                 let new = members(after, new);
-                // Replicas on one node do not wait for each other (R19).
+                // Replicas on one node do not wait for each other.
                 let gives_up_cache = old.iter().any(|(node, instance)| {
                     ended.get(instance) != Some(&Ending::LostCache)
                         && new.iter().all(|(other, _)| other != node)

@@ -1,4 +1,4 @@
-//! `ashlar volume latency` names a rate limit, a slow disk, a busy neighbor and a slow link (PROTOCOL Q5).
+//! `ashlar volume latency` names a rate limit, a slow disk, a busy neighbor and a slow link.
 
 use std::net::SocketAddr;
 use std::process::{Child, Stdio};

@@ -1,4 +1,4 @@
-# Differential test against nvmet (NVME N15): both targets must return the same status and DNR bit. Where nvmet is
+# Differential test against nvmet: both targets must return the same status and DNR bit. Where nvmet is
 # known to deviate from the specification, the expected status is given explicitly.
 modprobe null_blk nr_devices=1 memory_backed=1 gb=1 bs=4096
 modprobe -a nvmet nvmet-tcp

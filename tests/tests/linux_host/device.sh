@@ -17,7 +17,7 @@ check "fio verifies, 4096" fio_verify "$large" 8M
 check "fio verifies, 512" fio_verify "$small" 8M --bsrange=512-96k
 check "fio verifies large transfers" fio_verify "$large" 8M --bsrange=1m-1m --iodepth=4
 
-# NVME N9: zeroes nearly 70 MiB, which crosses the 32 MiB Write Zeroes limit twice. The data at both ends and at the
+# NVME N2: zeroes nearly 70 MiB, which crosses the 32 MiB Write Zeroes limit twice. The data at both ends and at the
 # split points is checked.
 MIB=1048576
 mib() {
@@ -45,7 +45,7 @@ for zeroed in "$large" "$small"; do
     check "discards on $zeroed" blkdiscard "$zeroed"
 done
 
-# NVME N10: with 512-byte blocks, an unaligned discard preserves the neighboring blocks.
+# With 512-byte blocks, an unaligned discard preserves the neighboring blocks.
 tr '\0' '\252' < /dev/zero | head -c 65536 > /tmp/pattern
 dd if=/tmp/pattern of="$small" bs=64k oflag=direct 2> /dev/null
 check "discards an unaligned range" blkdiscard -o 512 -l 32768 "$small"

@@ -1,4 +1,4 @@
-//! TLS 1.3 with pre-shared keys for NVMe/TCP (NVMe-TCP 1.0 §3.6.1, NVME N22).
+//! TLS 1.3 with pre-shared keys for NVMe/TCP (NVMe-TCP 1.0 §3.6.1, NVME N23).
 //!
 //! OpenSSL performs the handshake on memory buffers. The caller passes in one whole record at a time, so that nothing
 //! beyond the handshake is consumed, and then continues the [`Session`](ashlar_tls::Session) with `ashlar-tls`.

@@ -117,7 +117,7 @@ pub struct IdentifyController {
     pub nsetidmax: U16,
     /// Largest endurance group identifier.
     pub endgidmax: U16,
-    /// ANA transition time in seconds, at least 1 (NVME N11).
+    /// ANA transition time in seconds, at least 1.
     pub anatt: u8,
     /// ANA capabilities: see [`anacap`].
     pub anacap: u8,

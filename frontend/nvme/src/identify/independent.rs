@@ -30,7 +30,7 @@ pub struct IdentifyIndependentNamespace {
     _rsvd15: [u8; 4081],
 }
 
-/// NSTAT bit NRDY: the namespace is ready. Linux hides namespaces without it (NVME N3).
+/// NSTAT bit NRDY: the namespace is ready. Linux hides namespaces without it (NVME N2).
 pub const NSTAT_NRDY: u8 = 1 << 0;
 
 wire! { IdentifyIndependentNamespace = 4096, "independent Identify Namespace"; }

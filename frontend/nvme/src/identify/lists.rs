@@ -27,7 +27,7 @@ impl NamespaceList {
         list
     }
 
-    /// Returns the overflow marker: FFFFFFFFh followed by zeroes (NVME N11).
+    /// Returns the overflow marker: FFFFFFFFh followed by zeroes.
     #[must_use]
     pub fn overflow() -> NamespaceList {
         NamespaceList::from_ids([Nsid::BROADCAST])

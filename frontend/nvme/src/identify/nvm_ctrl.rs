@@ -10,11 +10,11 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 pub struct IdentifyNvmController {
     /// Verify size limit, 2^n × CAP.MPSMIN bytes; 0 is none.
     pub vsl: u8,
-    /// Write Zeroes size limit, 2^n × CAP.MPSMIN bytes; 0 is none (NVME N9).
+    /// Write Zeroes size limit, 2^n × CAP.MPSMIN bytes; 0 is none (NVME N2).
     pub wzsl: u8,
     /// Write Uncorrectable size limit, 2^n × CAP.MPSMIN bytes; 0 is none.
     pub wusl: u8,
-    /// Dataset Management ranges limit; 0 is none (NVME N10).
+    /// Dataset Management ranges limit; 0 is none.
     pub dmrl: u8,
     /// Dataset Management range size limit, blocks; 0 is none.
     pub dmrsl: U32,

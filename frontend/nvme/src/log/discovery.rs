@@ -62,7 +62,7 @@ coded! {
     }
 }
 
-/// TREQ bit 2: the controller can disable submission queue flow control (NVME N1).
+/// TREQ bit 2: the controller can disable submission queue flow control.
 pub const TREQ_DISABLE_SQ_FLOW: u8 = 1 << 2;
 
 /// Bits of EFLAGS.

@@ -94,7 +94,7 @@ pub struct HeaderRules {
     pub data_digest: DigestUse,
     /// Alignment of received data: CPDA at the target, HPDA at the host.
     pub alignment: Pda,
-    /// Maximum in-capsule data in bytes: 8192 on admin queues, regardless of IOCCSZ (NVME N4).
+    /// Maximum in-capsule data in bytes: 8192 on admin queues, regardless of IOCCSZ.
     pub in_capsule_max: u32,
     /// Maximum bytes per data PDU: MAXH2CDATA at the target, the largest transfer size at the host.
     pub data_max: u32,

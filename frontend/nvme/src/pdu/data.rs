@@ -14,7 +14,7 @@ pub enum Last {
     No,
     /// LAST_PDU.
     Yes,
-    /// LAST_PDU and SUCCESS: the command is complete with status 0 (NVME N1). Only C2HData.
+    /// LAST_PDU and SUCCESS: the command is complete with status 0. Only C2HData.
     YesWithSuccess,
 }
 

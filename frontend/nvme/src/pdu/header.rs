@@ -64,7 +64,7 @@ pub mod flags {
     pub const DDGSTF: u8 = 1 << 1;
     /// Last data PDU of its transfer.
     pub const LAST_PDU: u8 = 1 << 2;
-    /// C2HData: the command succeeded and no response capsule follows (NVME N1).
+    /// C2HData: the command succeeded and no response capsule follows.
     pub const SUCCESS: u8 = 1 << 3;
 }
 

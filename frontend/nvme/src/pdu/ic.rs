@@ -134,7 +134,7 @@ impl IcReq {
 }
 
 impl IcResp {
-    /// Builds an ICResp. MAXH2CDATA is raised to at least 4096 and rounded down to a multiple of 4 (NVME N4).
+    /// Builds an ICResp. MAXH2CDATA is raised to at least 4096 and rounded down to a multiple of 4.
     #[must_use]
     pub fn new(cpda: Pda, digests: DigestGrant, maxh2cdata: u32) -> IcResp {
         let mut pdu = IcResp::zeroed();

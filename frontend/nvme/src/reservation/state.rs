@@ -1,4 +1,4 @@
-//! The reservation state machine of one namespace (NVMe Base 2.0 §8.19, NVME N25).
+//! The reservation state machine of one namespace (NVMe Base 2.0 §8.19, NVME N26).
 
 use std::collections::BTreeMap;
 

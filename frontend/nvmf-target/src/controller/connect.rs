@@ -41,7 +41,7 @@ impl ConnectRejection {
     pub const BUSY: Self = Self::status(Status::CONNECT_CONTROLLER_BUSY);
 }
 
-/// Whether a queue has submission queue flow control (NVME N1).
+/// Whether a queue has submission queue flow control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowControl {
     /// SQHD counts modulo the queue's entries.

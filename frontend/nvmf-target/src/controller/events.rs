@@ -1,4 +1,4 @@
-//! Asynchronous events: outstanding requests, pending events and masking (NVMe Base 2.0 §5.2, NVME N11).
+//! Asynchronous events: outstanding requests, pending events and masking (NVMe Base 2.0 §5.2).
 //!
 //! A reported event is masked until its log is read with RAE 0. Masks are per log, not per event type: otherwise an
 //! unread changed-namespace list would hold back ANA changes and delay the host's failover.

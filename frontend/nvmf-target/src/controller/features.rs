@@ -208,7 +208,7 @@ impl Controller {
         let command = SetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         if feature.fid == FeatureId::HostIdentifier {
-            // The host identifier is set by Connect (NVMe Base 2.0 §5.27.1.25, NVME N11).
+            // The host identifier is set by Connect (NVMe Base 2.0 §5.27.1.25).
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
         if command.sv {

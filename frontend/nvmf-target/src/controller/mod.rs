@@ -21,7 +21,7 @@
 //! passes, or the host loses access to the subsystem ([`Access::Revoked`]).
 //!
 //! Configuration changes arrive as new immutable inventories. [`Controller::inventory_changed`] raises events only for
-//! differences visible to this host (NVME N11, N13).
+//! differences visible to this host (NVME N13).
 //!
 //! | module | contents |
 //! |---|---|

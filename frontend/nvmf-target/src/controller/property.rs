@@ -10,7 +10,7 @@ use super::{Access, Controller, ControllerState};
 use crate::limits;
 
 /// Worst-case time until CSTS.RDY follows CC.EN, in units of 500 ms; covers closing the I/O queues. Reported in both
-/// CAP.TO and CRTO.CRWMT (NVME N3).
+/// CAP.TO and CRTO.CRWMT (NVME N2).
 const READY_TIMEOUT_HALF_SECONDS: u8 = 20;
 
 /// Side effect of a Property Set that the transport must act on.
@@ -29,7 +29,7 @@ pub enum PropertyEffect {
 }
 
 /// Returns CAP, which is the same for all controllers. Only the NVM command set is offered, so hosts need not select
-/// one in CC.CSS (NVME N3).
+/// one in CC.CSS (NVME N2).
 pub(super) fn capabilities() -> Cap {
     Cap(0)
         .with_mqes(limits::QUEUE_ENTRIES_MAX - 1)

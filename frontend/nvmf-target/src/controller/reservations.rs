@@ -1,4 +1,4 @@
-//! The admin side of reservations: notifications, their event, and the two features (NVME N27).
+//! The admin side of reservations: notifications, their event, and the two features.
 
 use ashlar_nvme::event::AsyncEvent;
 use ashlar_nvme::reservation::{NotificationMask, NotificationType};

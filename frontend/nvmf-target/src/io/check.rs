@@ -104,7 +104,7 @@ impl Request {
         }
     }
 
-    /// Returns the group under which a reservation restricts the command, if any (NVME N25).
+    /// Returns the group under which a reservation restricts the command, if any (NVME N26).
     #[inline]
     pub fn command_group(&self) -> Option<CommandGroup> {
         match self.action {

@@ -10,10 +10,10 @@ use super::port::DataPort;
 use super::slices::slices;
 use super::status::error_status;
 
-/// Maximum bytes cleared before a waiting fused pair may run. Backends also yield internally (NVME N10).
+/// Maximum bytes cleared before a waiting fused pair may run. Backends also yield internally.
 const CLEAR_SLICE_BYTES: u64 = 1024 * 1024 * 1024;
 
-/// Makes a range read as zeroes. WZSL keeps it below one slice (NVME N9).
+/// Makes a range read as zeroes. WZSL keeps it below one slice (NVME N2).
 pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     range: ByteRange,
@@ -26,8 +26,7 @@ pub(super) async fn write_zeroes<B: Backend, P: DataPort>(
     namespace.backend().clear(range, mode, durability, port.cancel_token()).await.map_err(error_status)
 }
 
-/// Fetches the non-empty byte ranges of a Dataset Management command. All are validated before any is executed (NVME
-/// N10).
+/// Fetches the non-empty byte ranges of a Dataset Management command. All are validated before any is executed.
 pub(super) async fn fetch_ranges<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     ranges: u16,
@@ -51,7 +50,7 @@ pub(super) async fn fetch_ranges<B: Backend, P: DataPort>(
 }
 
 /// Splits a range at multiples of [`CLEAR_SLICE_BYTES`]. A backend could not free a unit of allocation that is split
-/// between two slices (NVME N28).
+/// between two slices.
 fn aligned_slices(range: ByteRange) -> impl Iterator<Item = ByteRange> {
     let bytes_to_boundary = CLEAR_SLICE_BYTES - range.offset % CLEAR_SLICE_BYTES;
     let head = ByteRange { len: range.len.min(bytes_to_boundary), ..range };

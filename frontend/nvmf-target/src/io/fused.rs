@@ -41,7 +41,7 @@ impl FusedRequest {
     }
 }
 
-/// The statuses of the two commands of a fused pair, which must be completed in this order (NVME N11).
+/// The statuses of the two commands of a fused pair, which must be completed in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FusedStatus {
     pub first: Status,

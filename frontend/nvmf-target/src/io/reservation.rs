@@ -1,4 +1,4 @@
-//! The reservation commands (NVME N25).
+//! The reservation commands (NVME N26).
 
 use ashlar_backend::{Backend, ByteRange, ReadData};
 use ashlar_nvme::Status;

@@ -363,7 +363,7 @@ impl<F: OpenBackend> Target<F> {
         await_all(replies).await
     }
 
-    /// Changes the name that hosts see in Identify Namespace (NVME N28).
+    /// Changes the name that hosts see in Identify Namespace.
     pub async fn rename_namespace(&self, nqn: &Nqn, nsid: Nsid, name: &str) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
             change_namespace(inventory, nqn, nsid, |namespace| {

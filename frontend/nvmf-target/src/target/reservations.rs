@@ -1,4 +1,4 @@
-//! Applies a namespace's reservations to all cores and controllers (NVME N26, N27).
+//! Applies a namespace's reservations to all cores and controllers (NVME N26).
 
 use std::rc::{Rc, Weak};
 use std::sync::Arc;

@@ -173,7 +173,7 @@ pub(super) async fn deliver_all<F: OpenBackend>(
         return Err(Status::DATA_SGL_LENGTH_INVALID);
     }
     let port = HostData::new(queue, cid, pointer, CapsuleBytes::None, data.len() as u32);
-    // The SUCCESS flag implies that DW0 is 0 (NVME N1).
+    // The SUCCESS flag implies that DW0 is 0.
     if dw0 != 0 {
         port.require_response();
     }

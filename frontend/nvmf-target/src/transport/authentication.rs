@@ -24,7 +24,7 @@ use crate::transport::pending_connection::PendingConnection;
 pub(crate) enum AuthenticationRequest {
     /// ATR.
     Transaction,
-    /// ASCR: a transaction that generates a PSK, with which the host connects again (NVME N24).
+    /// ASCR: a transaction that generates a PSK, with which the host connects again (NVME N23).
     Concatenation,
 }
 
@@ -165,7 +165,7 @@ impl Exchange<'_> {
         Ok(())
     }
 
-    /// Consumes a submission queue entry and returns the new SQHD (NVME N1).
+    /// Consumes a submission queue entry and returns the new SQHD.
     fn advance_sqhd(&mut self) -> u16 {
         self.commands += 1;
         let command = &self.connect.command;

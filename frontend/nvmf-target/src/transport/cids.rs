@@ -1,4 +1,4 @@
-//! Tracks the command identifiers in use on a queue (NVMe Base 2.0 §3.3.3.1; NVME N15).
+//! Tracks the command identifiers in use on a queue (NVMe Base 2.0 §3.3.3.1).
 //!
 //! Hosts may use any 16-bit identifier, so a bitmap covers them all and each lookup touches one word.
 

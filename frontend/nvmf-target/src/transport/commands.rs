@@ -283,7 +283,7 @@ async fn execute_pair<F: OpenBackend>(
     };
     first.running.report(CommandLocation::from_sqe(&first.sqe), status.first);
     second.running.report(CommandLocation::from_sqe(&second.sqe), status.second);
-    // The two commands must complete in order (NVME N11).
+    // The two commands must complete in order.
     first.running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status.first)).await;
     second.running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status.second)).await;
 }

@@ -1,4 +1,4 @@
-//! The PSKs that secure channel concatenation has generated, for the TLS handshakes that follow (NVME N24).
+//! The PSKs that secure channel concatenation has generated, for the TLS handshakes that follow (NVME N23).
 
 use ashlar_auth::TlsCredential;
 use ashlar_auth::dhchap::Parties;

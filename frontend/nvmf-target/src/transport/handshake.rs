@@ -1,4 +1,4 @@
-//! Connection handshake on the accepting core: ICReq, ICResp and the Connect command (NVMe-TCP 1.0 §3.4; NVME N4, N14).
+//! Connection handshake on the accepting core: ICReq, ICResp and the Connect command (NVMe-TCP 1.0 §3.4; NVME N14).
 //! This module bounds the input size; the caller applies the timeout.
 
 use std::time::Duration;
@@ -176,7 +176,7 @@ pub(crate) async fn negotiate(
         .and_then(IcReq::params)
         .map_err(|error| input.violation(error, Some(&layout)))?;
     input.bytes.drain(..layout.plen() as usize);
-    // Grant the requested digests and require no data alignment from the host (NVME N4).
+    // Grant the requested digests and require no data alignment from the host.
     send(stream, IcResp::new(Pda::NONE, requested.digests, SLICE_BYTES).bytes()).await?;
     let rules = HeaderRules {
         direction: Direction::HostToController,

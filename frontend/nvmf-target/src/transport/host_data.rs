@@ -1,4 +1,4 @@
-//! Data transfer for one command: in-capsule data or R2T from the host, C2HData to the host (NVME N1, N5, N14).
+//! Data transfer for one command: in-capsule data or R2T from the host, C2HData to the host (NVME N5, N14).
 
 use std::cell::Cell;
 use std::future::Future;
@@ -74,7 +74,7 @@ pub(crate) struct HostData<'a, F: OpenBackend> {
     /// Total number of bytes to send to the host.
     to_host: u32,
     completion: Cell<Completion>,
-    /// With flow control disabled, the last data PDU can complete the command (NVME N1).
+    /// With flow control disabled, the last data PDU can complete the command.
     success: Cell<FlowControl>,
     window: Cell<R2tWindow>,
     /// Nanoseconds spent in the backend. Each call subtracts its start time and adds its end time, with wrapping.
@@ -326,7 +326,6 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
             }
             let last = match (offset + len == self.to_host, self.success.get()) {
                 (false, _) => Last::No,
-                // NVME N1
                 (true, FlowControl::Disabled) => Last::YesWithSuccess,
                 (true, FlowControl::Enabled) => Last::Yes,
             };

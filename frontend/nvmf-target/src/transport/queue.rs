@@ -268,7 +268,7 @@ impl<F: OpenBackend> Queue<F> {
             return Ok(None);
         }
         self.running.set(self.running.get() + 1);
-        // SPDK abandons its event requests before shutdown without aborting them, and reuses their IDs (NVME N11).
+        // SPDK abandons its event requests before shutdown without aborting them, and reuses their IDs.
         let reserves_cid = !(self.qid.is_admin() && sqe.opcode == AdminOpcode::AsyncEventRequest.code());
         if !reserves_cid {
             self.cids.end(cid);
@@ -283,7 +283,7 @@ impl<F: OpenBackend> Queue<F> {
         }
     }
 
-    /// Rejects a command whose identifier is in use, without affecting the original command (NVME N15). The duplicate
+    /// Rejects a command whose identifier is in use, without affecting the original command. The duplicate
     /// occupies a queue entry until it completes.
     fn reject_cid_conflict(self: &Rc<Self>, cid: CommandId) {
         let queue = Rc::clone(self);
@@ -298,7 +298,7 @@ impl<F: OpenBackend> Queue<F> {
         });
     }
 
-    /// Consumes a submission queue entry and returns the new SQHD (NVME N1).
+    /// Consumes a submission queue entry and returns the new SQHD.
     pub(crate) fn advance_sqhd(&self) -> u16 {
         match self.flow_control {
             FlowControl::Disabled => Cqe::SQHD_DISABLED,

@@ -69,7 +69,7 @@ pub(super) async fn screen<F: OpenBackend>(
             Err(match violation {
                 // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
                 _ if !is_admin => ConnectRejection::UNKNOWN_CONTROLLER,
-                // A host whose address has changed must keep its controller until it is bound again (NVME N29).
+                // A host whose address has changed must keep its controller until it is bound again.
                 Violation::WrongAddress => ConnectRejection::BUSY,
                 _ => ConnectRejection::status(Status::CONNECT_INVALID_HOST),
             })

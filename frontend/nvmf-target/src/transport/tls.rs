@@ -1,4 +1,4 @@
-//! The TLS handshake of a connection whose host begins one (NVME N22 to N24).
+//! The TLS handshake of a connection whose host begins one (NVME N23).
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Outstanding R2T transfers (NVMe-TCP 1.0 §3.3.2; NVME N5, N14, N15).
+//! Outstanding R2T transfers (NVMe-TCP 1.0 §3.3.2; NVME N5, N14).
 //!
 //! The transfer tag of an R2T is a slot index. A slot stays allocated until all its data has arrived, even if the
 //! command has failed or been aborted, because the host sends the data regardless. The command completes only after

@@ -1,4 +1,4 @@
-//! Operations for the shard moves that nodes report (PROTOCOL V7).
+//! Operations for the shard moves that nodes report.
 
 use std::collections::BTreeMap;
 

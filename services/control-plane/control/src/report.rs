@@ -96,7 +96,7 @@ impl AddressReport {
     }
 }
 
-/// The master keys of a node (ENCRYPTION E9–E12).
+/// The master keys of a node (ENCRYPTION E10, E11, E12).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyringReport {
@@ -188,7 +188,7 @@ pub struct DeviceReport {
     pub rebuild_start: Option<RebuildStart>,
 }
 
-/// Progress of the shard moves off a device (PROTOCOL V7).
+/// Progress of the shard moves off a device.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MoveReport {

@@ -1,4 +1,4 @@
-//! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E9, E12).
+//! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E12).
 
 use std::collections::BTreeSet;
 

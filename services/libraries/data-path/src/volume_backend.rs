@@ -268,7 +268,7 @@ impl Backend for VolumeBackend {
         let request = ShardRequest::Clear(shard_durability(durability));
         let clear = async |piece| {
             write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)?;
-            // Clearing an unallocated extent never waits (NVME N10).
+            // Clearing an unallocated extent never waits.
             next_iteration().await;
             Ok(())
         };

@@ -570,7 +570,7 @@ async fn write_to_all<W: World, P: Peer<W>>(
             shard.converge(&lock, extent, Rc::clone(source), when_full).await
         }
         // After `NoSpace`, the original write has been rolled back on all replicas. It either never completed, or was
-        // unflushed and lost with the cache of the full device (PROTOCOL R19).
+        // unflushed and lost with the cache of the full device.
         Ok(_) | Err(ShardError::NoSpace { .. }) => Ok(()),
         Err(error) => Err(error),
     }

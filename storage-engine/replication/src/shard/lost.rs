@@ -1,4 +1,4 @@
-//! Lost blocks, for which no replica has data that is known to be current (PROTOCOL R27, R29).
+//! Lost blocks, for which no replica has data that is known to be current (PROTOCOL R27).
 //!
 //! Their reads fail, and everything else is served. On the devices, a lost block is simply one that fails verification
 //! on every in-sync replica. The list in memory exists only to report them, and is rebuilt by reads and scrubs.

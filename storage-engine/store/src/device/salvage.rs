@@ -1,4 +1,4 @@
-//! Reads what is left of a volume from its devices, offline and without modifying them (PROTOCOL S24).
+//! Reads what is left of a volume from its devices, offline and without modifying them.
 //!
 //! The lanes are opened by ordinary recovery, whose writes stay in memory. Salvage therefore sees exactly what a node
 //! would. Unlike a node, it also returns blocks that cannot be verified, and says which those are.

@@ -1,4 +1,4 @@
-//! Reads a core's counters of the time that host requests take (PROTOCOL Q5).
+//! Reads a core's counters of the time that host requests take.
 
 use std::collections::BTreeMap;
 

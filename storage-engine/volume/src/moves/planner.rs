@@ -1,4 +1,4 @@
-//! Chooses the shard moves of one pool (PROTOCOL V5, V7). Performs no I/O.
+//! Chooses the shard moves of one pool (PROTOCOL V5). Performs no I/O.
 //!
 //! Each move is applied to a model of the pool before the next is chosen, and goes only to a lane with room for the
 //! shard's quota. The quotas of an overcommitted pool cannot all fit, so there only used space counts.

@@ -1,4 +1,4 @@
-//! Shard moves between the drives of a pool (PROTOCOL V1–V7).
+//! Shard moves between the drives of a pool (PROTOCOL V1–V6).
 
 use std::rc::Rc;
 

@@ -24,11 +24,11 @@ const DISCOVERY_SERIAL: &str = "ASHLAR-DISCOVERY";
 const DISCOVERY_MODEL: &str = "Ashlar discovery";
 
 // Linux truncates the Write Zeroes block count to 16 bits, which is 32 MiB with 512-byte blocks. Such a namespace can
-// be added to any subsystem later (NVME N9).
+// be added to any subsystem later (NVME N2).
 const _: () = assert!(4096_u64 << limits::WZSL == limits::WRITE_ZEROES_BYTES_MAX);
 const _: () = assert!(limits::WRITE_ZEROES_BYTES_MAX <= 65_536 * 512);
 
-/// ANATT: how long a group may stay in Change, in seconds (NVME N11).
+/// ANATT: how long a group may stay in Change, in seconds.
 const ANA_TRANSITION_SECONDS: u8 = 10;
 
 /// SQES and CQES: only 64 and 16 bytes.
@@ -118,7 +118,7 @@ fn identify_discovery(id: &mut IdentifyController) {
     id.dctype = DCTYPE_DIRECT;
 }
 
-/// Returns the NVM command set limits. Dataset Management and Verify report none (NVME N10).
+/// Returns the NVM command set limits. Dataset Management and Verify report none.
 pub(super) fn identify_nvm_controller() -> IdentifyNvmController {
     let mut id = IdentifyNvmController::zeroed();
     id.wzsl = limits::WZSL;

@@ -1,4 +1,4 @@
-//! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10, N28.
+//! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N2, N8.
 
 use ashlar_backend::Provisioning;
 use ashlar_nvme::identify::independent::NSTAT_NRDY;

@@ -1,4 +1,4 @@
-//! The ANA log: one group per namespace (NVMe Base 2.0 §5.16.1.13, NVME N11).
+//! The ANA log: one group per namespace (NVMe Base 2.0 §5.16.1.13).
 
 use std::collections::BTreeMap;
 

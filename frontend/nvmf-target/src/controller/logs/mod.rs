@@ -138,7 +138,7 @@ impl Controller {
     }
 }
 
-/// Returns `len` bytes of `page` at `offset`, zero-filled past its end (NVME N11). An offset equal to the page length
+/// Returns `len` bytes of `page` at `offset`, zero-filled past its end. An offset equal to the page length
 /// is valid; a larger one is Invalid Field (NVMe Base 2.0 §5.16).
 fn read_range(page: &[u8], offset: u64, len: u64) -> Result<Vec<u8>, Status> {
     let offset = usize::try_from(offset).map_err(|_| Status::INVALID_FIELD)?;

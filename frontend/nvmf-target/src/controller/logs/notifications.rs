@@ -1,4 +1,4 @@
-//! The Reservation Notification log (NVME N27).
+//! The Reservation Notification log.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Asynchronous events, Abort (NVME N11).
+//! Asynchronous events, Abort.
 
 use ashlar_nvme::admin::{AbortCommand, RetainEvent, async_event_request};
 use ashlar_nvme::event::AsyncEvent;

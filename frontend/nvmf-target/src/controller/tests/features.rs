@@ -1,4 +1,4 @@
-//! Get and Set Features: values, selectors and errors (NVME N7, N11).
+//! Get and Set Features: values, selectors and errors (NVME N7).
 
 use ashlar_nvme::opcode::AdminOpcode;
 use ashlar_nvme::sgl::SglDescriptor;

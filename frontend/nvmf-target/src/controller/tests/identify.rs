@@ -110,7 +110,7 @@ fn discovery_controller_rejects_other_cns_values() {
 #[test]
 fn write_zeroes_of_any_block_size_fits_sixteen_bits() {
     let id = Fixture::io().identify(Cns::CsiController, 0).data.expect("response has data");
-    // WZSL is 32 MiB: 65536 blocks of 512 bytes (NVME N9). No limit to Dataset Management (NVME N10).
+    // WZSL is 32 MiB: 65536 blocks of 512 bytes (NVME N2). No limit to Dataset Management.
     assert_same(&id, &page(&[(1, "0d")]));
 }
 

@@ -1,4 +1,4 @@
-//! Get Log Page: contents, and any offset and length (NVME N11).
+//! Get Log Page: contents, and any offset and length.
 
 use ashlar_nvme::Wire;
 use ashlar_nvme::admin::{OffsetType, RetainEvent};

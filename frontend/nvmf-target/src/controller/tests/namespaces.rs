@@ -1,4 +1,4 @@
-//! Identify Namespace, byte by byte (NVME N3, N8–N10).
+//! Identify Namespace, byte by byte (NVME N2, N8).
 
 use ashlar_nvme::Wire;
 use ashlar_nvme::identify::IdentifyNamespace;

@@ -1,4 +1,4 @@
-//! Properties and the enable, disable and shutdown transitions (NVME N3, N6).
+//! Properties and the enable, disable and shutdown transitions (NVME N2, N6).
 
 use ashlar_nvme::admin::keep_alive;
 use ashlar_nvme::registers::{CSS_NVM, Cap, Crto};

@@ -1,4 +1,4 @@
-//! Answers "why is this volume slow?" (PROTOCOL Q5, docs/design/qos.md).
+//! Answers "why is this volume slow?" (docs/design/qos.md).
 //!
 //! The node that is asked has the primary and the nodes of all replicas measure at the same time, and combines their
 //! results. It needs no quorum, and nothing is kept between calls.

@@ -1,4 +1,4 @@
-//! Master keys and the keys of volumes (ENCRYPTION E7, E8, E12, E14).
+//! Master keys and the keys of volumes (ENCRYPTION E8, E12, E14).
 
 use std::collections::BTreeMap;
 

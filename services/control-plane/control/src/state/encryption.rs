@@ -19,7 +19,7 @@ pub struct EncryptionSettings {
     pub is_default: bool,
 }
 
-/// The key of an encrypted volume. Each clone and hidden volume has a copy (ENCRYPTION E7).
+/// The key of an encrypted volume. Each clone and hidden volume has a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeEncryption {

@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one
-    /// node lose power together, so none of them is known to have more than another (PROTOCOL R19).
+    /// node lose power together, so none of them is known to have more than another.
     pub(crate) fn may_diverge_on_restart(&self, segment: &Segment) -> bool {
         let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
         let mut pools = in_sync.filter_map(|replica| self.pools.get(&replica.pool));

@@ -64,7 +64,7 @@ pub struct Volume {
     /// Whether hosts must flush. Write-through is permanent, because hosts read the mode once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_cache: WriteCache,
-    /// The key, if the volume is encrypted. That is decided at its creation (ENCRYPTION E7).
+    /// The key, if the volume is encrypted. That is decided at its creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<VolumeEncryption>,
     /// Topology labels of the preferred location for the primary, usually that of the hosts.

@@ -33,7 +33,7 @@ pub(crate) struct TargetInfo {
     pub(crate) header_digest: bool,
     /// Data digests were in use.
     pub(crate) data_digest: bool,
-    /// Submission queue flow control was in use (NVME N1).
+    /// Submission queue flow control was in use.
     pub(crate) sq_flow_control: bool,
     /// The controller reports a volatile write cache, so commits include a Flush.
     pub(crate) volatile_write_cache: bool,

@@ -1,4 +1,4 @@
-//! Offline reads of damaged volumes, snapshots and clones (PROTOCOL S24).
+//! Offline reads of damaged volumes, snapshots and clones.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
