@@ -1,4 +1,4 @@
-//! Stable, machine-readable error reasons, sent in `google.rpc.ErrorInfo` (CONTROL C14).
+//! Stable, machine-readable error reasons, sent in `google.rpc.ErrorInfo`.
 
 use std::collections::HashMap;
 use std::fmt;

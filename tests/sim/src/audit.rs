@@ -110,7 +110,7 @@ async fn check_replica(
         }
     }
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
-    // Thin snapshots are provisioned only after they have grown (C47).
+    // Thin snapshots are provisioned only after they have grown (C33).
     let is_guaranteed = !volume.history.has_thin_snapshots();
     if is_guaranteed && allocated > provisioned {
         return Err(

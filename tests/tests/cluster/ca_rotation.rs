@@ -1,4 +1,4 @@
-//! CA rotation and the lock-out of removed nodes, under verified I/O (CONTROL C26 to C28).
+//! CA rotation and the lock-out of removed nodes, under verified I/O (CONTROL C26, C28).
 
 use std::net::SocketAddr;
 use std::path::Path;

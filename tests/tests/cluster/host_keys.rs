@@ -1,4 +1,4 @@
-//! Host keys from creation to revocation, and the places where they must not appear (CONTROL C24, C25).
+//! Host keys from creation to revocation, and the places where they must not appear (CONTROL C24).
 
 use std::fs;
 use std::net::SocketAddr;

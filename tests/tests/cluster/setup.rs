@@ -1,4 +1,4 @@
-//! Forming a cluster from machines whose configuration has no address (CONTROL C57, C58).
+//! Forming a cluster from machines whose configuration has no address.
 
 use std::net::TcpStream;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Selects a node's addresses from what an administrator names, or from its routes to a cluster (CONTROL C57).
+//! Selects a node's addresses from what an administrator names, or from its routes to a cluster.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};

@@ -1,4 +1,4 @@
-//! Changes the addresses of this node for `cluster init`, `cluster join` and `cluster listen` (CONTROL C57).
+//! Changes the addresses of this node for `cluster init`, `cluster join` and `cluster listen`.
 
 use std::net::{IpAddr, SocketAddr};
 

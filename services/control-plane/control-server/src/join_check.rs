@@ -1,4 +1,4 @@
-//! Checks that a joining node and the running members can connect to each other, before anything changes (CONTROL C58).
+//! Checks that a joining node and the running members can connect to each other, before anything changes.
 //!
 //! The node calls `CheckJoin` on the member in its token, and then on each peer that this member can reach. A member
 //! connects back to the node and returns its own portals, to which the node then connects.

@@ -1,4 +1,4 @@
-//! Raft message transport, with an urgent and a bulk queue per peer (CONTROL C6). Sending never blocks: overflow is
+//! Raft message transport, with an urgent and a bulk queue per peer. Sending never blocks: overflow is
 //! dropped, and Raft retransmits.
 //!
 //! Each stream names its sender's address. That address is the fallback if the registered one is unknown or fails: a

@@ -33,7 +33,7 @@ struct Predecessor<'a> {
     state: State,
     incarnation: u64,
     /// A control directory whose CA keys are taken over. They let clients follow the rotation that comes next
-    /// (CONTROL C27).
+    /// (CONTROL C26).
     directory: Option<&'a Path>,
 }
 

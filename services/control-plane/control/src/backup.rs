@@ -1,7 +1,7 @@
 //! Control plane backup format: the full state as text that can be diffed and searched (CONTROL C13).
 //!
 //! A backup has the certificate of the cluster CA, but not its key. Join tokens and credentials appear only as hashes.
-//! Host keys and the secrets of backup targets are omitted (CONTROL C25).
+//! Host keys and the secrets of backup targets are omitted (CONTROL C24).
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
 //! value.

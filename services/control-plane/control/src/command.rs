@@ -123,7 +123,7 @@ pub struct PathChange {
     pub origin: Option<NodeId>,
 }
 
-/// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item (CONTROL C2).
+/// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -210,7 +210,7 @@ pub enum Command {
         /// The report of the pool's node.
         report: CacheReport,
     },
-    /// Sets how much of a pool can be provisioned (CONTROL C23).
+    /// Sets how much of a pool can be provisioned (CONTROL C11).
     SetOvercommit {
         pool: PoolId,
         /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
@@ -351,7 +351,7 @@ pub enum Command {
         /// Replica placements for the added segments.
         segments: Vec<Vec<Placement>>,
     },
-    /// Changes the trusted CAs or the members' keys (CONTROL C26, C27).
+    /// Changes the trusted CAs or the members' keys (CONTROL C26).
     ChangePki { change: PkiChange },
     /// Creates, changes or deletes a project.
     ChangeProject { name: String, change: ProjectChange },
@@ -692,7 +692,7 @@ impl Command {
     }
 }
 
-/// Maximum number of items in a batched command, which bounds the time needed to apply it (CONTROL C2).
+/// Maximum number of items in a batched command, which bounds the time needed to apply it.
 pub const ITEMS_MAX: usize = 1000;
 
 /// Failure to decode a log entry.

@@ -33,7 +33,7 @@ struct Freed {
     allocated_bytes: u64,
     /// The part of them that volumes with thin snapshots have allocated.
     shared_bytes: u64,
-    /// Guarantees that end, which leaves more for those volumes (CONTROL C47).
+    /// Guarantees that end, which leaves more for those volumes (CONTROL C33).
     guaranteed_bytes: u64,
 }
 

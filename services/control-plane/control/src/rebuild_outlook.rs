@@ -1,5 +1,5 @@
 //! What only the leader knows about future rebuilds. It travels in the leader's node report, so that every member can
-//! show it in its health conditions (CONTROL C11, C15).
+//! show it in its health conditions (CONTROL C11, C16).
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Volatile observations of nodes, which reach every member without entering the Raft log (CONTROL C15).
+//! Volatile observations of nodes, which reach every member without entering the Raft log (CONTROL C16).
 //!
 //! Reports are advisory: they can be late or missing, so no safety rule may depend on one. Unknown fields are ignored
 //! and missing ones take their default, so adding a field needs no feature level.
@@ -129,7 +129,7 @@ impl KeyringReport {
     }
 }
 
-/// The space that a pool's volumes with thin snapshots share (CONTROL C47).
+/// The space that a pool's volumes with thin snapshots share (CONTROL C33).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedSpace {

@@ -1,4 +1,4 @@
-//! Queries about the space that volumes with thin snapshots share (CONTROL C47).
+//! Queries about the space that volumes with thin snapshots share (CONTROL C33).
 
 use crate::ClusterView;
 use crate::apply::SnapshotError;

@@ -1,4 +1,4 @@
-//! Clones and reverts (CONTROL C34, C36, C49).
+//! Clones and reverts (CONTROL C34, C36).
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;

@@ -133,7 +133,7 @@ impl<C: Client> Workflows<'_, C> {
         Ok(CreateSnapshotResponse { snapshots: to_proto(&state, self.0.scope(), &entries), already_existed })
     }
 
-    /// Deletes one volume's snapshot, or a whole group. Refuses those of a standby (BACKUP B6).
+    /// Deletes one volume's snapshot, or a whole group. Refuses those of a standby (BACKUP B16).
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
         let entries = selector.members(&state, self.0.scope())?;

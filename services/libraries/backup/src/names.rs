@@ -138,7 +138,7 @@ impl SeriesName {
     }
 }
 
-/// An object that gives a series a new volume name. The one with the highest revision applies (BACKUP B12).
+/// An object that gives a series a new volume name. The one with the highest revision applies.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NameRecord {
     pub(crate) series: Uuid,

@@ -1,4 +1,4 @@
-//! Reads a chain by merging its backups, so that each block is written once, and in address order (BACKUP B11).
+//! Reads a chain by merging its backups, so that each block is written once, and in address order.
 //!
 //! A merge holds one chunk of each backup in memory. A chain that needs more than is allowed takes several passes.
 

@@ -158,7 +158,7 @@ impl EndpointArgs {
     }
 }
 
-/// Converts a gRPC status to a failure with an exit code and a hint (CONTROL C14).
+/// Converts a gRPC status to a failure with an exit code and a hint.
 pub fn status_to_failure(action: &str, address: &str, status: &Status) -> Failure {
     let exit = match status.code() {
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,

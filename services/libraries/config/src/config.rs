@@ -101,7 +101,7 @@ impl Config {
     }
 
     /// Returns the configuration of a node to which `ashlar cluster init`, `join` or `listen` has assigned `addresses`.
-    /// They precede the default loopback address, which local hosts and clients may be using (CONTROL C57).
+    /// They precede the default loopback address, which local hosts and clients may be using.
     pub fn with_addresses(&self, addresses: &[IpAddr]) -> Config {
         let all = || addresses.iter().copied().chain([portals::DEFAULT_IP]);
         let mut config = self.clone();

@@ -1,5 +1,5 @@
 //! A Raft group under crashes, power failures during writes, partitions, and lost, late, duplicated and corrupt
-//! messages, while a client proposes and reads (CONTROL C3-C9).
+//! messages, while a client proposes and reads (CONTROL C3, C4, C7–C9).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Rebalancing between nodes, and overcommit (CONTROL C22, C23, C33).
+//! Rebalancing between nodes, and overcommit (CONTROL C11, C22, C33).
 
 use std::collections::BTreeSet;
 

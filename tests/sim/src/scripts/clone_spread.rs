@@ -1,4 +1,4 @@
-//! Clones that leave the pools of their source (CONTROL C48, C50).
+//! Clones that leave the pools of their source (CONTROL C48).
 
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::scheduler::pending_segments;

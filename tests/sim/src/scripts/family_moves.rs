@@ -228,7 +228,7 @@ pub(super) async fn family_outgrows_its_drive(h: &Harness) {
     for _ in 0..capacity.div_ceil(h.volume().bytes) {
         h.select(h.clone_snapshot(snapshot, Access::ReadWrite).await);
         let path = h.path(h.primary().await);
-        // Smaller writes would allocate no homes (L14).
+        // Smaller writes would allocate no homes.
         let firsts = (0..h.volume().bytes / EXTENT_BYTES).map(|extent| extent * u64::from(EXTENT_BLOCKS));
         for result in join_all(firsts.map(|first| path.write(first..first + BLOCKS, h.value()))).await {
             h.ensure(result.is_ok(), &format!("a write failed: {result:?}")).await;

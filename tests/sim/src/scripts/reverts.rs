@@ -1,4 +1,4 @@
-//! Reverts (SNAPSHOTS H10, CONTROL C49).
+//! Reverts (SNAPSHOTS H10, CONTROL C36).
 
 use std::time::Duration;
 

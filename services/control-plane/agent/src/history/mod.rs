@@ -1,4 +1,4 @@
-//! The primary's work on the snapshots and ancestors of a volume (SNAPSHOTS A1-A6, CONTROL C49).
+//! The primary's work on the snapshots and ancestors of a volume (SNAPSHOTS A1-A6, CONTROL C36).
 //!
 //! The control plane only records what should happen. For each primary epoch, six activities run concurrently, so that
 //! a long one such as a flatten delays neither a snapshot nor the volume's reconciler:

@@ -1,4 +1,4 @@
-//! Carries out a revert (CONTROL C49).
+//! Carries out a revert (CONTROL C36).
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::CopyStage;

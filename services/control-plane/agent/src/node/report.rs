@@ -1,4 +1,4 @@
-//! Maintains this node's report and submits it to the control plane (CONTROL C15).
+//! Maintains this node's report and submits it to the control plane (CONTROL C16).
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

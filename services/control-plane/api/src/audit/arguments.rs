@@ -1,4 +1,4 @@
-//! The arguments of a call as its audit record shows them: without secrets, and bounded in size (CONTROL C29).
+//! The arguments of a call as its audit record shows them: without secrets, and bounded in size.
 //!
 //! Numbers, flags and enums are never secret, so they are always recorded. Text is recorded only if [`TREATMENTS`]
 //! says so. A new field therefore cannot leak, and a test fails until it is listed.

@@ -1,4 +1,4 @@
-//! The audit log: one record for every management call that a read-only role may not make (CONTROL C29).
+//! The audit log: one record for every management call that a read-only role may not make.
 //!
 //! The middleware wraps all three listeners and takes its decision from the role table, so a new method is audited
 //! without code of its own. It records the request's [`arguments`], and neither responses nor error messages.

@@ -1,4 +1,4 @@
-//! The cluster PKI: a member's keys and certificate, and the authentication of its peers (CONTROL C26 to C28).
+//! The cluster PKI: a member's keys and certificate, and the authentication of its peers (CONTROL C26, C28).
 //!
 //! [`ashlar_control::pki`] decides what to do; this module holds the keys and does it.
 //!

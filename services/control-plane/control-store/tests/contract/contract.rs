@@ -1,4 +1,4 @@
-//! Contract tests for the `Storage` trait, run against both the simulated disk and RocksDB (CONTROL C5).
+//! Contract tests for the `Storage` trait, run against both the simulated disk and RocksDB (CONTROL C8).
 
 use std::collections::BTreeMap;
 

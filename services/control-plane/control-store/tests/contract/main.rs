@@ -1,4 +1,4 @@
-//! Runs the storage contract tests against RocksDB (CONTROL C5).
+//! Runs the storage contract tests against RocksDB (CONTROL C8).
 
 // Shared with the simulated disk.
 mod contract;

@@ -38,7 +38,7 @@ fn mark(state: &mut State, id: VolumeId) {
     }
 }
 
-/// Keeps new clones from inheriting from a copy that may no longer equal its snapshot (CONTROL C50).
+/// Keeps new clones from inheriting from a copy that may no longer equal its snapshot (CONTROL C48).
 fn release_copies(state: &mut State, altered: VolumeId) {
     let copies = state.clones().filter(|(id, copy)| {
         copy.history.snapshot_copy.is_some()

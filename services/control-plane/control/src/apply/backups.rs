@@ -1,4 +1,4 @@
-//! Backup targets and series (BACKUP B2, B4, B6).
+//! Backup targets and series (BACKUP B2, B4, B16).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Commands that consist of several items (CONTROL C2).
+//! Commands that consist of several items.
 
 use super::{Outcome, Rejection};
 use crate::command::ITEMS_MAX;
@@ -13,7 +13,7 @@ pub(super) fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
     }
 }
 
-/// Applies each item of a batch independently (CONTROL C2).
+/// Applies each item of a batch independently.
 pub(super) fn apply_batch<T>(
     items: &[T],
     apply_item: impl FnMut(&T) -> Result<u64, Rejection>,

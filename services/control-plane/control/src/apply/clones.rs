@@ -201,7 +201,7 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Returns a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C50).
+/// Returns a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C48).
 ///
 /// A flatten writes to the oldest layer, so the clone's own snapshot can exist from the start.
 pub(crate) fn draft_copy(

@@ -1,4 +1,4 @@
-//! The lifecycle of host keys, and the copies of their versions in volumes (CONTROL C24, C25).
+//! The lifecycle of host keys, and the copies of their versions in volumes (CONTROL C24).
 
 use std::collections::BTreeMap;
 

@@ -126,7 +126,7 @@ pub(super) fn report_cache(state: &mut State, id: PoolId, report: &CacheReport) 
     Ok(())
 }
 
-/// Sets a pool's provisioning limit. It cannot be lowered below what is provisioned (CONTROL C23).
+/// Sets a pool's provisioning limit. It cannot be lowered below what is provisioned (CONTROL C11).
 pub(super) fn set_overcommit(state: &mut State, id: PoolId, percent: u32) -> Result<(), Rejection> {
     if !(100..=OVERCOMMIT_PERCENT_MAX).contains(&percent) {
         return Err(Rejection::Invalid(format!(

@@ -1,4 +1,4 @@
-//! Commands for the cluster's CAs and the members' keys (CONTROL C26, C27).
+//! Commands for the cluster's CAs and the members' keys (CONTROL C26).
 
 use super::Rejection;
 use crate::ids::DiskId;

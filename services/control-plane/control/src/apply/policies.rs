@@ -20,7 +20,7 @@ pub(super) const NAME_MAX: usize = 32;
 /// Maximum number of policies of the whole cluster. Each change of a volume is compared with all of them.
 const POLICIES_MAX: usize = 64;
 
-/// Maximum number of policies of one project. They do not count against those of the cluster (BACKUP B23).
+/// Maximum number of policies of one project. They do not count against those of the cluster (BACKUP B21).
 const PROJECT_POLICIES_MAX: usize = 16;
 
 /// Maximum number of volumes that a policy names. The record of each has the whole list.

@@ -1,4 +1,4 @@
-//! Reverts that copy the changed blocks back into a volume's head (CONTROL C49).
+//! Reverts that copy the changed blocks back into a volume's head (CONTROL C36).
 
 use ashlar_io::Bug;
 

@@ -120,7 +120,7 @@ pub enum SnapshotChange {
         #[serde(default, skip_serializing_if = "crate::state::is_default")]
         write_cache: WriteCache,
     },
-    /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C50).
+    /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C48).
     CreateCopy {
         /// The source, and the replicas in its pools.
         layout: CloneLayout,

@@ -1,4 +1,4 @@
-//! Conditions of the cluster CA (CONTROL C27).
+//! Conditions of the cluster CA (CONTROL C26).
 
 use super::{Condition, Kind, Object};
 use crate::pki::{PkiView, describe};

@@ -1,4 +1,4 @@
-//! Warnings that snapshots or clones are about to be refused, or to make writes fail (CONTROL C33, C47).
+//! Warnings that snapshots or clones are about to be refused, or to make writes fail (CONTROL C33).
 
 use std::collections::BTreeMap;
 

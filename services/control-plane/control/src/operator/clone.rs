@@ -1,4 +1,4 @@
-//! Plans clones and copies of snapshots (CONTROL C34, C50).
+//! Plans clones and copies of snapshots (CONTROL C34, C48).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,7 +140,7 @@ fn plan_placement(
 }
 
 /// Returns the volumes from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
-/// pools come first (CONTROL C50).
+/// pools come first (CONTROL C48).
 fn parents(view: ClusterView<'_>, source: SnapshotRef, original: &Volume) -> Vec<Option<VolumeId>> {
     let state = view.state;
     let copies = state.copies_of(source).filter(|(_, copy)| {

@@ -1,4 +1,4 @@
-//! Decisions of the cluster PKI: who holds the CA key, and when a CA is added and retired (CONTROL C26, C27).
+//! Decisions of the cluster PKI: who holds the CA key, and when a CA is added and retired (CONTROL C26).
 //!
 //! Private keys never enter the replicated state, so this work cannot be left to the leader alone. Every member runs
 //! [`PkiView::due_steps`] on its own copy of the state and on what it has stored, and carries out the result. All

@@ -55,11 +55,11 @@ pub enum Body {
         /// The state checksum at that position.
         checksum: u64,
     },
-    /// A JSON-encoded update of the sender's node report, or a request for a full one (CONTROL C15).
+    /// A JSON-encoded update of the sender's node report, or a request for a full one (CONTROL C16).
     Report(Vec<u8>),
 }
 
-/// Message priority. Each peer has one queue per priority to avoid head-of-line blocking (CONTROL C6).
+/// Message priority. Each peer has one queue per priority to avoid head-of-line blocking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
     /// Votes, heartbeats and reads: small messages whose delay can trigger an election.

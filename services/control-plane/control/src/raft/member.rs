@@ -245,7 +245,7 @@ impl<S: Storage> Member<S> {
         self.pin_timeout();
     }
 
-    /// Replaces the election timeout, which raft-rs draws from a global RNG, with a deterministic one (CONTROL C5).
+    /// Replaces the election timeout, which raft-rs draws from a global RNG, with a deterministic one (CONTROL C8).
     pub(super) fn pin_timeout(&mut self) {
         let timeout = self.settings.election_timeout(self.identity.id, self.node.raft.term);
         self.node.raft.set_randomized_election_timeout(timeout);

@@ -1,4 +1,4 @@
-//! A sans-I/O Raft member built on raft-rs. It uses no clock, thread, file or socket (CONTROL C5).
+//! A sans-I/O Raft member built on raft-rs. It uses no clock, thread, file or socket (CONTROL C8).
 //!
 //! A single driver owns each [`Member`]. It feeds in ticks ([`Member::tick`]), peer messages ([`Member::receive`]) and
 //! requests ([`Member::propose`], [`Member::read`], [`Member::change_members`]). It then calls [`Member::process`],

@@ -117,7 +117,7 @@ impl PendingRequests {
     }
 
     /// Returns the ReadIndex contexts to send. Unanswered requests may have been dropped and are retried with a new
-    /// context (CONTROL C6): after `retry_ticks`, or as soon as the leader of a new `serving_term` can answer.
+    /// context: after `retry_ticks`, or as soon as the leader of a new `serving_term` can answer.
     pub(super) fn due_read_contexts(&mut self, retry_ticks: u32, serving_term: Option<u64>) -> Vec<u64> {
         let mut due = Vec::new();
         for reads in &mut self.reads {

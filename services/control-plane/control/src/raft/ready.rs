@@ -238,7 +238,7 @@ impl<S: Storage> Member<S> {
     }
 
     /// Compacts the older half of an oversized log. Entries after an in-flight snapshot are retained, up to twice the
-    /// size limit (CONTROL C6).
+    /// size limit.
     fn compact(&mut self) -> Result<(), FatalError> {
         let log = self.node.store();
         let max = self.settings.log_bytes_max;
@@ -264,7 +264,7 @@ impl<S: Storage> Member<S> {
         Ok(self.storage.write_log(&write)?)
     }
 
-    /// Builds a ReadIndex context that is unique across members and restarts (CONTROL C6).
+    /// Builds a ReadIndex context that is unique across members and restarts.
     fn read_context(&self, context: u64) -> Vec<u8> {
         [self.identity.id.0, self.starts, context].iter().flat_map(|field| field.to_be_bytes()).collect()
     }

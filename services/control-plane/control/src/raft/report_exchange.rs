@@ -1,4 +1,4 @@
-//! Delivers each node's report to all members (CONTROL C15).
+//! Delivers each node's report to all members (CONTROL C16).
 //!
 //! An update carries the node's summary and the volumes that changed since the previous update. A receiver that has
 //! missed a change requests a full update, and its copy ages faster until that arrives. Updates are sent only when the

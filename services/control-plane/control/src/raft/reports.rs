@@ -1,4 +1,4 @@
-//! Sends and receives node reports (CONTROL C15).
+//! Sends and receives node reports (CONTROL C16).
 
 use super::envelope::{Body, Priority};
 use super::member::Member;

@@ -34,7 +34,7 @@ pub struct Settings {
     pub heartbeat_ticks: usize,
     /// Minimum election timeout in ticks. The actual timeout is less than twice this value.
     pub election_ticks: usize,
-    /// Seed for election timeouts (CONTROL C5).
+    /// Seed for election timeouts (CONTROL C8).
     pub seed: u64,
     /// Log size in bytes above which the older half is compacted.
     pub log_bytes_max: u64,
@@ -78,7 +78,7 @@ const APPLY_BYTES: u64 = 4 << 20;
 const INFLIGHT_MAX: usize = 64;
 
 impl Settings {
-    /// Builds the raft-rs configuration (CONTROL C6).
+    /// Builds the raft-rs configuration.
     pub(super) fn raft_config(&self, id: MemberId, applied: u64) -> Config {
         Config {
             id: id.0,
@@ -96,7 +96,7 @@ impl Settings {
         }
     }
 
-    /// Returns a deterministic election timeout in ticks, derived from the seed, member and term (CONTROL C5).
+    /// Returns a deterministic election timeout in ticks, derived from the seed, member and term (CONTROL C8).
     pub(super) fn election_timeout(&self, id: MemberId, term: u64) -> usize {
         let mixed = mix(mix(mix(self.seed) ^ id.0) ^ term);
         let spread = self.election_ticks.max(1) as u64;

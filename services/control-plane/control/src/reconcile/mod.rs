@@ -1,4 +1,4 @@
-//! The leader's reconcilers, which move the cluster toward its desired state (CONTROL C2, C5).
+//! The leader's reconcilers, which move the cluster toward its desired state (CONTROL C8).
 //!
 //! Every reconciler has the same shape. It observes a [`crate::ClusterView`], plans commands without side effects, and
 //! leaves it to a `Runner` to propose them, back off and report failures. Commands are compare-and-set, so a plan made

@@ -1,4 +1,4 @@
-//! The replica reconciler (design §7, CONTROL C2, C11).
+//! The replica reconciler (design §7, CONTROL C11).
 //!
 //! It replaces lost and evicted replicas and applies replica count changes. The volume's primary copies the data. A
 //! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed

@@ -1,4 +1,4 @@
-//! Copies snapshots that have many clones to further pools (CONTROL C50).
+//! Copies snapshots that have many clones to further pools (CONTROL C48).
 //!
 //! A clone must be in the pools of its parent, so the clones of one image would fill two pools and leave the others
 //! empty. Flattening them would give each its own copy of the image. Instead, many share one:

@@ -1,5 +1,5 @@
-//! Aborts snapshots that stay pending, deletes abandoned ones, and starts flattens and copies (CONTROL C32, C35, C48,
-//! C50). Also releases those of backups when a pool runs short (BACKUP B16).
+//! Aborts snapshots that stay pending, deletes abandoned ones, and starts flattens and copies (CONTROL C32, C35, C48).
+//! Also releases those of backups when a pool runs short (BACKUP B16).
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ impl Snapshots {
     }
 }
 
-/// Returns the snapshots of backups and standbys that nothing needs (BACKUP B6).
+/// Returns the snapshots of backups and standbys that nothing needs (BACKUP B16).
 fn unused_backup_snapshots(state: &State) -> impl Iterator<Item = SnapshotRef> {
     state
         .find_snapshots(SnapshotKey::Backup)

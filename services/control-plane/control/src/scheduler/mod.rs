@@ -24,7 +24,7 @@ pub use crate::state::FailureDomain;
 const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
 
 impl ClusterView<'_> {
-    /// Returns how many more bytes the scheduler provisions in a pool (CONTROL C23).
+    /// Returns how many more bytes the scheduler provisions in a pool (CONTROL C11).
     pub fn available_bytes(&self, id: PoolId) -> u64 {
         match self.state.pools.get(&id) {
             Some(pool) if pool.overcommit_percent.is_some() && self.usage_headroom(id) > 0 => {

@@ -1,4 +1,4 @@
-//! Registered hosts, their keys, and what volumes require of them (CONTROL C24, C25).
+//! Registered hosts, their keys, and what volumes require of them (CONTROL C24).
 
 use std::collections::BTreeMap;
 

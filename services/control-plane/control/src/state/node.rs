@@ -105,7 +105,7 @@ pub struct Pool {
     pub class: String,
     /// Bytes that can be written, as reported by the node (CONTROL C11).
     pub capacity_bytes: u64,
-    /// The provisioning limit as a percentage of the capacity, or `None` without overcommit (CONTROL C23).
+    /// The provisioning limit as a percentage of the capacity, or `None` without overcommit (CONTROL C11).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overcommit_percent: Option<u32>,
     /// The devices have a volatile write cache and may lose unflushed writes on power loss.

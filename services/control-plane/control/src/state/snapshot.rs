@@ -97,7 +97,7 @@ pub struct History {
     pub provisioning: Option<Provisioning>,
 }
 
-/// A hidden volume whose only snapshot, in layer 0, has the contents of its origin (CONTROL C50).
+/// A hidden volume whose only snapshot, in layer 0, has the contents of its origin (CONTROL C48).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotCopy {
@@ -188,7 +188,7 @@ pub struct Cut {
     pub is_recorded: bool,
 }
 
-/// The progress of a flatten or a revert (CONTROL C36, C49).
+/// The progress of a flatten or a revert (CONTROL C36).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyStage {
@@ -199,7 +199,7 @@ pub enum CopyStage {
     Copied,
 }
 
-/// A revert that copies the changed blocks back into the head (CONTROL C49).
+/// A revert that copies the changed blocks back into the head (CONTROL C36).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Revert {
@@ -281,7 +281,7 @@ impl History {
         self.is_thin() && self.head > Layer(0)
     }
 
-    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C47).
+    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C33).
     pub fn has_thin_snapshots(&self) -> bool {
         self.is_thin() && !self.snapshots.is_empty()
     }

@@ -88,7 +88,7 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoking_hosts: BTreeSet<String>,
     /// The entries of `hosts` that have keys; empty if any host may connect. A key change thus changes the volume, and
-    /// a restored control plane learns which hosts must not connect without a key (CONTROL C25).
+    /// a restored control plane learns which hosts must not connect without a key (CONTROL C24).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keyed_hosts: BTreeMap<String, KeyVersion>,
     /// From where entries of `hosts` may connect. The others may use any address (CONTROL C71).

@@ -190,7 +190,7 @@ pub struct Chain {
     pub stored_bytes: u64,
     /// What a restore costs: the size of the data before compression, plus an allowance for each backup.
     pub cost_bytes: u64,
-    /// The volume's data at the last measurement (BACKUP B3).
+    /// The volume's data at the last measurement.
     pub live_bytes: u64,
 }
 
@@ -370,7 +370,7 @@ impl Backups {
         self.series.range(first..).take_while(move |(key, _)| key.volume == volume)
     }
 
-    /// Gives the series of a volume its new name, and makes their next collection publish it (BACKUP B12).
+    /// Gives the series of a volume its new name, and makes their next collection publish it.
     pub(crate) fn rename(&mut self, volume: VolumeId, name: &str) {
         let outdated = self.series_of(volume).filter(|(_, series)| series.display_name() != name);
         for key in Vec::from_iter(outdated.map(|(key, _)| key.clone())) {

@@ -56,7 +56,7 @@ fn check_unused(state: &State, series: Uuid) -> Result<(), Status> {
 }
 
 impl<C: DataClient> Workflows<'_, C> {
-    /// Takes a snapshot that is deleted once no backup or standby needs it (BACKUP B6).
+    /// Takes a snapshot that is deleted once no backup or standby needs it (BACKUP B16).
     pub(super) async fn take_backup_snapshot(
         &self,
         target: &str,

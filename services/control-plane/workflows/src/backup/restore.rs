@@ -1,4 +1,4 @@
-//! The job that populates a volume from a backup, and keeps a standby up to date (BACKUP B8, B9, B11).
+//! The job that populates a volume from a backup, and keeps a standby up to date (BACKUP B8, B9).
 //!
 //! Passes are applied from the oldest, so later writes replace earlier ones. All writes of a job belong to one primary
 //! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then continues at the last

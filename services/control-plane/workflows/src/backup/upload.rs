@@ -1,4 +1,4 @@
-//! The job that stores a pending backup (BACKUP B1–B3).
+//! The job that stores a pending backup (BACKUP B2).
 //!
 //! An attempt reads the changed ranges in address order, and uploads them as chunks. After each run of them, it stores
 //! an index and commits the offset that it has reached. Any error ends the attempt; the next one continues from there.

@@ -1,4 +1,4 @@
-//! Stores the addresses that `ashlar cluster init`, `join` or `listen` has assigned to the node (CONTROL C57).
+//! Stores the addresses that `ashlar cluster init`, `join` or `listen` has assigned to the node.
 //!
 //! The file has one IP address per line. It is outside the control directory, so it outlasts a change of cluster.
 

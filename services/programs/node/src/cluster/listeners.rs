@@ -1,4 +1,4 @@
-//! Owns the node's cluster sockets and portals, and moves them to other addresses at runtime (CONTROL C57).
+//! Owns the node's cluster sockets and portals, and moves them to other addresses at runtime.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -42,7 +42,7 @@ impl<W: World> Lane<W> {
         self.0.metadata.index.allow_layers(superblock)
     }
 
-    /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes (SNAPSHOTS L14).
+    /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes.
     /// This affects only placement. It moves with the shard, but is not persisted.
     pub fn set_lineage(&self, shard: ShardSlot, lineage: Lineage) {
         self.0.layers.set_lineage(shard, lineage);

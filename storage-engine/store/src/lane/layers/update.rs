@@ -274,7 +274,7 @@ impl<W: World> Layers<W> {
         if delta.is_base() { self.tables.borrow().find(change.extent) } else { None }
     }
 
-    /// Returns whether the blocks of a write that have no cell in `delta` go to the home (SNAPSHOTS L1, L14).
+    /// Returns whether the blocks of a write that have no cell in `delta` go to the home (SNAPSHOTS L1).
     fn uses_home(&self, change: Change, delta: Delta, blocks: Blocks) -> bool {
         let starts_stream = || {
             blocks.first() == 0

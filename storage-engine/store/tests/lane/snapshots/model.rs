@@ -311,7 +311,7 @@ impl Model {
             if !volume.ancestors.is_empty()
                 && let Some(oldest) = views.values().next()
             {
-                // A clone keeps the blocks of sparse extents in cells (L14).
+                // A clone keeps the blocks of sparse extents in cells.
                 let sparse =
                     (0..EXTENTS).filter(|index| lane.extents(slot).iter().all(|home| home.index.0 != *index));
                 let positions = sparse.flat_map(|index| self.positions(index, Blocks::ALL));

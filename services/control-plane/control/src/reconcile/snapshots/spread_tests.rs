@@ -1,4 +1,4 @@
-//! Tests of clones that leave the pools of their source (CONTROL C48, C50).
+//! Tests of clones that leave the pools of their source (CONTROL C48).
 
 use std::collections::BTreeSet;
 

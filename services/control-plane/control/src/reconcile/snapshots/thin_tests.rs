@@ -1,4 +1,4 @@
-//! Tests of thin snapshots, automatic flattening and reverts (CONTROL C47–C49).
+//! Tests of thin snapshots, automatic flattening and reverts (CONTROL C33, C36, C48).
 
 use super::model::{HELD_BYTES, Model};
 use crate::apply::SnapshotError;

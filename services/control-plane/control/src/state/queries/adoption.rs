@@ -20,7 +20,7 @@ impl State {
         change: ClusterChange,
     ) {
         let as_of = Revision { incarnation, revision: self.revision };
-        // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C27).
+        // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C26).
         self.member_keys.retain(|disk, _| self.members.values().all(|member| member.disk != *disk));
         self.members.retain(|_, _| false);
         self.backups.disown(member.disk.0);

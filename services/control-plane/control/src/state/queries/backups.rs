@@ -12,7 +12,7 @@ const PROJECT_BACKUPS_MAX: usize = 100_000;
 
 impl State {
     /// Checks that a project may add backups by itself. They outlive their volumes, so no other limit bounds them. This
-    /// counts them all, and is therefore left to proposers (BACKUP B23).
+    /// counts them all, and is therefore left to proposers (BACKUP B21).
     ///
     /// # Errors
     /// Fails if the project has too many.

@@ -53,7 +53,7 @@ impl State {
             && self.cloned_layers(id).is_empty()
     }
 
-    /// Returns the copies of a snapshot, including those that are not ready (CONTROL C50).
+    /// Returns the copies of a snapshot, including those that are not ready (CONTROL C48).
     pub(crate) fn copies_of(&self, source: SnapshotRef) -> impl Iterator<Item = (VolumeId, &Volume)> {
         let key = VolumeKey::Snapshot(SnapshotKey::Id(source.snapshot));
         self.volumes_with([key]).filter(move |(_, item)| {

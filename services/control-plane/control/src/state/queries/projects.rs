@@ -23,7 +23,7 @@ impl Volume {
 
     /// Returns what the volume adds to the usage of its project.
     pub(crate) fn usage(&self) -> ProjectUsage {
-        // The cluster decides whether to copy a snapshot, as it does whether to move a replica (CONTROL C50).
+        // The cluster decides whether to copy a snapshot, as it does whether to move a replica (CONTROL C48).
         if self.history.snapshot_copy.is_some() {
             return ProjectUsage::default();
         }
