@@ -86,6 +86,7 @@ struct Latencies {
     one_node: f64,
     round_trip: f64,
     two_nodes: f64,
+    three_nodes: f64,
 }
 
 /// Starts a one-node cluster with two local replicas.
@@ -149,6 +150,7 @@ pub(crate) fn run(settings: Settings) {
             one_node: local.write(settings, 4, 1).median_us,
             round_trip: round_trip(),
             two_nodes: two.write(settings, 4, 1).median_us,
+            three_nodes: three.write(settings, 4, 1).median_us,
         });
         depth_128.push((two.write(settings, 4, 128).iops, three.write(settings, 4, 128).iops));
         encryption_ratios.push(ENCRYPTED.map(|(kib, depth)| {
@@ -162,6 +164,7 @@ pub(crate) fn run(settings: Settings) {
     println!("| two replicas on one node | {:.0} µs |", median_of(|round| round.one_node));
     println!("| loopback round trip | {:.0} µs |", median_of(|round| round.round_trip));
     println!("| two replicas on two nodes | {:.0} µs |", median_of(|round| round.two_nodes));
+    println!("| three replicas on three nodes | {:.0} µs |", median_of(|round| round.three_nodes));
     println!(
         "| two nodes / (one node + round trip) | {:.2} |\n",
         median_of(|round| round.two_nodes / (round.one_node + round.round_trip))
