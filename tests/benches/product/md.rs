@@ -10,6 +10,7 @@ use ashlar_tests::guest::{Guest, GuestError, Kernel, Report};
 use ashlar_tests::testbed::Build;
 
 use crate::Settings;
+use crate::plot::{BarChart, BarGroup};
 use crate::report::{Goal, row};
 
 /// A run takes a few minutes; a busy machine may need many times that.
@@ -76,7 +77,24 @@ fn thousand_instructions_per_request(report: &Report, stack: &str, workload: &Wo
     INSTRUCTIONS_PER_SECOND / iops / 1e3
 }
 
+fn plot(report: &Report, version: &str) {
+    let group = |workload: &Workload| BarGroup {
+        name: workload.description,
+        values: ["ashlar", "md-bitmap", "md-integrity"]
+            .map(|stack| thousand_instructions_per_request(report, stack, workload)),
+    };
+    let chart = BarChart {
+        title: format!("Thousand instructions per request on Linux {version} (lower is better)"),
+        contenders: ["Ashlar", "md raid1", "md raid1 with dm-integrity"],
+        reference: 1,
+        groups: WORKLOADS.iter().map(group).collect(),
+    };
+    // Standard output has only the table.
+    eprintln!("Plot: {}", chart.save("md").display());
+}
+
 pub(crate) fn run(settings: &Settings) {
+    let newest = Kernel::ALL.into_iter().rfind(|kernel| settings.kernels.contains(kernel));
     for kernel in &settings.kernels {
         let report = run_guest(*kernel).expect("run the guest");
         let version = report.release.split('.').take(2).collect::<Vec<_>>().join(".");
@@ -90,6 +108,9 @@ pub(crate) fn run(settings: &Settings) {
             };
             compare("md-bitmap", "md with bitmap", workload.bitmap_goal);
             compare("md-integrity", "md with dm-integrity", workload.integrity_goal);
+        }
+        if newest == Some(*kernel) {
+            plot(&report, &version);
         }
     }
 }
