@@ -116,8 +116,9 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let Some(mut record) = self.store.load(volume)?.filter(|record| self.store.is_expired(record)) else {
             return Ok(());
         };
-        self.release_recorded(&record.api, &record).await?;
+        // The host comes first, because it refuses a device that is in use. The cluster would fail that device's I/O.
         self.disconnect(&mut record, Unreachable::Refuse).await?;
+        self.release_recorded(&record.api, &record).await?;
         self.store.remove(volume)?;
         self.store.remove_unused_credentials()
     }

@@ -263,6 +263,22 @@ async fn attachment_until_reboot_is_given_up_after_a_reboot_or_a_revocation() {
 }
 
 #[tokio::test]
+async fn expired_attachment_keeps_its_access_while_the_device_is_in_use() {
+    let mut fixture = Fixture::new();
+    fixture.request.lifetime = Lifetime::UntilReboot;
+    fixture.attach().await.expect("attach volume");
+    fixture.fake.state().users.push("held by dm-0".to_owned());
+    fixture.attacher.store.mark_expired(ID).expect("expire attachment");
+    assert!(fixture.reconcile().await.contains("in use"));
+    assert_eq!(fixture.connected().len(), 2);
+    assert_eq!(fixture.fake.state().volume.host_nqns.len(), 1);
+
+    fixture.fake.state().users.clear();
+    assert_eq!(fixture.reconcile().await, "");
+    assert!(fixture.connected().is_empty() && fixture.fake.state().volume.host_nqns.is_empty());
+}
+
+#[tokio::test]
 async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_mount() {
     let fixture = Fixture::attached().await;
     assert!(fixture.text("etc/systemd").contains(&format!("What=/dev/disk/by-id/nvme-uuid.{ID}\n")));
