@@ -127,16 +127,6 @@ impl<H: Host, C: Cluster> Node for LinuxNode<'_, H, C> {
         if record.volume.to_string() != volume.uid || record.device() != link {
             return Err(Status::aborted(format!("{link} belongs to another volume; try again")));
         }
-        // udev reports success even if it has missed a new rule, and the guest would start on whatever is at this path.
-        let disk = self.attacher.disk(record.volume)?;
-        let target = fs::canonicalize(&link);
-        let is_linked =
-            matches!((disk, target), (Some(disk), Ok(target)) if target == Path::new(&disk.path()));
-        if !is_linked {
-            return Err(Status::unavailable(format!(
-                "{link} does not lead to the volume's device; check `journalctl -u systemd-udevd`, and try again"
-            )));
-        }
         Ok(())
     }
 

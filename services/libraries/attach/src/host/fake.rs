@@ -40,6 +40,8 @@ pub struct FakeState {
     pub users: Vec<String>,
     /// The disk is mounted in another mount namespace.
     pub is_mounted_elsewhere: bool,
+    /// udev has not made the volume's link lead to the disk.
+    pub is_link_stale: bool,
     /// All of the volume's addresses are unreachable.
     pub is_unreachable: bool,
     /// Native NVMe multipath is disabled.
@@ -117,6 +119,7 @@ impl FakeHost {
             overlay: None,
             users: Vec::new(),
             is_mounted_elsewhere: false,
+            is_link_stale: false,
             is_unreachable: false,
             multipath_disabled: false,
             missing_option: None,
@@ -275,6 +278,10 @@ impl Host for FakeHost {
 
     fn has_disk(&self, number: &str) -> bool {
         number == self.current_disk().number && !self.state().controllers.is_empty()
+    }
+
+    fn is_link_to(&self, _: &Path, _: &Disk) -> bool {
+        !self.state().is_link_stale
     }
 
     fn users(&self, _: &Disk) -> io::Result<Vec<String>> {

@@ -300,6 +300,10 @@ impl Host for Linux {
         directory.exists() && below.iter().all(|link| link.exists())
     }
 
+    fn is_link_to(&self, link: &Path, disk: &Disk) -> bool {
+        fs::canonicalize(link).is_ok_and(|target| target == Path::new(&disk.path()))
+    }
+
     fn users(&self, disk: &Disk) -> io::Result<Vec<String>> {
         users::find(Path::new("/"), disk, &self.mounts()?)
     }

@@ -58,6 +58,9 @@ pub trait Host: Debug + Send + Sync + 'static {
     /// Returns whether a block device with this `MAJOR:MINOR` number exists. A stale mount can outlive its device.
     fn has_disk(&self, number: &str) -> bool;
 
+    /// Returns whether a symbolic link leads to the device node of a disk.
+    fn is_link_to(&self, link: &Path, disk: &Disk) -> bool;
+
     /// Describes what uses a disk or its partitions, other than mounts of the whole disk: "held by dm-3".
     fn users(&self, disk: &Disk) -> io::Result<Vec<String>>;
 

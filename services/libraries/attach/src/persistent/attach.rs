@@ -331,7 +331,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         self.install_service(&request.program).await?;
         let mut warnings = self.connect_every_path(&record).await?;
         let disk = paths::connect_volume(&self.host, &record.connect_params(), &record.addresses).await?;
-        self.wait_for_links(&disk).await?;
+        self.wait_for_links(&record, &disk).await?;
         if !self.has_systemd() {
             warnings
                 .push("systemd is not running, so nothing follows new paths or mounts at boot".to_owned());

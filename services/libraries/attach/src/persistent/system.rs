@@ -195,8 +195,16 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     }
 
     /// Waits until udev has created the links of a disk and told systemd about it.
-    pub(super) async fn wait_for_links(&self, disk: &Disk) -> Result<(), Status> {
-        run(&self.host, "udevadm", &["trigger", "--settle", &disk.path()], REQUEST_TIMEOUT).await
+    pub(super) async fn wait_for_links(&self, record: &Record, disk: &Disk) -> Result<(), Status> {
+        run(&self.host, "udevadm", &["trigger", "--settle", &disk.path()], REQUEST_TIMEOUT).await?;
+        // udev reports success even if it has missed a new rule, and the caller would use whatever is at this path.
+        let link = record.device();
+        if !self.host.is_link_to(Path::new(&link), disk) {
+            return Err(Status::unavailable(format!(
+                "{link} does not lead to the volume's device; check `journalctl -u systemd-udevd`"
+            )));
+        }
+        Ok(())
     }
 
     /// Writes a unit, and makes systemd start it together with `wanted_by`.

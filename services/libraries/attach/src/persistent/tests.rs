@@ -294,6 +294,16 @@ async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_moun
 }
 
 #[tokio::test]
+async fn attach_fails_until_the_link_leads_to_the_device() {
+    let fixture = Fixture::new();
+    fixture.fake.state().is_link_stale = true;
+    let refusal = fixture.attach().await.expect_err("stale link");
+    assert!(refusal.message().contains("/dev/ashlar/db does not lead to"), "{refusal}");
+    fixture.fake.state().is_link_stale = false;
+    fixture.attach().await.expect("repeat attach");
+}
+
+#[tokio::test]
 async fn only_a_blank_volume_is_formatted_and_only_on_request() {
     let mut fixture = Fixture::new();
     fixture.request.mkfs = Mkfs::Never;
