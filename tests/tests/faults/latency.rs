@@ -77,10 +77,12 @@ fn check_rate_limit(cluster: &Cluster) {
     cluster.run(&words("volume set db --iops-limit 100"));
     let load = start_writes(cluster, "db", "--depth 32");
     let report = assert_bottleneck(cluster, "LIMIT", "I/O limit");
-    let top = json(&mut cluster.command(&words("top --once --interval 2s -o json")));
-    for latency_ns in [&report["writes"]["total_ns"], &top["volumes"][0]["mean_write_ns"]] {
-        assert!(latency_ns.as_f64().is_some_and(|ns| (270e6..400e6).contains(&ns)), "{report:#} {top:#}");
-    }
+    let is_expected = |latency_ns: Option<f64>| latency_ns.is_some_and(|ns| (270e6..400e6).contains(&ns));
+    assert!(is_expected(report["writes"]["total_ns"].as_f64()), "{report:#}");
+    wait_until("top includes the wait for the limit", || {
+        let top = json(&mut cluster.command(&words("top --once -o json")));
+        is_expected(top["volumes"][0]["mean_write_ns"].as_f64())
+    });
     let details = cluster.run(&words("volume show db"));
     assert!(details.contains("latency     write "), "{details}");
     let viewer = cluster.nodes[0].directory().join("viewer").display().to_string();

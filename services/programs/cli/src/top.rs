@@ -1,18 +1,22 @@
 //! `ashlar top`: live I/O statistics for volumes or nodes, sorted by IOPS.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{format_bytes, format_ns, format_rate, parse_duration};
-use ashlar_proto::v1::{Volume, VolumeLoad};
+use ashlar_proto::credential::Channel;
+use ashlar_proto::v1::statistics_service_client::StatisticsServiceClient;
+use ashlar_proto::v1::{
+    GetIoStatisticsRequest, GetIoStatisticsResponse, IoRates, ListNodeLoadsRequest, ListNodeLoadsResponse,
+    Volume,
+};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
+use tonic::Status;
 
 use crate::watch::WatchArgs;
 
@@ -34,7 +38,7 @@ pub(crate) struct TopArgs {
     /// Maximum number of rows
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 20)]
     count: usize,
-    /// Sampling and refresh interval
+    /// Refresh interval. The rates are those of the last 2 s
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     interval: Duration,
     /// Print one sample and exit
@@ -44,57 +48,49 @@ pub(crate) struct TopArgs {
     node: ApiArgs,
 }
 
-/// I/O rates and mean latencies over one interval.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Serialize)]
 struct Row {
     name: String,
     /// The volume's primary. `None` in node rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
-    reads_per_second: f64,
-    writes_per_second: f64,
-    read_bytes_per_second: f64,
-    written_bytes_per_second: f64,
-    mean_read_ns: f64,
-    mean_write_ns: f64,
+    /// `None` if the load was not measured.
+    #[serde(flatten)]
+    load: Option<Load>,
 }
 
-/// Volume counters at one point in time.
-pub(crate) struct Sample {
-    pub(crate) at: Instant,
-    pub(crate) volumes: Vec<Volume>,
+/// I/O rates, and mean latencies that are 0 without any I/O.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) struct Load {
+    pub(crate) reads_per_second: f64,
+    pub(crate) writes_per_second: f64,
+    pub(crate) read_bytes_per_second: f64,
+    pub(crate) written_bytes_per_second: f64,
+    pub(crate) mean_read_ns: f64,
+    pub(crate) mean_write_ns: f64,
 }
 
-/// The I/O of all volumes over one interval.
-#[derive(Debug, Serialize)]
-pub(crate) struct IoRates {
-    pub(crate) read: Rate,
-    pub(crate) write: Rate,
-    /// Number of volumes that are left out, because they are new, or their primary has changed or did not respond.
-    pub(crate) unmeasured_volumes: usize,
-}
-
-/// The reads or the writes of one interval.
-#[derive(Debug, Serialize)]
-pub(crate) struct Rate {
-    pub(crate) ops_per_second: f64,
-    pub(crate) bytes_per_second: f64,
-    /// Mean latency, or 0 without any I/O.
-    pub(crate) mean_ns: f64,
+impl From<IoRates> for Load {
+    fn from(rates: IoRates) -> Self {
+        Self {
+            reads_per_second: rates.read_iops,
+            writes_per_second: rates.write_iops,
+            read_bytes_per_second: rates.read_bytes_per_second,
+            written_bytes_per_second: rates.write_bytes_per_second,
+            mean_read_ns: rates.read_latency_seconds.unwrap_or(0.0) * 1e9,
+            mean_write_ns: rates.write_latency_seconds.unwrap_or(0.0) * 1e9,
+        }
+    }
 }
 
 /// Runs `ashlar top` until interrupted or stdout is closed, unless `--once` is set.
 pub(crate) fn run(args: &TopArgs, format: Format) -> Outcome {
-    let action = "getting I/O statistics";
-    let sample = || Ok(Sample { volumes: args.node.call(action, named_volumes)?, at: Instant::now() });
-    let last = RefCell::new(sample()?);
-    std::thread::sleep(args.interval);
     let watch = if args.once { WatchArgs::default() } else { WatchArgs::every(args.interval) };
     watch.show(|| {
-        let now = sample()?;
-        let before = last.replace(now);
-        let mut rows = rows(&before, &last.borrow(), args.resource);
-        rows.truncate(args.count);
+        let rows = args
+            .node
+            .call("getting I/O statistics", async |channel| fetch_rows(channel, args.resource).await)?;
+        let rows = busiest(rows, args.count);
         match format {
             Format::Table => Ok(render(&rows, args.resource)),
             Format::Structured if args.resource == GroupBy::Nodes => {
@@ -105,89 +101,63 @@ pub(crate) fn run(args: &TopArgs, format: Format) -> Outcome {
     })
 }
 
-/// Returns the counter increases between two samples. A decrease is treated as a counter reset.
-fn load_delta(before: &VolumeLoad, now: &VolumeLoad) -> VolumeLoad {
-    let delta = |field: fn(&VolumeLoad) -> u64| field(now).checked_sub(field(before)).unwrap_or(field(now));
-    VolumeLoad {
-        reads: delta(|load| load.reads),
-        writes: delta(|load| load.writes),
-        read_bytes: delta(|load| load.read_bytes),
-        written_bytes: delta(|load| load.written_bytes),
-        reads_ns: delta(|load| load.reads_ns),
-        writes_ns: delta(|load| load.writes_ns),
-    }
+/// Returns the statistics of all volumes that the caller's listings include.
+pub(crate) async fn fetch_statistics(channel: Channel) -> Result<GetIoStatisticsResponse, Status> {
+    let request = GetIoStatisticsRequest::default();
+    Ok(StatisticsServiceClient::new(channel).get_io_statistics(request).await?.into_inner())
 }
 
-fn add(sum: &mut VolumeLoad, more: &VolumeLoad) {
-    sum.reads += more.reads;
-    sum.writes += more.writes;
-    sum.read_bytes += more.read_bytes;
-    sum.written_bytes += more.written_bytes;
-    sum.reads_ns += more.reads_ns;
-    sum.writes_ns += more.writes_ns;
-}
-
-/// Returns a volume's I/O since `baseline`, which is keyed by UID. One that is new or has changed primary has none yet.
-fn load_since(baseline: &BTreeMap<&String, &Volume>, volume: &Volume) -> Option<VolumeLoad> {
-    let previous =
-        baseline.get(&volume.uid).filter(|previous| previous.primary_epoch == volume.primary_epoch)?;
-    Some(load_delta(previous.load.as_ref()?, volume.load.as_ref()?))
-}
-
-pub(crate) fn total_rates(before: &Sample, now: &Sample) -> IoRates {
-    let baseline: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
-    let mut sum = VolumeLoad::default();
-    let mut unmeasured_volumes = 0;
-    for volume in &now.volumes {
-        match load_since(&baseline, volume) {
-            Some(load) => add(&mut sum, &load),
-            None => unmeasured_volumes += 1,
+async fn fetch_rows(channel: Channel, resource: GroupBy) -> Result<Vec<Row>, Status> {
+    match resource {
+        GroupBy::Volumes => {
+            let volumes = named_volumes(channel.clone()).await?;
+            let statistics = fetch_statistics(channel).await?;
+            Ok(volumes.into_iter().map(|volume| volume_row(volume, &statistics)).collect())
+        }
+        GroupBy::Nodes => {
+            let loads =
+                StatisticsServiceClient::new(channel).list_node_loads(ListNodeLoadsRequest {}).await?;
+            Ok(node_rows(loads.into_inner()))
         }
     }
-    let seconds = now.at.duration_since(before.at).as_secs_f64().max(f64::EPSILON);
-    let rate = |ops: u64, bytes: u64, sum_ns: u64| Rate {
-        ops_per_second: ops as f64 / seconds,
-        bytes_per_second: bytes as f64 / seconds,
-        mean_ns: sum_ns as f64 / ops.max(1) as f64,
-    };
-    IoRates {
-        read: rate(sum.reads, sum.read_bytes, sum.reads_ns),
-        write: rate(sum.writes, sum.written_bytes, sum.writes_ns),
-        unmeasured_volumes,
-    }
 }
 
-/// Computes the rates between two samples, sorted by descending IOPS.
-fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
-    let baseline: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
-    let mut loads: BTreeMap<(&str, Option<&str>), VolumeLoad> = BTreeMap::new();
-    for volume in &now.volumes {
-        let key = match resource {
-            GroupBy::Volumes => (volume.display_name.as_str(), Some(volume.primary_node.as_str())),
-            GroupBy::Nodes => (volume.primary_node.as_str(), None),
-        };
-        let sum = loads.entry(key).or_default();
-        if let Some(load) = load_since(&baseline, volume) {
-            add(sum, &load);
-        }
-    }
-    let seconds = now.at.duration_since(before.at).as_secs_f64();
-    let rate = |count: u64| count as f64 / seconds;
-    let mean = |sum_ns: u64, count: u64| sum_ns as f64 / count.max(1) as f64;
-    let row = |name: &str, node: Option<&str>, load: VolumeLoad| Row {
-        name: name.to_owned(),
-        node: node.map(str::to_owned),
-        reads_per_second: rate(load.reads),
-        writes_per_second: rate(load.writes),
-        read_bytes_per_second: rate(load.read_bytes),
-        written_bytes_per_second: rate(load.written_bytes),
-        mean_read_ns: mean(load.reads_ns, load.reads),
-        mean_write_ns: mean(load.writes_ns, load.writes),
-    };
-    let mut rows: Vec<Row> = loads.into_iter().map(|((name, node), load)| row(name, node, load)).collect();
-    let iops = |row: &Row| row.reads_per_second + row.writes_per_second;
-    rows.sort_by(|a, b| iops(b).total_cmp(&iops(a)));
+fn volume_row(volume: Volume, statistics: &GetIoStatisticsResponse) -> Row {
+    // The statistics omit idle volumes, but also those that were not measured.
+    let is_measured =
+        statistics.current.is_some() && !statistics.unreachable_nodes.contains(&volume.primary_node);
+    let rates = statistics.volumes.get(&volume.uid).copied().or_else(|| is_measured.then(IoRates::default));
+    Row { name: volume.display_name, node: Some(volume.primary_node), load: rates.map(Load::from) }
+}
+
+fn node_rows(loads: ListNodeLoadsResponse) -> Vec<Row> {
+    let responding = loads.nodes.into_iter().map(|node| Row {
+        name: node.node,
+        node: None,
+        load: node.io.map(Load::from),
+    });
+    let unreachable = loads.unreachable_nodes.into_iter().map(|name| Row { name, node: None, load: None });
+    responding.chain(unreachable).collect()
+}
+
+/// Returns the `count` rows with the most IOPS, in descending order.
+fn busiest(mut rows: Vec<Row>, count: usize) -> Vec<Row> {
+    let iops = |row: &Row| row.load.map_or(0.0, |load| load.reads_per_second + load.writes_per_second);
+    rows.sort_by(|a, b| iops(b).total_cmp(&iops(a)).then_with(|| a.name.cmp(&b.name)));
+    rows.truncate(count);
     rows
+}
+
+fn load_cells(load: Load) -> [String; 5] {
+    let latency = |ns: f64| if ns > 0.0 { format_ns(ns) } else { String::new() };
+    let bytes = load.read_bytes_per_second + load.written_bytes_per_second;
+    [
+        format_rate(load.reads_per_second),
+        format_rate(load.writes_per_second),
+        format_bytes(bytes as u64),
+        latency(load.mean_read_ns),
+        latency(load.mean_write_ns),
+    ]
 }
 
 fn render(rows: &[Row], resource: GroupBy) -> String {
@@ -198,15 +168,10 @@ fn render(rows: &[Row], resource: GroupBy) -> String {
     columns.extend(["reads/s", "writes/s", "data/s", "read lat", "write lat"].map(Column::Number));
     let mut rendered = table(&columns);
     for row in rows {
-        let latency = |ns: f64| if ns > 0.0 { format_ns(ns) } else { String::new() };
-        let bytes = row.read_bytes_per_second + row.written_bytes_per_second;
-        let cells = [
-            format_rate(row.reads_per_second),
-            format_rate(row.writes_per_second),
-            format_bytes(bytes as u64),
-            latency(row.mean_read_ns),
-            latency(row.mean_write_ns),
-        ];
+        let cells = match row.load {
+            Some(load) => load_cells(load),
+            None => ["unknown", "unknown", "unknown", "", ""].map(str::to_owned),
+        };
         rendered.add_row([row.name.clone()].into_iter().chain(row.node.clone()).chain(cells));
     }
     render_table(&rendered)
@@ -217,39 +182,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_computed_between_two_samples() {
-        let volume = |name: &str, node: &str, epoch, writes| Volume {
-            uid: name.to_owned(),
-            display_name: name.to_owned(),
-            primary_node: node.to_owned(),
-            primary_epoch: epoch,
-            load: Some(VolumeLoad {
-                writes,
-                written_bytes: writes << 20,
-                writes_ns: writes * 1000,
-                ..VolumeLoad::default()
-            }),
-            ..Volume::default()
+    fn busy_volumes_come_first_and_unmeasured_ones_do_not_look_idle() {
+        let rates = IoRates {
+            write_iops: 100.0,
+            write_bytes_per_second: f64::from(100_u32 << 20),
+            write_latency_seconds: Some(2.5e-6),
+            ..IoRates::default()
         };
-        let at = Instant::now();
-        let before = Sample {
-            at,
-            volumes: vec![volume("idle", "a", 1, 7), volume("db", "a", 1, 100), volume("moved", "a", 1, 5)],
+        let statistics = GetIoStatisticsResponse {
+            current: Some(rates),
+            unreachable_nodes: vec!["b".to_owned()],
+            volumes: [("web".to_owned(), rates)].into(),
+            ..GetIoStatisticsResponse::default()
         };
-        let volumes =
-            vec![volume("idle", "a", 1, 7), volume("db", "a", 1, 300), volume("moved", "b", 2, 900)];
-        let now = Sample { at: at + Duration::from_secs(2), volumes };
-        let write_rates = |resource| {
-            let rows = rows(&before, &now, resource).into_iter();
-            rows.map(|row| (row.name, row.writes_per_second)).collect::<Vec<_>>()
+        let row = |name: &str, node: &str| {
+            let volume = Volume {
+                uid: name.to_owned(),
+                display_name: name.to_owned(),
+                primary_node: node.to_owned(),
+                ..Volume::default()
+            };
+            volume_row(volume, &statistics)
         };
-        let expected = |names: &[(&str, f64)]| {
-            names.iter().map(|(name, rate)| ((*name).to_owned(), *rate)).collect::<Vec<_>>()
-        };
-        assert_eq!(write_rates(GroupBy::Volumes), expected(&[("db", 100.0), ("idle", 0.0), ("moved", 0.0)]));
-        assert_eq!(write_rates(GroupBy::Nodes), expected(&[("a", 100.0), ("b", 0.0)]));
-        let text = render(&rows(&before, &now, GroupBy::Volumes), GroupBy::Volumes);
-        assert!(text.contains("100 MiB") && text.contains("1.00 µs"), "{text}");
+        let rows = busiest(vec![row("lost", "b"), row("idle", "a"), row("web", "a"), row("zero", "a")], 3);
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.name.as_str())), ["web", "idle", "lost"]);
+        let document = json!(rows);
+        assert_eq!(document[0]["writes_per_second"], json!(100.0));
+        assert_eq!(document[1]["writes_per_second"], json!(0.0));
+        assert_eq!(document[2], json!({ "name": "lost", "node": "b" }));
+        let text = render(&rows, GroupBy::Volumes);
+        assert!(text.contains("100 MiB") && text.contains("2.50 µs") && text.contains("unknown"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
 }

@@ -9,7 +9,7 @@ mod summary;
 mod tests;
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
@@ -20,21 +20,21 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::trash_service_client::TrashServiceClient;
 use ashlar_proto::v1::{
-    Cluster, GetClusterRequest, GetHealthRequest, Health, ListTrashRequest, Node, Operation, Project,
-    TrashedVolume,
+    Cluster, GetClusterRequest, GetHealthRequest, GetIoStatisticsResponse, Health, ListTrashRequest, Node,
+    Operation, Project, TrashedVolume, Volume,
 };
 use serde_json::json;
 use tonic::{Code, Status};
 
 use self::summary::Summary;
 use crate::operation::all_operations;
-use crate::top::Sample;
+use crate::top::fetch_statistics;
 use crate::watch::ListArgs;
 
 const ACTION: &str = "getting the status";
 
-/// Time between the two samples from which I/O rates are computed.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Allowance for connecting, in addition to the timeouts of the requests.
+const CONNECT_ALLOWANCE: Duration = Duration::from_secs(2);
 
 /// The response for one section, or why there is none.
 type Fetched<T> = Result<T, Status>;
@@ -44,17 +44,12 @@ struct Responses {
     health: Fetched<Health>,
     cluster: Fetched<Cluster>,
     nodes: Fetched<Vec<Node>>,
-    volumes: Fetched<Samples>,
+    volumes: Fetched<Vec<Volume>>,
+    statistics: Fetched<GetIoStatisticsResponse>,
     operations: Fetched<Vec<Operation>>,
     trash: Fetched<Vec<TrashedVolume>>,
     /// The project to which the credential is limited, if that is known.
     own_project: Option<Project>,
-}
-
-/// The volumes at two times.
-struct Samples {
-    earlier: Sample,
-    later: Sample,
 }
 
 /// Runs `ashlar status`. It succeeds whatever the health is, unless that is unknown.
@@ -91,7 +86,7 @@ fn render_unjoined(format: Format) -> Outcome<String> {
 fn fetch(node: &ApiArgs) -> Outcome<Option<Responses>> {
     let timeout = node.timeout;
     // No section needs more than two requests in a row.
-    let total = timeout.saturating_mul(2).saturating_add(2 * SAMPLE_INTERVAL);
+    let total = timeout.saturating_mul(2).saturating_add(CONNECT_ALLOWANCE);
     node.endpoint.call(total, ACTION, async |channel| {
         let responses = fetch_sections(channel, timeout).await;
         match &responses.health {
@@ -132,7 +127,8 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
         );
         (cluster, nodes.map(|response| response.nodes), operations)
     };
-    let volumes = sample_volumes(&channel, timeout);
+    let volumes = within(timeout, all_volumes(channel.clone()));
+    let statistics = within(timeout, fetch_statistics(channel.clone()));
     let trash = within(timeout, async {
         Ok(TrashServiceClient::new(channel.clone())
             .list_trash(ListTrashRequest {})
@@ -141,20 +137,10 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
             .volumes)
     });
     let projects = within(timeout, fetch_projects(channel.clone()));
-    let (health, (cluster, nodes, operations), volumes, trash, projects) =
-        tokio::join!(health, control_plane, volumes, trash, projects);
+    let (health, (cluster, nodes, operations), volumes, statistics, trash, projects) =
+        tokio::join!(health, control_plane, volumes, statistics, trash, projects);
     let own_project = projects
         .ok()
         .and_then(|all| all.projects.into_iter().find(|project| project.display_name == all.caller_project));
-    Responses { health, cluster, nodes, volumes, operations, trash, own_project }
-}
-
-async fn sample_volumes(channel: &Channel, timeout: Duration) -> Fetched<Samples> {
-    let earlier =
-        Sample { volumes: within(timeout, all_volumes(channel.clone())).await?, at: Instant::now() };
-    if !earlier.volumes.is_empty() {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-    }
-    let later = Sample { volumes: within(timeout, all_volumes(channel.clone())).await?, at: Instant::now() };
-    Ok(Samples { earlier, later })
+    Responses { health, cluster, nodes, volumes, statistics, operations, trash, own_project }
 }

@@ -7,9 +7,8 @@ use ashlar_client::output::wrap;
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
 use ashlar_proto::v1::{Health, Operation};
 
-use super::summary::{ControlPlane, Nodes, Section, Summary, Trash, Volumes};
+use super::summary::{ControlPlane, Io, Nodes, Section, Summary, Trash, Volumes};
 use crate::project::describe_usage;
-use crate::top::IoRates;
 
 const LABEL_COLUMNS: usize = 12;
 
@@ -174,21 +173,21 @@ fn trash(trash: &Trash) -> String {
     format!("{}, {provisioned} provisioned; see `ashlar trash list`", counted(trash.volumes, "volume"))
 }
 
-fn io(rates: &IoRates) -> String {
+fn io(figures: &Io) -> String {
+    let Io { load, unreachable_nodes } = figures;
+    let line = |name: &str, iops: f64, bytes_per_second: f64, mean_ns: f64| {
+        let bytes = format_bytes(bytes_per_second as u64);
+        format!("{name} {} IOPS, {bytes}/s, mean latency {}", format_rate(iops), format_ns(mean_ns))
+    };
     let mut lines = Vec::new();
-    for (name, rate) in [("read: ", &rates.read), ("write:", &rates.write)] {
-        if rate.ops_per_second > 0.0 {
-            let ops = format_rate(rate.ops_per_second);
-            let bytes = format_bytes(rate.bytes_per_second as u64);
-            let mut line = format!("{name} {ops} IOPS, {bytes}/s");
-            if rate.mean_ns > 0.0 {
-                line += &format!(", mean latency {}", format_ns(rate.mean_ns));
-            }
-            lines.push(line);
-        }
+    if load.reads_per_second > 0.0 {
+        lines.push(line("read: ", load.reads_per_second, load.read_bytes_per_second, load.mean_read_ns));
     }
-    if rates.unmeasured_volumes > 0 {
-        lines.push(format!("unknown for {}", counted(rates.unmeasured_volumes, "volume")));
+    if load.writes_per_second > 0.0 {
+        lines.push(line("write:", load.writes_per_second, load.written_bytes_per_second, load.mean_write_ns));
+    }
+    if !unreachable_nodes.is_empty() {
+        lines.push(format!("unknown for {}", counted(unreachable_nodes.len(), "node")));
     }
     if lines.is_empty() { "idle".to_owned() } else { lines.join("\n") }
 }

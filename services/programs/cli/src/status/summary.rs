@@ -7,12 +7,14 @@ use ashlar_client::describe::node::State as NodeState;
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
-use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, Project, TrashedVolume, Volume};
+use ashlar_proto::v1::{
+    Cluster, GetIoStatisticsResponse, Health, MemberRole, Node, Operation, Project, TrashedVolume, Volume,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Fetched, Responses, Samples};
-use crate::top::{IoRates, total_rates};
+use super::{Fetched, Responses};
+use crate::top::Load;
 
 /// The figures of a section, or why they are unknown.
 #[derive(Debug, Serialize)]
@@ -72,6 +74,14 @@ pub(super) struct Trash {
     pub(super) provisioned_bytes: u64,
 }
 
+#[derive(Debug, Serialize)]
+pub(super) struct Io {
+    #[serde(flatten)]
+    pub(super) load: Load,
+    /// Names of the nodes whose I/O is missing from the load.
+    pub(super) unreachable_nodes: Vec<String>,
+}
+
 #[derive(Debug)]
 pub(super) struct Summary {
     pub(super) health: Section<Health>,
@@ -80,7 +90,7 @@ pub(super) struct Summary {
     pub(super) capacity: Section<Capacity>,
     pub(super) volumes: Section<Volumes>,
     pub(super) trash: Section<Trash>,
-    pub(super) io: Section<IoRates>,
+    pub(super) io: Section<Io>,
     pub(super) operations: Section<Vec<Operation>>,
     /// For a credential that is limited to it, this replaces the sections on the control plane, nodes and capacity.
     pub(super) own_project: Option<Project>,
@@ -88,7 +98,8 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(responses: Responses) -> Self {
-        let Responses { health, cluster, nodes, volumes, operations, trash, own_project } = responses;
+        let Responses { health, cluster, nodes, volumes, statistics, operations, trash, own_project } =
+            responses;
         Self {
             health: Section::new(&health, Health::clone),
             control_plane: Section::new(&cluster, summarize_control_plane),
@@ -97,9 +108,9 @@ impl Summary {
                 Err(_) => Section::new(&cluster, summarize_members),
             },
             capacity: Section::new(&nodes, |nodes| Capacity::of(nodes)),
-            volumes: Section::new(&volumes, |samples| summarize_volumes(&samples.later.volumes)),
+            volumes: Section::new(&volumes, |volumes| summarize_volumes(volumes)),
             trash: Section::new(&trash, |volumes| summarize_trash(volumes)),
-            io: Section::new(&volumes, |Samples { earlier, later }| total_rates(earlier, later)),
+            io: summarize_io(statistics),
             operations: Section::new(&operations, Vec::clone),
             own_project,
         }
@@ -173,6 +184,16 @@ fn summarize_members(cluster: &Cluster) -> Nodes {
         by_state.entry(state).or_default().push(name.clone());
     }
     Nodes { total: cluster.members.len(), by_state }
+}
+
+fn summarize_io(statistics: Fetched<GetIoStatisticsResponse>) -> Section<Io> {
+    match statistics {
+        Ok(GetIoStatisticsResponse { current: Some(rates), unreachable_nodes, .. }) => {
+            Section::Known(Io { load: rates.into(), unreachable_nodes })
+        }
+        Ok(_) => Section::Unknown { unknown: "not all nodes have reported it".to_owned() },
+        Err(status) => Section::Unknown { unknown: status.message().to_owned() },
+    }
 }
 
 fn summarize_trash(volumes: &[TrashedVolume]) -> Trash {

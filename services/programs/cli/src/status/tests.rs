@@ -1,16 +1,11 @@
 //! Tests of the summary and its text, with made-up responses.
 
-use ashlar_proto::v1::{Condition, Member, Pool, Severity, Volume, VolumeHealth, VolumeLoad};
+use ashlar_proto::v1::{Condition, IoRates, Member, Pool, Severity, VolumeHealth};
 
 use super::*;
 
-fn samples(count: usize, volume: impl Fn(u64) -> Volume) -> Fetched<Samples> {
-    let at = Instant::now();
-    let sample = |seconds: u64| Sample {
-        at: at + Duration::from_secs(seconds),
-        volumes: (0..count).map(|index| Volume { uid: index.to_string(), ..volume(seconds) }).collect(),
-    };
-    Ok(Samples { earlier: sample(0), later: sample(1) })
+fn measured(rates: IoRates) -> GetIoStatisticsResponse {
+    GetIoStatisticsResponse { current: Some(rates), ..GetIoStatisticsResponse::default() }
 }
 
 /// Returns the responses of a healthy cluster without nodes or volumes.
@@ -19,7 +14,8 @@ fn responses() -> Responses {
         health: Ok(Health { status: Severity::Ok.into(), ..Health::default() }),
         cluster: Ok(Cluster { leader_id: 1, ..Cluster::default() }),
         nodes: Ok(Vec::new()),
-        volumes: samples(0, |_| Volume::default()),
+        volumes: Ok(Vec::new()),
+        statistics: Ok(measured(IoRates::default())),
         operations: Ok(Vec::new()),
         trash: Ok(Vec::new()),
         own_project: None,
@@ -53,17 +49,15 @@ fn large_cluster_with_many_problems_fits_one_screen() {
         }],
         ..Node::default()
     };
-    let volume = |seconds: u64| Volume {
-        health: VolumeHealth::Degraded.into(),
-        load: Some(VolumeLoad { writes: seconds, written_bytes: seconds << 10, ..VolumeLoad::default() }),
-        ..Volume::default()
-    };
+    let volume = Volume { health: VolumeHealth::Degraded.into(), ..Volume::default() };
+    let rates = IoRates { write_iops: 1000.0, write_bytes_per_second: 1_024_000.0, ..IoRates::default() };
     let mut operations = vec![Operation { message: "syncing".to_owned(), ..Operation::default() }; 1000];
     operations[999].blocked_reason = "no space".to_owned();
     let text = screen(Responses {
         health: Ok(health),
         nodes: Ok((0..128).map(node).collect()),
-        volumes: samples(1000, volume),
+        volumes: Ok(vec![volume; 1000]),
+        statistics: Ok(measured(rates)),
         operations: Ok(operations),
         trash: Ok(vec![TrashedVolume { provisioned_bytes: 1 << 30, ..TrashedVolume::default() }; 256]),
         ..responses()
@@ -108,14 +102,15 @@ fn what_is_unknown_does_not_look_healthy_or_idle() {
         health: Err(Status::unavailable("no answer")),
         cluster: Ok(Cluster { members, ..Cluster::default() }),
         nodes: Err(Status::unavailable("no leader")),
-        volumes: samples(2, |_| Volume::default()),
+        volumes: Ok(vec![Volume::default(); 2]),
+        statistics: Ok(GetIoStatisticsResponse::default()),
         operations: Err(Status::unavailable("no answer")),
         trash: Err(Status::unavailable("no answer")),
         own_project: None,
     });
     let text = render::screen(&summary);
     for expected in
-        ["unknown: no answer", "no quorum", "1 unreachable (b)", "2 unknown", "unknown for 2 volumes"]
+        ["unknown: no answer", "no quorum", "1 unreachable (b)", "2 unknown", "unknown: not all nodes"]
     {
         assert!(text.contains(expected), "{expected} in\n{text}");
     }
