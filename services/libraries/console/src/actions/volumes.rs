@@ -29,7 +29,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Gives the primary time to open a new volume, whose page would otherwise begin with a critical condition.
+/// Gives the primary time to open a volume, whose page would otherwise begin with a critical condition.
 pub(super) async fn wait_until_open(cx: &Context, uid: &str) {
     let opened = async {
         loop {
@@ -207,11 +207,13 @@ impl Action for Delete {
         let deleted = cx
             .call(|channel| async { VolumeServiceClient::new(channel).delete_volume(request).await })
             .await?;
-        Ok(if deleted.trashed_as.is_empty() {
-            Done { url: "/volumes".to_owned(), message: format!("Volume {name} was deleted permanently.") }
-        } else {
-            Done { url: "/trash".to_owned(), message: format!("Volume {name} was moved to the trash.") }
-        })
+        if deleted.trashed_as.is_empty() {
+            let message = format!("Volume {name} was deleted permanently.");
+            return Ok(Done { url: "/volumes".to_owned(), message });
+        }
+        // The primary opens a volume again when it enters the trash.
+        wait_until_open(cx, &volume.uid).await;
+        Ok(Done { url: "/trash".to_owned(), message: format!("Volume {name} was moved to the trash.") })
     }
 }
 
