@@ -191,6 +191,7 @@ fn parse_request(
         certificate: fingerprint(&request.certificate),
         role,
         expires_at_ms,
+        ttl_s: state.feature_level.allows_io().then_some(seconds.unsigned_abs()),
         host,
         project,
     })
@@ -379,6 +380,7 @@ mod tests {
             certificate: String::new(),
             role: CredentialRole::Host,
             expires_at_ms: 0,
+            ttl_s: None,
             host: Some(HostScope { nqn: String::new(), volumes: [DELETED].into(), allowance_full_ms: 0 }),
         };
         let listed = to_proto(&state, "web1", &credential).volumes;

@@ -176,6 +176,7 @@ mod tests {
             certificate: String::new(),
             role,
             expires_at_ms: 0,
+            ttl_s: None,
             host: None,
             project: project.map(str::to_owned),
         };

@@ -310,8 +310,14 @@ impl Group {
             // Applying a retry a second time would fail, because the credential exists.
             let certificate = String::new();
             let role = CredentialRole::Viewer;
-            let credential =
-                Credential { certificate, role, expires_at_ms: u64::MAX, host: None, project: None };
+            let credential = Credential {
+                certificate,
+                role,
+                expires_at_ms: u64::MAX,
+                ttl_s: None,
+                host: None,
+                project: None,
+            };
             match propose(Some(number.to_string()), Command::AddCredential { name: name(number), credential })
                 .await
             {

@@ -104,6 +104,7 @@ mod tests {
                 certificate: format!("hash of {name}"),
                 role: CredentialRole::Viewer,
                 expires_at_ms,
+                ttl_s: None,
                 host: None,
                 project: None,
             },

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object, Observation};
 use crate::ids::MemberId;
-use crate::state::{Domain, VoterSpread};
+use crate::state::{Credential, Domain, VoterSpread};
 use crate::{ClusterView, FeatureLevel};
 
 /// Maximum Raft log lag. Some lag is normal while entries are being proposed.
 pub(super) const LAG_ENTRIES_MAX: u64 = 100;
 
-/// Days before its expiry from which a credential is reported.
-const EXPIRY_WARNING_DAYS: u64 = 14;
-
-/// Starts the names of credentials that are meant to expire, such as those that a web console creates for itself.
-const TEMPORARY_PREFIX: &str = "temporary-";
-
 const DAY_MS: u64 = 24 * 3600 * 1000;
+
+/// A credential is reported during the last third of its lifetime, but for no longer than this before it expires.
+const EXPIRY_WARNING_MS_MAX: u64 = 14 * DAY_MS;
+
+/// A credential with at most this lifetime is meant to expire, like the one that a web console creates for itself.
+const SHORT_LIFETIME_MS_MAX: u64 = DAY_MS;
 
 pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
     let view = observation.view();
@@ -43,14 +43,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         ));
     }
     for (name, credential) in &view.state.credentials {
-        if name.starts_with(TEMPORARY_PREFIX) {
-            continue;
-        }
-        let cause = match credential.expires_at_ms.saturating_sub(view.now_ms).div_ceil(DAY_MS) {
-            0 => "expired".to_owned(),
-            days @ 1..=EXPIRY_WARNING_DAYS => format!("expires within {days} d"),
-            _ => continue,
-        };
+        let Some(cause) = describe_expiry(credential, view.now_ms) else { continue };
         let remedy = format!("give its clients a new credential, then run `ashlar credential delete {name}`");
         found.push(Kind::CredentialExpiring.on(Object::Credential(name.clone()), cause, remedy));
     }
@@ -58,6 +51,20 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         let cause = format!("{}: {error}", key.task);
         found.push(Kind::ReconcileFailing.on(Object::Cluster, cause, "see the leader's log"));
     }
+}
+
+/// Returns why a credential should be replaced, if it should.
+fn describe_expiry(credential: &Credential, now_ms: u64) -> Option<String> {
+    let warning_ms = match credential.ttl_s.map(|ttl_s| ttl_s.saturating_mul(1000)) {
+        Some(lifetime_ms) if lifetime_ms <= SHORT_LIFETIME_MS_MAX => return None,
+        Some(lifetime_ms) => (lifetime_ms / 3).min(EXPIRY_WARNING_MS_MAX),
+        None => EXPIRY_WARNING_MS_MAX,
+    };
+    let left_ms = credential.expires_at_ms.saturating_sub(now_ms);
+    if left_ms == 0 {
+        return Some("expired".to_owned());
+    }
+    (left_ms <= warning_ms).then(|| format!("expires within {} d", left_ms.div_ceil(DAY_MS)))
 }
 
 /// Returns a member's node, or the member itself if it has none.

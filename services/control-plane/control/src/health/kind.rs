@@ -56,7 +56,7 @@ kinds! {
     RecoveryPending: Warning,
     /// Nodes run different versions, an upgrade has not been finalized, or a device of version 0.4 cannot be converted.
     UpgradePending: Warning,
-    /// An API credential has expired or expires within 14 days, and its name does not start with `temporary-`.
+    /// An API credential made for more than a day has expired, or has at most 14 days and a third of its lifetime left.
     CredentialExpiring: Warning,
     /// A CA rotation has not finished within a minute, so the previous CA is still trusted.
     CaRotationStalled: Warning,

@@ -611,13 +611,24 @@ fn member_node_and_credential_problems_are_reported() {
         report.summary.clock_offset_ms = -5000;
     });
     set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
-    for (name, days) in [("old", 0), ("soon", 3), ("late", 300), ("temporary-console", 0)] {
-        let role = CredentialRole::Viewer;
-        let expires_at_ms = days * 86_400_000;
-        seen.state.credentials.insert(
-            name.to_owned(),
-            Credential { role, certificate: String::new(), expires_at_ms, host: None, project: None },
-        );
+    let day_s: u64 = 86_400;
+    for (name, days_left, ttl_s) in [
+        ("old", 0, None),
+        ("soon", 3, Some(365 * day_s)),
+        ("late", 15, Some(365 * day_s)),
+        ("week", 2, Some(7 * day_s)),
+        ("new-week", 3, Some(7 * day_s)),
+        ("hours", 0, Some(7200)),
+    ] {
+        let credential = Credential {
+            role: CredentialRole::Viewer,
+            certificate: String::new(),
+            expires_at_ms: days_left * day_s * 1000,
+            ttl_s,
+            host: None,
+            project: None,
+        };
+        seen.state.credentials.insert(name.to_owned(), credential);
     }
     let expected = [
         "Diverged node n2",
@@ -626,6 +637,7 @@ fn member_node_and_credential_problems_are_reported() {
         "9 on n2",
         "old: expired",
         "soon: expires within 3 d",
+        "week: expires within 2 d",
         "n3: cordoned",
         "-5000 ms",
     ];

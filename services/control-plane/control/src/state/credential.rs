@@ -70,6 +70,9 @@ pub struct Credential {
     pub role: CredentialRole,
     /// Expiry time, in milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
+    /// The lifetime with which it was created. Unknown if that was before feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_s: Option<u64>,
     /// Set if, and only if, the role is [`CredentialRole::Host`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostScope>,

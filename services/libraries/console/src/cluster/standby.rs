@@ -20,10 +20,10 @@ use super::answer::Basis;
 use super::identity::Identity;
 use super::members::{Alternatives, Members};
 
-/// The cluster does not warn about the expiry of a credential whose name starts with `temporary-`.
 pub(super) const NAME_PREFIX: &str = "temporary-console-";
 
-/// Half of this is how long the cluster may lack a quorum before the credential expires.
+/// Half of this is how long the cluster may lack a quorum before the credential expires. The cluster does not warn
+/// about the expiry of a credential that is this short-lived.
 const LIFETIME: Duration = Duration::from_hours(2);
 
 /// Maximum number of credentials of other consoles that are kept. Bounds what a crash loop leaves behind.
