@@ -133,7 +133,7 @@ impl<N: Node> Storage<N> {
         let Some(disk) = if_found(self.disk(name).await)? else { return self.deactivate(name).await };
         if disk.volume.delete_protection {
             return Err(Status::failed_precondition(format!(
-                "volume {} is protected from deletion; clear that with `ashlar volume set`",
+                "volume {} is protected from deletion; clear that with `ashlar volume set --unprotect`",
                 disk.volume.display_name
             )));
         }

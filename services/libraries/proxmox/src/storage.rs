@@ -166,7 +166,7 @@ impl<N: Node> Storage<N> {
         if caller.project.is_empty() || caller.role() != CredentialRole::Admin {
             return Err(Status::failed_precondition(format!(
                 "credential {} must have the admin role and be limited to a project; create one with `ashlar \
-                 credential create NAME --role admin --project PROJECT`",
+                 credential create NAME FILE --role admin --project PROJECT`",
                 caller.display_name
             )));
         }
