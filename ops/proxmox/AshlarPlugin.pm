@@ -60,8 +60,10 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'ashlar';
 sub checked {
     my ($kind, $value) = @_;
     $value //= '';
-    my ($match) = $value =~ /\A($PATTERN{$kind})\z/ or die "ashlar: invalid $kind '$value'\n";
-    return $match;
+    my ($match) = $value =~ /\A($PATTERN{$kind})\z/;
+    return $match if defined $match;
+    my $expected = $kind =~ /\A(?:disk|volume) name\z/ ? '; expected vm-VMID-NAME, such as vm-100-disk-0' : '';
+    die "ashlar: invalid $kind '$value'$expected\n";
 }
 
 sub number {
@@ -119,7 +121,7 @@ sub run_with_credential {
     return $result if $result;
 
     # The web interface shows only the last line of a failed task.
-    my $message = join(' ', split(' ', "@messages" || $@)) =~ s/\Aerror: //r;
+    my $message = join(' ', split(' ', "@messages" || $@)) =~ s/\A(?:ashlar|error): //r;
     die "storage '$storeid': $message\n";
 }
 

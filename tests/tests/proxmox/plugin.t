@@ -168,8 +168,8 @@ subtest 'imports and exports a stream' => sub {
 
 subtest 'reports an error in one line' => sub {
     my $error = error_of { $plugin->volume_size_info($scfg, 'other', 'vm-102-disk-0') };
-    like($error, qr/\Astorage 'other': [^\n]*has no disk vm-102-disk-0[^\n]*\n\z/);
-    like(error_of { $plugin->free_image('fast', $scfg, '--help') }, qr/invalid volume name/);
+    like($error, qr/\Astorage 'other': error [^\n]*has no disk vm-102-disk-0[^\n]*\n\z/);
+    like(error_of { $plugin->free_image('fast', $scfg, '--help') }, qr/invalid volume name.*vm-VMID-NAME/);
     like(error_of { $plugin->alloc_image('fast', $scfg, 100, 'qcow2', undef, 4096) }, qr/use raw/);
 };
 
