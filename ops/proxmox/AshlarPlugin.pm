@@ -180,7 +180,12 @@ sub plugindata {
 # All plugins share one namespace of properties, hence the prefix.
 sub properties {
     return {
-        'ashlar-replicas' => { description => 'Number of replicas of new disks.', type => 'integer', minimum => 1 },
+        'ashlar-replicas' => {
+            description => 'Number of replicas of new disks.',
+            type => 'integer',
+            minimum => 1,
+            maximum => 3,
+        },
         'ashlar-class' => { description => 'Pool class of new disks.', type => 'string' },
     };
 }
