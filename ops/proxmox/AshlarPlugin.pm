@@ -136,6 +136,15 @@ sub run_for_name {
     return checked('volume name', run($storeid, @arguments)->{volname});
 }
 
+# Dies if only the current credential sees disks. One that no longer works can be replaced by any other.
+sub check_disks_remain {
+    my ($storeid, $candidate) = @_;
+    my $has_disks = eval { run($storeid, 'status')->{used} };
+    return if !$has_disks || run_with_credential($candidate, $storeid, 'status')->{used};
+    die "storage '$storeid' would lose its disks, because the new credential is for another project or cluster; "
+        . "create one for the same project, or add another storage\n";
+}
+
 # Replaces the entry's credential only if the cluster accepts the new one.
 sub store_credential {
     my ($storeid, $credential) = @_;
@@ -148,6 +157,7 @@ sub store_credential {
     PVE::Tools::file_set_contents($candidate, $credential, 0600);
     eval {
         run_with_credential($candidate, $storeid, 'check');
+        check_disks_remain($storeid, $candidate) if -e $file;
         rename $candidate, $file or die "failed to write $file: $!\n";
         1;
     } or do {

@@ -20,7 +20,10 @@ fn plugin_manages_disks_in_taint_mode() {
     let directory = tempfile::tempdir().expect("create directory");
     let limited = directory.path().join("limited").display().to_string();
     let unlimited = directory.path().join("unlimited").display().to_string();
+    let foreign = directory.path().join("foreign").display().to_string();
     cluster.run(&["project", "create", "pve"]);
+    cluster.run(&["project", "create", "shop"]);
+    cluster.run(&["credential", "create", "foreign", &foreign, "--role", "admin", "--project", "shop"]);
     cluster.run(&["credential", "create", "limited", &limited, "--role", "admin", "--project", "pve"]);
     cluster.run(&["credential", "create", "unlimited", &unlimited, "--role", "admin"]);
 

@@ -2,7 +2,8 @@
 #
 #   perl -T -I stand_in -I ops/proxmox plugin.t ASHLAR DIRECTORY
 #
-# DIRECTORY has the credentials `limited` and `unlimited`. No device is attached, because that needs a Linux guest.
+# DIRECTORY has the credentials `limited`, `foreign` (of another project) and `unlimited`. No device is attached,
+# because that needs a Linux guest.
 use strict;
 use warnings;
 
@@ -164,6 +165,15 @@ subtest 'imports and exports a stream' => sub {
     unlink $device;
     like(error_of { $import->('vm-104-disk-0', 0) }, qr/\Add /);
     is_deeply(volids('fast', 104), [], 'a failed import leaves no disk');
+};
+
+subtest 'refuses a credential that would hide the disks' => sub {
+    my ($limited, $foreign) = map { contents("$directory/$_") } qw(limited foreign);
+    like(error_of { $plugin->on_update_hook('fast', {}, keyring => $foreign) }, qr/would lose its disks/);
+    ok(contents("$directory/private/fast.ashlar") eq $limited, 'the credential is unchanged');
+    is(error_of { $plugin->on_update_hook('fast', {}, keyring => $limited) }, 'no error', 'the same project');
+    is(error_of { $plugin->on_update_hook('other', {}, keyring => $foreign) }, 'no error', 'a storage without disks');
+    $plugin->on_update_hook('other', {}, keyring => $limited);
 };
 
 subtest 'reports an error in one line' => sub {
