@@ -53,6 +53,11 @@ fn compare<T: PartialEq, E>(opened: Result<T, E>, expected: &T) -> Decoded {
 pub(crate) fn all() -> Vec<Sample> {
     vec![
         Sample { name: "superblock", bytes: superblock_bytes(), open: open_superblock },
+        Sample {
+            name: "superblock-features",
+            bytes: featured_superblock_bytes(),
+            open: open_featured_superblock,
+        },
         Sample { name: "catalog", bytes: catalog_bytes(), open: open_catalog },
         Sample { name: "root", bytes: root_bytes(), open: open_root },
         Sample { name: "slab-header", bytes: slab_header_bytes(), open: open_slab_header },
@@ -86,6 +91,21 @@ fn superblock_bytes() -> Vec<u8> {
 
 fn open_superblock(bytes: &[u8]) -> Decoded {
     compare(Superblock::decode(bytes, 1), &superblock())
+}
+
+/// Has every incompatible feature.
+fn featured_superblock() -> Superblock {
+    Superblock { layers: true, write_log: true, ..superblock() }
+}
+
+fn featured_superblock_bytes() -> Vec<u8> {
+    let mut bytes = block();
+    featured_superblock().encode(&mut bytes, 1);
+    bytes
+}
+
+fn open_featured_superblock(bytes: &[u8]) -> Decoded {
+    compare(Superblock::decode(bytes, 1), &featured_superblock())
 }
 
 const CATALOG: &[u8] = b"what replication keeps about its replicas";
