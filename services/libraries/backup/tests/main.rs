@@ -1,7 +1,6 @@
 //! Tests the format and its garbage collection in a directory.
 //!
-//! `golden` holds a plain and an encrypted target. `ASHLAR_WRITE_GOLDEN=1` regenerates them; use it only for a format
-//! version that has not been released.
+//! `golden` holds sample targets. `ASHLAR_WRITE_GOLDEN=1` regenerates them; never use it to change a released one.
 
 mod damage;
 mod recovery;

@@ -1,11 +1,38 @@
 //! Settings records, and the adoption of a series.
 
 use std::fs;
+use std::path::Path;
 
-use ashlar_backup::{LiveObjects, Owner, SeriesName};
+use ashlar_backup::{LiveObjects, Manifest, Owner, SeriesName};
 use uuid::Uuid;
 
 use super::{KEY, SAMPLE, backup, files, manifest, open, put_run, put_sample, restore, series};
+
+#[tokio::test]
+async fn golden_settings_and_owner_are_read() {
+    const SETTINGS: &str = r#"{"replica_count":2}"#;
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/adopted");
+    let cluster = Uuid::from_u128(9);
+    // A second adoption would raise the term.
+    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() && !directory.exists() {
+        fs::create_dir_all(&directory).expect("create directory");
+        let target = open(&directory, Some(KEY)).await;
+        target.initialize().await.expect("set up target");
+        let head = put_run(&target, 1, None, &[(0, b'a'), (1, b'b'), (7, b'c')]).await;
+        let stored = target.seal_settings(&series(), 5, SETTINGS.to_owned()).expect("seal settings");
+        target.put_settings(&series(), &stored).await.expect("store settings");
+        let with_settings = Manifest { settings: Some(stored), ..manifest(&head) };
+        target.put_manifest(&backup(1), with_settings).await.expect("store manifest");
+        let survey = target.survey(&series()).await.expect("survey series");
+        target.take_over(&series(), &survey, cluster).await.expect("adopt series");
+    }
+    let target = open(&directory, Some(KEY)).await;
+    let stored = target.newest_settings(&series()).await.expect("read settings").expect("find settings");
+    assert_eq!(target.open_settings(&series(), &stored), Ok(SETTINGS.as_bytes().to_vec()));
+    assert_eq!(target.manifest(&backup(1)).await.expect("read manifest").settings, Some(stored));
+    assert_eq!(target.owner(&series()).await, Ok(Some(Owner { term: 2_000_000, cluster })));
+    assert_eq!(restore(&target, 1).await, Ok(SAMPLE[0]));
+}
 
 #[tokio::test]
 async fn settings_are_secret_authentic_and_replaced_only_by_newer_ones() {
