@@ -94,6 +94,7 @@ mod tests {
             r#"{"store_key":{"volume":ID,"incarnation":2}}"#,
             r#"{"cut":{"snapshot":ID,"volumes":[ID],"step":"hold"}}"#,
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
+            r#"{"find_damage":{"volume":ID}}"#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);
             let request: AgentRequest = serde_json::from_str(&text).expect("decode request");

@@ -194,4 +194,13 @@ mod tests {
         assert!(receiver.apply(SENDER, delayed));
         assert_eq!(receiver.reports.latest(NODE), Some((&sender.sent, Default::default())));
     }
+
+    /// A renamed field would silently take its default during a rolling upgrade.
+    #[test]
+    fn golden_update_round_trips() {
+        let text = include_str!("golden/report.json");
+        let message: Message = serde_json::from_str(text).expect("decode update");
+        let golden: serde_json::Value = serde_json::from_str(text).expect("parse JSON");
+        assert_eq!(serde_json::to_value(&message).expect("encode update"), golden);
+    }
 }
