@@ -3,7 +3,7 @@
 //!
 //! `golden/level-13.log` contains every command of the oldest feature level. Each later `level-N.log` continues it with
 //! what that level adds. `level-N.rows` is the resulting state. `ASHLAR_WRITE_GOLDEN=1` regenerates the rows of the
-//! newest level, which is allowed only while it is unreleased.
+//! newest level, which is never allowed after its release.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -92,16 +92,26 @@ fn check_state(level: FeatureLevel) {
     assert_eq!(text, golden);
 }
 
-/// The files were written by the binaries of version 0.4: the whole Raft log of a new cluster, and a backup at its end.
-/// It has snapshots, a clone, a reverted and an encrypted volume, and a backup of a volume.
+/// The cluster has snapshots, a clone, a reverted and an encrypted volume, and a backup of a volume.
 #[test]
 fn log_of_version_0_4_produces_the_state_in_its_backup() {
-    let text = read("version-0.4.backup");
+    check_version("0.4", FeatureLevel(13));
+}
+
+/// The cluster has projects, policies, a trash, and backups that were verified and restored.
+#[test]
+fn log_of_version_0_5_produces_the_state_in_its_backup() {
+    check_version("0.5", FeatureLevel(14));
+}
+
+/// Checks the files that the binaries of `version` wrote: the whole Raft log of a new cluster, and a backup at its end.
+fn check_version(version: &str, feature_level: FeatureLevel) {
+    let text = read(&format!("version-{version}.backup"));
     let stored = Backup::decode(text.as_bytes()).expect("decode backup");
-    let mut state = State { feature_level: FeatureLevel(13), ..State::new(stored.state.cluster) };
+    let mut state = State { feature_level, ..State::new(stored.state.cluster) };
     state.members = stored.state.members.clone();
     state.last_member = stored.state.last_member;
-    for line in read("version-0.4.log").lines() {
+    for line in read(&format!("version-{version}.log")).lines() {
         let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
         assert_eq!(entry.encode().expect("encode log entry"), line.as_bytes(), "{line}");
         // A rejection is part of the history too.
