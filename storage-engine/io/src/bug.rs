@@ -446,7 +446,7 @@ bugs! {
     /// Replicas on a node that is down get no tombstone.
     ForgetTombstone = "R10",
     /// The layer of an aborted snapshot is allocated again.
-    ReuseAbortedLayer = "C31",
+    ReuseAbortedLayer = "C32",
     /// A pending snapshot survives a new primary epoch.
     KeepCutInNewEpoch = "C32",
     /// The first seal of a group makes all its snapshots ready.
@@ -468,7 +468,7 @@ bugs! {
     /// Accepting data loss keeps the snapshots that the stale replica has missed.
     KeepMissedSnapshots = "C37",
     /// A pending snapshot counts toward those that a schedule keeps.
-    ExpireBeforeSuccessorIsReady = "C38",
+    ExpireBeforeSuccessorIsReady = "C32",
     /// A damaged backup counts toward those that a policy keeps.
     RetainDamagedAsGood = "B19",
     /// A backup counts toward those that a group keeps although another member lacks it.
@@ -476,7 +476,7 @@ bugs! {
     /// The record of lost blocks is cleared when the primary changes.
     ForgetLostBlocks = "C43",
     /// A requested scrub of a clone omits what it inherits.
-    ScrubWithoutAncestors = "C46",
+    ScrubWithoutAncestors = "C43",
     /// A primary's report is used regardless of its age.
     TrustStaleReport = "C16",
     /// Stalled I/O raises no condition.
@@ -516,13 +516,13 @@ bugs! {
     /// A host attaches a volume without regard to the hosts that have access to it.
     AttachDespiteOtherHost = "C60",
     /// A host's credential attaches a volume that it does not name.
-    AttachOutsideCredential = "C61",
+    AttachOutsideCredential = "C60",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// The dropouts of a node are not counted.
     IgnoreFlapping = "C54",
     /// Rebuilds use all capacity although several nodes are down.
-    RebuildFillsSurvivors = "C55",
+    RebuildFillsSurvivors = "C11",
     /// A forced format overwrites a device that a node is using through another path.
     FormatDeviceInUse = "C59",
     /// A resize does not add the new space to the provisioned bytes of its pools.
@@ -538,7 +538,7 @@ bugs! {
     /// A purge is applied although its volume has left the trash since it was planned.
     PurgeUndeletedVolume = "C62",
     /// The retention of the trash follows the wall clock.
-    ExpireByWallClock = "C63",
+    ExpireByWallClock = "C62",
     /// The trash is emptied for a request or a rebuild that fails anyway.
     PurgeInVain = "C64",
     /// The log is compacted without syncing the state first.
@@ -546,7 +546,7 @@ bugs! {
     /// The applied index is not written atomically with the state.
     IndexIsWrittenSeparately = "C4",
     /// Messages are sent before the log entries and votes that they depend on are durable.
-    LogIsNotSynced = "C3",
+    LogIsNotSynced = "C4",
 }
 
 impl fmt::Display for Bug {

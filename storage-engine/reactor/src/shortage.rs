@@ -1,5 +1,5 @@
 //! Recognizes and remembers errors that mean that this process lacks a resource, such as file descriptors, memory or
-//! threads (CONTROL C56). They say nothing about the device or the peer that the failed call was about.
+//! threads (CONTROL C16). They say nothing about the device or the peer that the failed call was about.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;

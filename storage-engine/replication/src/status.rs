@@ -196,7 +196,7 @@ pub struct ReplicaSymptoms {
     /// Replicas that have been blocking I/O for longer than an eviction takes.
     pub blocking: BTreeSet<ReplicaId>,
     /// Replicas that have held up I/O for as long, possibly with a series of slow responses. Unlike `blocking`, these
-    /// do not make a primary without a quorum withdraw its paths (CONTROL C20).
+    /// do not make a primary without a quorum withdraw its paths (CONTROL C17).
     pub delaying: BTreeSet<ReplicaId>,
     /// Replicas that have held up I/O for as long, but only because the link to them is full (PROTOCOL R35).
     pub congested: BTreeSet<ReplicaId>,

@@ -95,7 +95,7 @@ pub trait Platform: Clone + 'static {
     /// Returns the current size of a device in bytes, or an error if it has disappeared.
     fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
 
-    /// Describes the resource, such as file descriptors, that the process has recently lacked (CONTROL C56).
+    /// Describes the resource, such as file descriptors, that the process has recently lacked (CONTROL C16).
     fn resource_shortage(&self) -> Option<String> {
         None
     }

@@ -1,7 +1,7 @@
 //! Schedules scrubs, which share one rate limit for the node.
 //!
 //! Periodic passes run one at a time, and an interrupted one resumes after a restart. Passes that an operator requests
-//! take precedence: the periodic pass stops at its next extent, and resumes when none of them is left (CONTROL C46).
+//! take precedence: the periodic pass stops at its next extent, and resumes when none of them is left (CONTROL C43).
 
 use std::pin::pin;
 use std::rc::Rc;

@@ -298,7 +298,7 @@ impl Harness {
             volume.integrity.running_scrub().is_none() && volume.integrity.acceptance.is_none()
         };
         let are_scrubbed = |state: &State| state.volumes.values().all(is_idle);
-        self.wait_for("the scrubs (C46)", are_scrubbed).await?;
+        self.wait_for("the scrubs (C43)", are_scrubbed).await?;
         // Only I/O reveals a brief outage of an idle drive, and the scrub has then missed its replicas.
         if epochs(cluster.state()) != before {
             return Ok(Some("the replicas have changed during the scrub".to_owned()));
@@ -331,7 +331,7 @@ impl Harness {
         }
         let are_accepted =
             |state: &State| state.volumes.values().all(|volume| volume.integrity.acceptance.is_none());
-        self.wait_for("the acceptance of lost blocks (C45)", are_accepted).await?;
+        self.wait_for("the acceptance of lost blocks (C43)", are_accepted).await?;
         Ok(problem)
     }
 
@@ -349,7 +349,7 @@ impl Harness {
                 .all(|block| listed.iter().any(|entry| (entry.range.start..entry.range.end).contains(block)))
                 && self.operator.reports_lost_blocks(id)
         };
-        self.wait_for(&format!("a condition that names blocks {lost:?} of {id} (C44)"), are_listed).await?;
+        self.wait_for(&format!("a condition that names blocks {lost:?} of {id} (C43)"), are_listed).await?;
         if !path.is_read_only && random.coin() {
             self.cluster.simulation.cover("overwrites of lost blocks");
             for &block in lost {

@@ -186,7 +186,7 @@ impl SnapshotModel {
         }
     }
 
-    /// Lets a volume's schedule, which keeps one snapshot, delete those that were ready before `now` (CONTROL C38).
+    /// Lets a volume's schedule, which keeps one snapshot, delete those that were ready before `now` (CONTROL C32).
     fn expire_scheduled(&mut self, volume: VolumeId, now: u64) {
         self.simulation.cover("scheduled snapshots");
         for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(volume)) {

@@ -1,4 +1,4 @@
-//! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C31–C36).
+//! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C32–C36).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

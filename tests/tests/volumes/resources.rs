@@ -1,4 +1,4 @@
-//! A node that runs out of file descriptors says so, and keeps its devices (CONTROL C56).
+//! A node that runs out of file descriptors says so, and keeps its devices (CONTROL C16).
 
 use std::fs;
 

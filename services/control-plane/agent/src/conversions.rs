@@ -55,7 +55,7 @@ pub(crate) fn initial_history(volume: &Volume) -> (History, Ancestry) {
 pub(crate) struct CommittedHistory {
     views: History,
     ancestry: Ancestry,
-    /// A restored control plane would abort the newest snapshot (CONTROL C39).
+    /// A restored control plane would abort the newest snapshot (CONTROL C37).
     is_unsealed: bool,
 }
 

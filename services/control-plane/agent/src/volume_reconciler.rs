@@ -12,7 +12,7 @@
 //!
 //! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
-//! accessible only in `Primary`, unless the node is isolated (CONTROL C20) or the volume locked (ENCRYPTION E10). A
+//! accessible only in `Primary`, unless the node is isolated (CONTROL C17) or the volume locked (ENCRYPTION E10). A
 //! hidden volume (C35, C62) is opened like any other, but not exported.
 
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Limits a host's credential to its NQN and its volumes (CONTROL C61).
+//! Limits a host's credential to its NQN and its volumes (CONTROL C60).
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{HostAttachment, HostScope, State};

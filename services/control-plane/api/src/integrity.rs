@@ -1,4 +1,4 @@
-//! Requested scrubs and lost blocks (CONTROL C43–C46).
+//! Requested scrubs and lost blocks (CONTROL C43).
 
 use std::collections::BTreeSet;
 

@@ -23,7 +23,7 @@ fn settings_to_proto(settings: TrashSettings) -> v1::TrashSettings {
 }
 
 /// Estimates the Unix time in seconds at which a volume expires. The time since its deletion is the best guess of its
-/// age, as far as it agrees with the recorded one (CONTROL C63).
+/// age, as far as it agrees with the recorded one (CONTROL C62).
 fn expiry_s(state: &State, trashed: TrashedVolume<'_>, now_s: u64) -> u64 {
     let recorded_s = u64::from(state.trash_ages_s.get(&trashed.id).copied().unwrap_or(0));
     let elapsed_s = now_s.saturating_sub(trashed.entry.deleted_ms / 1000);

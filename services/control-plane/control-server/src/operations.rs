@@ -1,5 +1,5 @@
 //! Drains and CA rotations as long-running operations. They are derived from the cluster state, so there is no separate
-//! record to keep consistent (CONTROL C10).
+//! record to keep consistent.
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;

@@ -1,5 +1,5 @@
 //! RocksDB implementation of a Raft member's [`Storage`](ashlar_control::raft::Storage): separate log and state
-//! databases in one directory (CONTROL C3). Also the key-value database for node-local metadata.
+//! databases in one directory (CONTROL C4). Also the key-value database for node-local metadata.
 //!
 //! This is a separate crate because RocksDB takes minutes to compile and only the daemon needs it.
 

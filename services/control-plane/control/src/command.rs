@@ -285,7 +285,7 @@ pub enum Command {
         /// Whether the node is down.
         is_down: bool,
     },
-    /// Rebuilds the replicas of a node that is down, without delay or limit (CONTROL C55). Needs feature level 14.
+    /// Rebuilds the replicas of a node that is down, without delay or limit (CONTROL C11). Needs feature level 14.
     RebuildNode { node: NodeId },
     /// Makes primaries stop using the replicas of a node that is about to exit, until it registers a new instance.
     AnnounceShutdown {
@@ -362,7 +362,7 @@ pub enum Command {
         /// The certificate fingerprint, role and expiry.
         credential: Credential,
     },
-    /// Changes the volumes that a host's credential may attach (CONTROL C61). Needs feature level 14.
+    /// Changes the volumes that a host's credential may attach (CONTROL C60). Needs feature level 14.
     UpdateCredential { name: String, add: BTreeSet<VolumeId>, remove: BTreeSet<VolumeId> },
     /// Revokes a credential.
     RemoveCredential {
@@ -492,9 +492,9 @@ pub enum Command {
         /// The file system type and progress.
         format: Format,
     },
-    /// Changes snapshots or clones (CONTROL C31–C38).
+    /// Changes snapshots or clones (CONTROL C32–C37).
     ChangeSnapshots { change: SnapshotChange },
-    /// Records or accepts lost blocks, or controls a scrub (CONTROL C43–C46).
+    /// Records or accepts lost blocks, or controls a scrub (CONTROL C43).
     ChangeIntegrity { change: IntegrityChange },
     /// Changes backups, or a volume that is being imported or restored.
     ChangeBackups { change: Box<BackupChange> },
@@ -502,7 +502,7 @@ pub enum Command {
     ChangePolicies { change: Box<PolicyChange> },
     /// Changes master keys, or what they wrap.
     ChangeEncryption { change: EncryptionChange },
-    /// Moves volumes to the trash and out of it, or protects them from deletion (CONTROL C62–C64).
+    /// Moves volumes to the trash and out of it, or protects them from deletion (CONTROL C62, C64).
     ChangeTrash { change: TrashChange },
     /// Deletes a volume permanently. Its snapshots remain.
     DeleteVolume { volume: VolumeId },

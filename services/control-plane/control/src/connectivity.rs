@@ -246,7 +246,7 @@ impl<'a> Connectivity<'a> {
     }
 
     /// Returns a missing path of each served host that could follow fewer failovers than the replicas allow (CONTROL
-    /// C56). Any node can be the primary, so a path through a former replica node counts too.
+    /// C16). Any node can be the primary, so a path through a former replica node counts too.
     pub(crate) fn missing_standbys(&self) -> Vec<MissingStandby> {
         let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
         let is_served = |host: &&Host<'a>| {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, PoolId};
 
-/// How far rebuilds may fill a pool while several nodes are down (CONTROL C55).
+/// How far rebuilds may fill a pool while several nodes are down (CONTROL C11).
 pub(crate) const MASS_FAILURE_FILL_PERCENT_MAX: u64 = 80;
 
 /// The leader's expectations. Empty on all other nodes.

@@ -67,13 +67,13 @@ pub struct NodeSummary {
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfined_transfers: bool,
-    /// The resource that the process has recently lacked, and the error that showed it (CONTROL C56).
+    /// The resource that the process has recently lacked, and the error that showed it (CONTROL C16).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_shortage: Option<String>,
     /// The addresses that do not work.
     #[serde(skip_serializing_if = "AddressReport::is_empty")]
     pub addresses: AddressReport,
-    /// The nodes that are up, but whose reports do not arrive (CONTROL C56).
+    /// The nodes that are up, but whose reports do not arrive (CONTROL C16).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub silent_peers: BTreeSet<NodeId>,
 }

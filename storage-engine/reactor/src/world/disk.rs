@@ -7,7 +7,7 @@
 //! Space in a sparse file is reserved before it is written, so a full file system fails only new allocations, before
 //! any data has changed.
 //!
-//! An operation that fails for lack of memory or threads is repeated until it gets them (CONTROL C56). Callers would
+//! An operation that fails for lack of memory or threads is repeated until it gets them (CONTROL C16). Callers would
 //! take the error for a defect of the device, and give up its blocks.
 //!
 //! Discard punches a hole in a file, and sends Deallocate to a drive. It is a hint and is ignored where unsupported.

@@ -139,7 +139,7 @@ impl<P: Platform> Attacher<P> {
     /// A later poll tries to attach the device again, because the cause may be transient.
     fn record_fault(&self, device: &Device<P>, reason: &str) {
         tracing::error!(device = %device.id(), path = %device.path.display(), reason, "failed to open device");
-        // Otherwise the failure says nothing about the device (CONTROL C56).
+        // Otherwise the failure says nothing about the device (CONTROL C16).
         if self.platform.resource_shortage().is_none() {
             self.devices.record_fault(device.id(), reason.to_owned());
         }

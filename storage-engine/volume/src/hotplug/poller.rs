@@ -139,7 +139,7 @@ impl<P: Platform> DevicePoller<P> {
             Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
             Ok(_) => {
                 let reason = self.probe(id).await?.to_string();
-                // The probe may never have reached the device (CONTROL C56).
+                // The probe may never have reached the device (CONTROL C16).
                 if self.platform.is_starved(&device.handle) {
                     return None;
                 }

@@ -1,5 +1,5 @@
 //! A Raft group under crashes, power failures during writes, partitions, and lost, late, duplicated and corrupt
-//! messages, while a client proposes and reads (CONTROL C3, C4, C7–C9).
+//! messages, while a client proposes and reads (CONTROL C4, C7–C9).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ impl Scenario for RaftScenario {
     }
 
     fn description(&self) -> &'static str {
-        "a Raft group with crashes, partitions, corrupt messages and membership changes: C3-C9, C13"
+        "a Raft group with crashes, partitions, corrupt messages and membership changes: C4, C7-C9, C13"
     }
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {

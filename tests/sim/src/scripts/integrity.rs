@@ -1,4 +1,4 @@
-//! Requested scrubs, and the record and the acceptance of lost blocks (CONTROL C43–C46).
+//! Requested scrubs, and the record and the acceptance of lost blocks (CONTROL C43).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(super) async fn scrub(h: &Harness) -> ScrubCounts {
 
 async fn ensure_scrub_finds(h: &Harness, lost_blocks: u64) {
     let counts = scrub(h).await;
-    let message = format!("expected a scrub to find {lost_blocks} lost blocks (C46): {counts:?}");
+    let message = format!("expected a scrub to find {lost_blocks} lost blocks (C43): {counts:?}");
     h.ensure(counts.verified_bytes > 0 && counts.lost_blocks == lost_blocks, &message).await;
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     let sources = BTreeSet::new();
     request(h, IntegrityChange::AcceptLost { volume, blocks: 0..blocks[2], sources }).await;
     h.wait("the acceptance", || h.volume().integrity.acceptance.is_none()).await;
-    h.ensure(lost_blocks(h) == blocks[2..], "the wrong blocks were accepted (C45)").await;
+    h.ensure(lost_blocks(h) == blocks[2..], "the wrong blocks were accepted (C43)").await;
     ensure_scrub_finds(h, 1).await;
     // The model does not know the accepted contents.
     h.write_block(blocks[1]).await;
@@ -173,7 +173,7 @@ pub(super) async fn scrub_resumes_on_new_primary(h: &Harness) {
     h.switch_over(second).await;
     let counts = scrub_results(h).await;
     let is_resumed = (2 * bytes..=2 * (bytes + EXTENT_BYTES)).contains(&counts.verified_bytes);
-    h.ensure(is_resumed, &format!("the scrub did not resume at its checkpoint (C46): {counts:?}")).await;
+    h.ensure(is_resumed, &format!("the scrub did not resume at its checkpoint (C43): {counts:?}")).await;
     let is_repaired = counts.repaired_blocks == 1 && drive.holds(block, value)(address);
     h.ensure(is_repaired, &format!("the scrub did not repair the block: {counts:?}")).await;
 }
@@ -187,6 +187,6 @@ pub(super) async fn requested_scrub_goes_first(h: &Harness) {
     let start = h.cluster.world.now();
     ensure_scrub_finds(h, 0).await;
     // The periodic pass finishes its current extent first.
-    h.ensure(h.cluster.world.now().since(start) < Duration::from_secs(20), "the scrub had to wait (C46)")
+    h.ensure(h.cluster.world.now().since(start) < Duration::from_secs(20), "the scrub had to wait (C43)")
         .await;
 }

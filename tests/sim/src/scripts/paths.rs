@@ -69,7 +69,7 @@ pub(super) async fn host_loses_link(h: &Harness) {
     ensure_stays(h, h.primary().await).await;
 }
 
-/// A firewall blocks the standby portal, which affects no I/O (CONTROL C56).
+/// A firewall blocks the standby portal, which affects no I/O (CONTROL C16).
 pub(super) async fn blocked_standby_is_reported(h: &Harness) {
     let [primary, standby] = h.roles().await;
     let host = attach(h, &[standby]).await;
@@ -78,13 +78,13 @@ pub(super) async fn blocked_standby_is_reported(h: &Harness) {
         found.iter().any(|condition| condition.kind == Kind::HostStandbyMissing)
     };
     h.sleep_ms(12_000).await;
-    h.ensure(is_reported(), "the blocked standby path raises no condition (C56)").await;
+    h.ensure(is_reported(), "the blocked standby path raises no condition (C16)").await;
     host.blocked.take();
     h.wait("the condition to clear", || !is_reported()).await;
     h.ensure(h.assigned() == Some(primary), "the primary moved needlessly (C18)").await;
 }
 
-/// A primary that only hosts can reach withdraws its path, whichever direction of its links has failed (CONTROL C20).
+/// A primary that only hosts can reach withdraws its path, whichever direction of its links has failed (CONTROL C17).
 pub(super) async fn isolated_primary_withdraws_its_path(h: &Harness) {
     let [old, others @ ..] = h.roles::<3>().await;
     // The links fail inbound, outbound, or both ways.
@@ -100,7 +100,7 @@ pub(super) async fn isolated_primary_withdraws_its_path(h: &Harness) {
         }
     }
     h.sleep_ms(WITHDRAWAL_LIMIT_MS).await;
-    h.ensure(!is_optimized(h, old), "the isolated primary still attracts host I/O (C20)").await;
+    h.ensure(!is_optimized(h, old), "the isolated primary still attracts host I/O (C17)").await;
 }
 
 /// A primary that has lost the quorum keeps its path while its replicas respond.
@@ -111,7 +111,7 @@ pub(super) async fn primary_without_quorum_keeps_its_path(h: &Harness) {
     }
     for _ in 0..WITHDRAWAL_LIMIT_MS / 100 {
         h.sleep_ms(100).await;
-        h.ensure(is_optimized(h, primary), "the primary withdrew a working path (C20)").await;
+        h.ensure(is_optimized(h, primary), "the primary withdrew a working path (C17)").await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Snapshots, clones and reverts (SNAPSHOTS H1-H9, A1-A6, CONTROL C31-C37).
+//! Snapshots, clones and reverts (SNAPSHOTS H1-H9, A1-A6, CONTROL C32–C37).
 
 use std::time::Duration;
 
@@ -257,7 +257,7 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
 }
 
-/// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C39).
+/// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C37).
 pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
     let backup = h.cluster.versioned_state();
     h.overwrite().await;
@@ -272,7 +272,7 @@ pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
         h.heal();
     }
     h.wait("the adoption", || !h.cluster.state().volumes.is_empty()).await;
-    h.ensure(h.volume().history.find(snapshot.snapshot).is_some(), "a ready snapshot was aborted (C39)")
+    h.ensure(h.volume().history.find(snapshot.snapshot).is_some(), "a ready snapshot was aborted (C37)")
         .await;
     h.settle().await;
     h.read_snapshot(snapshot).await;

@@ -1,4 +1,4 @@
-//! Follows the trash by its events, and checks that each purge has the cause that it names (CONTROL C62–C64).
+//! Follows the trash by its events, and checks that each purge has the cause that it names (CONTROL C62, C64).
 //!
 //! These checks hold under any fault. `probes` has the exact ones, which need a quiet cluster.
 
@@ -168,8 +168,8 @@ impl Checker {
         let retention = Duration::from_secs(state.trash.retention_s.into()) * 98 / 100;
         let (is_justified, rule, coverage) = match cause {
             PurgeCause::Requested => (true, "C62", "purges on request"),
-            PurgeCause::Expired => (age >= retention, "C63", "purges after the retention"),
-            PurgeCause::TrashFull => (is_surplus, "C63", "purges from a full trash"),
+            PurgeCause::Expired => (age >= retention, "C62", "purges after the retention"),
+            PurgeCause::TrashFull => (is_surplus, "C62", "purges from a full trash"),
             // Thin snapshots use space before it is provisioned.
             PurgeCause::PoolNearFull => (
                 self.has_snapshots || stay.pools.iter().any(is_crowded),

@@ -1,4 +1,4 @@
-//! Runs in which volumes are deleted, undeleted and purged while the pools are full (CONTROL C62–C64).
+//! Runs in which volumes are deleted, undeleted and purged while the pools are full (CONTROL C62, C64).
 //!
 //! A run fills three pools and deletes some volumes. It then probes early purges in the quiet cluster, and continues
 //! with random operations and faults. The model of a volume knows nothing of the trash, so each read after an undelete
@@ -326,7 +326,7 @@ impl Run {
                 operator.pause().await;
             }
         };
-        timeout(&cluster.world, STEP_TIMEOUT, expiry).await.ok_or("the trash does not expire (C63)")?;
+        timeout(&cluster.world, STEP_TIMEOUT, expiry).await.ok_or("the trash does not expire (C62)")?;
         Ok(())
     }
 

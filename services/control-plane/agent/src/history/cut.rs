@@ -51,7 +51,7 @@ impl<'a, E: Environment> Cuts<'a, E> {
     }
 
     /// Records a seal and waits until the nodes of all in-sync replicas have persisted it, or the snapshot has been
-    /// aborted. A restore of the control plane then keeps the snapshot (CONTROL C39).
+    /// aborted. A restore of the control plane then keeps the snapshot (CONTROL C37).
     async fn persist_seal(
         &self,
         layer: Layer,

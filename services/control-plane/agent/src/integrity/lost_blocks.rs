@@ -1,4 +1,4 @@
-//! Keeps the record of a volume's lost blocks current, and accepts them on request (CONTROL C43, C45).
+//! Keeps the record of a volume's lost blocks current, and accepts them on request (CONTROL C43).
 //!
 //! The data cores list the lost blocks that they have come across since the volume was opened. Right after a takeover,
 //! their empty list therefore says nothing. The new primary keeps each recorded range until it has verified it:

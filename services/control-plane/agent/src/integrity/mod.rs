@@ -1,4 +1,4 @@
-//! The primary's work on the lost blocks and the requested scrubs of a volume (CONTROL C43–C46).
+//! The primary's work on the lost blocks and the requested scrubs of a volume (CONTROL C43).
 //!
 //! | module | activity |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Runs the scrub that an operator has requested, and records its progress for the next primary (CONTROL C46).
+//! Runs the scrub that an operator has requested, and records its progress for the next primary (CONTROL C43).
 
 use std::time::Duration;
 

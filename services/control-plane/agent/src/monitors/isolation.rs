@@ -1,4 +1,4 @@
-//! Withdraws the paths of a primary that reaches neither its replicas nor the control plane (CONTROL C20).
+//! Withdraws the paths of a primary that reaches neither its replicas nor the control plane (CONTROL C17).
 //!
 //! Such a primary cannot learn of a failover. Hosts that still reach it would wait for their I/O timeout before they
 //! try the new primary.

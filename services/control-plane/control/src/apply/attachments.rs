@@ -1,4 +1,4 @@
-//! Attaches volumes to hosts, and keeps exclusive attachments exclusive (CONTROL C60, C61).
+//! Attaches volumes to hosts, and keeps exclusive attachments exclusive (CONTROL C60).
 //!
 //! An attachment ends like any other grant, with a revocation.
 
@@ -240,7 +240,7 @@ mod tests {
         let second = NewAttachment { volume: volume(2), ..own.clone() };
         let foreign = NewAttachment { credential: Some("b".to_owned()), ..own };
         for attachment in [second.clone(), foreign] {
-            assert!(submit(&mut state, Command::AttachVolume { attachment }).is_err(), "(C61)");
+            assert!(submit(&mut state, Command::AttachVolume { attachment }).is_err(), "(C60)");
         }
         let update = |add: &[VolumeId], remove: &[VolumeId]| Command::UpdateCredential {
             name: "a".to_owned(),

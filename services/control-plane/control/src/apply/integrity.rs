@@ -1,4 +1,4 @@
-//! Records lost blocks, and the requests to accept them and to scrub a volume (CONTROL C43–C46).
+//! Records lost blocks, and the requests to accept them and to scrub a volume (CONTROL C43).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

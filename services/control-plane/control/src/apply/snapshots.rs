@@ -1,4 +1,4 @@
-//! The life cycle of snapshots: creation, seal, abort and deletion (CONTROL C31, C32, C35).
+//! The life cycle of snapshots: creation, seal, abort and deletion (CONTROL C32, C35).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Moves volumes to the trash and back, purges them, and protects volumes from deletion (CONTROL C62, C63).
+//! Moves volumes to the trash and back, purges them, and protects volumes from deletion (CONTROL C62).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The commands for lost blocks and requested scrubs (CONTROL C43–C46).
+//! The commands for lost blocks and requested scrubs (CONTROL C43).
 
 use std::collections::BTreeSet;
 use std::ops::Range;

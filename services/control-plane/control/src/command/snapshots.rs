@@ -1,4 +1,4 @@
-//! The commands for snapshots and clones (CONTROL C31–C38).
+//! The commands for snapshots and clones (CONTROL C32–C37).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,7 @@ pub enum SnapshotChange {
         schedule: Option<String>,
     },
     /// Records that every in-sync replica has the pending snapshot, which stays pending until [`Self::Seal`]. The nodes
-    /// persist this first, so that a restore of the control plane cannot abort a ready snapshot (CONTROL C39).
+    /// persist this first, so that a restore of the control plane cannot abort a ready snapshot (CONTROL C37).
     RecordSeal {
         /// The primary that made the cut.
         proposer: Proposer,

@@ -1,4 +1,4 @@
-//! Commands for the trash and for delete protection (CONTROL C62–C64).
+//! Commands for the trash and for delete protection (CONTROL C62, C64).
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Conditions of the network addresses of nodes (CONTROL C52, C56).
+//! Conditions of the network addresses of nodes (CONTROL C16, C52).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

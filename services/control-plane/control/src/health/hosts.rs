@@ -1,4 +1,4 @@
-//! Conditions of a volume's host paths and keys (CONTROL C17, C18, C24, C56).
+//! Conditions of a volume's host paths and keys (CONTROL C16–C18, C24).
 
 use ashlar_nvme::redact_host_nqn;
 

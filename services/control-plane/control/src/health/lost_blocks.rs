@@ -1,4 +1,4 @@
-//! The condition of a volume with lost blocks (CONTROL C44).
+//! The condition of a volume with lost blocks (CONTROL C43).
 
 use std::collections::BTreeSet;
 

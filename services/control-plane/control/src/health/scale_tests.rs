@@ -1,4 +1,4 @@
-//! Plans and reports the rebuilds after a mass failure in a large cluster (CONTROL C11, C55).
+//! Plans and reports the rebuilds after a mass failure in a large cluster (CONTROL C11).
 //!
 //! CPU times are only printed. All of this runs on the leader's Raft thread, as the failover pass does.
 

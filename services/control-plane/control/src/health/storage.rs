@@ -32,7 +32,7 @@ fn is_detached(device: &Device, report: Option<&DeviceReport>) -> bool {
 }
 
 /// Returns whether a device is detached from a node that lacks the resources to open it. Its state is then unknown, and
-/// the node's condition names it (CONTROL C56).
+/// the node's condition names it (CONTROL C16).
 pub(super) fn awaits_resources(view: ClusterView<'_>, id: DeviceId, device: &Device) -> bool {
     view.state.node_of(device.pool).and_then(|node| view.report(node)).is_some_and(|report| {
         report.summary.resource_shortage.is_some() && is_detached(device, report.summary.devices.get(&id))

@@ -91,7 +91,7 @@ fn check_snapshots(state: &State, id: VolumeId, volume: &Volume) -> Result<(), V
     for (&layer, snapshot) in history.snapshots.iter() {
         ensure!(
             layer < history.head,
-            "volume {id} has a snapshot in layer {layer}, which is not below the head (C31)"
+            "volume {id} has a snapshot in layer {layer}, which is not below the head (C32)"
         );
         let is_cut = history.cut.as_ref().is_some_and(|cut| cut.layer == layer);
         ensure!(

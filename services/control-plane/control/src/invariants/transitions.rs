@@ -75,7 +75,7 @@ pub(super) fn check_volume(id: VolumeId, old: &Volume, new: &Volume) -> Result<(
 }
 
 fn check_history(id: VolumeId, old: &History, new: &History) -> Result<(), Violation> {
-    ensure!(new.head >= old.head, "the head of volume {id} has returned to layer {} (C31)", new.head);
+    ensure!(new.head >= old.head, "the head of volume {id} has returned to layer {} (C32)", new.head);
     ensure!(
         new.revision >= old.revision,
         "the snapshots of volume {id} have returned to an earlier revision"
@@ -90,7 +90,7 @@ fn check_history(id: VolumeId, old: &History, new: &History) -> Result<(), Viola
             }
             None => *layer >= old.head,
         };
-        ensure!(is_allowed, "layer {layer} of volume {id} was reused or revived (C31)");
+        ensure!(is_allowed, "layer {layer} of volume {id} was reused or revived (C32)");
     }
     Ok(())
 }

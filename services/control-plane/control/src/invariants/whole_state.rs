@@ -14,7 +14,7 @@ pub(super) fn check(state: &State) -> Result<(), Violation> {
         }
         check_deleted_snapshots(state, id, volume)?;
     }
-    ensure!(state.has_accurate_index(), "the index does not match the volumes (C10)");
+    ensure!(state.has_accurate_index(), "the index does not match the volumes");
     Ok(())
 }
 

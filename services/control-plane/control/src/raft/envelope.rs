@@ -32,7 +32,7 @@ pub struct Envelope {
 pub enum Body {
     /// A protobuf-encoded raft-rs message.
     Raft(Vec<u8>),
-    /// Requests a snapshot chunk. The Raft snapshot message carries only a manifest (CONTROL C3).
+    /// Requests a snapshot chunk. The Raft snapshot message carries only a manifest (CONTROL C4).
     ChunkRequest {
         /// The last log position included in the snapshot.
         position: Position,

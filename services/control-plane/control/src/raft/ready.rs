@@ -209,7 +209,7 @@ impl<S: Storage> Member<S> {
         Ok(())
     }
 
-    /// Installs a snapshot. The state is written before the log; startup detects a crash between the two (CONTROL C3).
+    /// Installs a snapshot. The state is written before the log; startup detects a crash between the two (CONTROL C4).
     fn install_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), FatalError> {
         let metadata = snapshot.get_metadata();
         let position = Position { index: metadata.index, term: metadata.term };

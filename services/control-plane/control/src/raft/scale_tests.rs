@@ -1,4 +1,4 @@
-//! Simulates a large cluster through the loss of a zone (CONTROL C10).
+//! Simulates a large cluster through the loss of a zone.
 //!
 //! Every node has a real member, with the real reconcilers. Messages arrive within the tick, and primaries finish each
 //! step within a second. Assertions are about simulated time and counts. CPU times are only printed.

@@ -1,4 +1,4 @@
-//! Finds the nodes that are up, but whose reports do not reach this one (CONTROL C56).
+//! Finds the nodes that are up, but whose reports do not reach this one (CONTROL C16).
 //!
 //! The link between two followers may carry nothing else until a failover, and the leader cannot see that it is cut.
 

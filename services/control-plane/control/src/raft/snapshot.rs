@@ -1,4 +1,4 @@
-//! Chunked snapshot transfer, for members that need entries that have been compacted (CONTROL C3).
+//! Chunked snapshot transfer, for members that need entries that have been compacted (CONTROL C4).
 //!
 //! The Raft snapshot message carries only a manifest. The receiver fetches the chunks one at a time and passes the
 //! message to Raft once all have arrived.
@@ -163,7 +163,7 @@ impl<S: Storage> Member<S> {
         Ok(())
     }
 
-    /// Retries chunk requests and reports stalled transfers to Raft (CONTROL C3).
+    /// Retries chunk requests and reports stalled transfers to Raft (CONTROL C4).
     pub(super) fn tick_snapshots(&mut self) {
         let retry_ticks = self.settings.election_ticks;
         if let Some(incoming) = &mut self.snapshots.incoming {

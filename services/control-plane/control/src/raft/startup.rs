@@ -121,7 +121,7 @@ pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<Lo
     }
     let entries = log::decode(&stored.entries)?;
     let mut log = Log::new(header.compacted, entries, applied.conf());
-    // Detect a crash between installing a snapshot and resetting the log (CONTROL C3).
+    // Detect a crash between installing a snapshot and resetting the log (CONTROL C4).
     let is_reset = log.term_of(applied.position.index) != Some(applied.position.term);
     if is_reset {
         log.reset(applied.position);

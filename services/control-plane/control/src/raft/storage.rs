@@ -1,4 +1,4 @@
-//! The storage interface of a member: one store for the Raft log and one for the state (CONTROL C3).
+//! The storage interface of a member: one store for the Raft log and one for the state (CONTROL C4).
 //!
 //! Storage is read only at startup, so a read error can prevent a start but never stops a running member.
 

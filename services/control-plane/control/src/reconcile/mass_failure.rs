@@ -1,4 +1,4 @@
-//! Keeps rebuilds from filling the surviving pools while several nodes are down (CONTROL C55).
+//! Keeps rebuilds from filling the surviving pools while several nodes are down (CONTROL C11).
 //!
 //! Nodes that fail together usually share a switch or a power feed, and return together. Replacing their replicas at
 //! any cost would leave the survivors without room for new volumes and snapshots, and an overcommitted pool without

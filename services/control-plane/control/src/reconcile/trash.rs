@@ -1,4 +1,4 @@
-//! Purges the volumes in the trash whose retention has ended, and those that fill a pool (CONTROL C63, C64).
+//! Purges the volumes in the trash whose retention has ended, and those that fill a pool (CONTROL C62, C64).
 //!
 //! Ages count the leader's ticks, so no wall clock can shorten a retention. The leader records them now and then, and
 //! its successor continues from there.

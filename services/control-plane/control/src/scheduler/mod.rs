@@ -84,7 +84,7 @@ pub struct InsufficientCapacity {
     pub eligible: Vec<String>,
     /// Why pools that have enough unprovisioned capacity cannot be used.
     pub obstacles: Vec<String>,
-    /// A pool has the capacity, but only beyond its limit (CONTROL C55). The two lists are then empty.
+    /// A pool has the capacity, but only beyond its limit (CONTROL C11). The two lists are then empty.
     pub is_withheld: bool,
     /// The volume can use only one node, so more nodes would not help (CONTROL C75).
     pub is_pinned: bool,

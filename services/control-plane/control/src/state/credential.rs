@@ -81,7 +81,7 @@ pub struct Credential {
     pub project: Option<String>,
 }
 
-/// What a host's credential is bound to (CONTROL C61).
+/// What a host's credential is bound to (CONTROL C60).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostScope {

@@ -1,4 +1,4 @@
-//! The lost blocks of a volume, and the operator's requests to accept them or to scrub it (CONTROL C43–C46).
+//! The lost blocks of a volume, and the operator's requests to accept them or to scrub it (CONTROL C43).
 //!
 //! All of it is part of the volume's record, so it outlives primaries and leaders, and adoption restores it. The record
 //! only directs attention: whether a block can be read is always decided by its checksums on the replicas.
@@ -62,7 +62,7 @@ pub struct LostRange {
     pub lost_blocks: u64,
 }
 
-/// An operator's decision to make lost blocks readable as they are (CONTROL C45).
+/// An operator's decision to make lost blocks readable as they are (CONTROL C43).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Acceptance {
@@ -75,7 +75,7 @@ pub struct Acceptance {
     pub sources: BTreeSet<PoolId>,
 }
 
-/// A scrub that an operator requested (CONTROL C46).
+/// A scrub that an operator requested (CONTROL C43).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scrub {

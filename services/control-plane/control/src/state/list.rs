@@ -1,5 +1,5 @@
 //! A list with change tracking, like [`Table`](super::Table). A large volume has thousands of segments, and only
-//! modified ones are written (CONTROL C10).
+//! modified ones are written.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;

@@ -1,4 +1,4 @@
-//! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C10, C17).
+//! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C17).
 
 mod admission;
 mod adoption;
@@ -194,7 +194,7 @@ pub struct State {
     pub volume_index: VolumeIndex,
     /// The limits of the trash.
     pub trash: TrashSettings,
-    /// The seconds for which each trashed volume had been in the trash when the leader last recorded it (CONTROL C63).
+    /// The seconds for which each trashed volume had been in the trash when the leader last recorded it (CONTROL C62).
     pub trash_ages_s: Table<VolumeId, u32>,
     /// The host paths of the volumes that have any (CONTROL C17).
     pub paths: Table<VolumeId, VolumePaths>,

@@ -54,7 +54,7 @@ pub struct Node {
     pub maintenance: Option<String>,
     /// Whether the leader last recorded the node as unreachable.
     pub is_down: bool,
-    /// An operator does not expect the node back, so its replicas are rebuilt without delay or limit (CONTROL C55).
+    /// An operator does not expect the node back, so its replicas are rebuilt without delay or limit (CONTROL C11).
     /// Ends when the node is up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_given_up: bool,

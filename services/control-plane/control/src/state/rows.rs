@@ -1,5 +1,5 @@
 //! Serializes the state as key-value rows: all rows for a snapshot, or only the changed rows after a command (CONTROL
-//! C3, C10).
+//! C4).
 
 use std::collections::BTreeMap;
 

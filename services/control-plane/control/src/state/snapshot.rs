@@ -1,4 +1,4 @@
-//! The snapshots, layers and origin of a volume (CONTROL C31–C38).
+//! The snapshots, layers and origin of a volume (CONTROL C32–C37).
 //!
 //! All of it is part of the volume's record, so nodes persist it and adoption restores it (C37). The defaults describe
 //! a volume that never had a snapshot, and are not serialized.
@@ -183,7 +183,7 @@ pub struct Cut {
     pub group: BTreeSet<VolumeId>,
     /// This volume's primary has reported the seal.
     pub is_sealed: bool,
-    /// The seal is on record, so adoption makes the snapshot ready instead of aborting it (CONTROL C39).
+    /// The seal is on record, so adoption makes the snapshot ready instead of aborting it (CONTROL C37).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recorded: bool,
 }

@@ -1,4 +1,4 @@
-//! A table with change tracking, so that a command writes only the rows it modified (CONTROL C10).
+//! A table with change tracking, so that a command writes only the rows it modified.
 
 use std::ops::Deref;
 

@@ -1,4 +1,4 @@
-//! Deleted volumes that can still be undeleted (CONTROL C62–C64).
+//! Deleted volumes that can still be undeleted (CONTROL C62, C64).
 //!
 //! A trashed volume is a hidden volume (C35) that still has its head. It therefore keeps its primary, its replicas and
 //! its provisioned space, and is failed over, rebuilt and drained like any other. Its entry is part of its record, so

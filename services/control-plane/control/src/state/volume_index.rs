@@ -1,4 +1,4 @@
-//! Finds volumes by what they contain, so that the cost of a command does not depend on all the others (CONTROL C10).
+//! Finds volumes by what they contain, so that the cost of a command does not depend on all the others.
 //! For the same reason, it keeps the number of volumes in each project and the sums of what they use.
 //!
 //! The index is derived from the volumes and never stored. It remembers the version of the table that it describes, and

@@ -1,4 +1,4 @@
-//! State size for large clusters (CONTROL C10). Sizes are asserted; timings are only printed.
+//! State size for large clusters. Sizes are asserted; timings are only printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

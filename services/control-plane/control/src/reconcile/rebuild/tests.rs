@@ -140,7 +140,7 @@ fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
     };
     assert_eq!(plan(&state), (10, 0), "node 4 is empty, so only one node counts");
     place_replica(&mut state, 1, 4, None);
-    assert_eq!(plan(&state), (8, 2), "the survivors are filled (C55)");
+    assert_eq!(plan(&state), (8, 2), "the survivors are filled (C11)");
     give_up(&mut state, 2);
     give_up(&mut state, 4);
     assert_eq!(plan(&state), (10, 0));

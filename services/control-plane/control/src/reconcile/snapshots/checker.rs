@@ -47,7 +47,7 @@ pub(super) fn check_retention(before: &State, after: &State) -> Result<(), Strin
                 own.filter(|(_, item)| item.state == SnapshotState::Ready).count()
             };
             if ready(after) < ready(before).min(policy.retention.last as usize) {
-                return Err(format!("policy {name} of volume {id} has deleted too many snapshots (C38)"));
+                return Err(format!("policy {name} of volume {id} has deleted too many snapshots (C32)"));
             }
         }
     }
@@ -124,7 +124,7 @@ impl Checker {
                 let is_revived =
                     attempt.state == Some(SnapshotState::Hidden) && attempt.state != Some(snapshot.state);
                 if attempt.id != snapshot.id || attempt.state.is_none() || is_revived {
-                    return Err(format!("layer {layer} of volume {id} was reused or revived (C31)"));
+                    return Err(format!("layer {layer} of volume {id} was reused or revived (C32)"));
                 }
                 let was_pending = attempt.state.replace(snapshot.state) == Some(SnapshotState::Pending);
                 if was_pending
@@ -140,7 +140,7 @@ impl Checker {
         for ((id, layer), attempt) in &mut self.attempts {
             let Some(volume) = state.volumes.get(id) else { continue };
             if volume.history.head <= *layer {
-                return Err(format!("the head of volume {id} has returned to layer {layer} (C31)"));
+                return Err(format!("the head of volume {id} has returned to layer {layer} (C32)"));
             }
             if !volume.history.snapshots.contains_key(layer) {
                 attempt.state = None;

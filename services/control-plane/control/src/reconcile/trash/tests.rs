@@ -1,4 +1,4 @@
-//! Tests of the trash: its commands, its expiry, and the choice of what is purged early (CONTROL C62–C64).
+//! Tests of the trash: its commands, its expiry, and the choice of what is purged early (CONTROL C62, C64).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Lookups of volumes through the index (CONTROL C10).
+//! Lookups of volumes through the index.
 
 use crate::ids::VolumeId;
 use crate::state::{State, Volume, VolumeKey};
