@@ -56,7 +56,7 @@ bugs! {
     /// An unreadable block of the source fails the resync.
     StopResyncAtBadSector = "R27",
     /// Scrub verifies each replica, but does not compare them.
-    ScrubSkipsComparison = "R28",
+    ScrubSkipsComparison = "R27",
     /// A block that has data is overwritten in parallel with its record.
     OverwriteInParallel = "S2",
     /// Resync copies and repairs are applied without a shard version.
@@ -110,39 +110,39 @@ bugs! {
     /// Repair and scrub rewrite after one mismatch, without a confirming read.
     RepairWithoutReread = "S8",
     /// A device that tears blocks overwrites them without a logged copy.
-    OverwriteTearingBlock = "S9",
+    OverwriteTearingBlock = "S2",
     /// Logged data is written in place before its record and copy are durable.
-    WriteBackBeforeDurable = "S9",
+    WriteBackBeforeDurable = "S2",
     /// A logged copy is overwritten before its data is durable in place.
-    ReuseLogBeforeFlush = "S9",
+    ReuseLogBeforeFlush = "S2",
     /// A block that waits for write-back is overwritten in place.
-    BypassLoggedBlock = "S9",
+    BypassLoggedBlock = "S2",
     /// Reads do not see logged data until it is in place.
-    ReadIgnoresLog = "S9",
+    ReadIgnoresLog = "S2",
     /// An overwrite reads its checksum page.
     ReadPageOnOverwrite = "S10",
     /// Group commit is disabled: each record gets its own journal block.
     DisableGroupCommit = "S10",
     /// A cold read waits for the checksum page before it reads data.
-    SerializeColdRead = "S11",
+    SerializeColdRead = "S10",
     /// A block counts as fresh while the record that has cleared it is only in a volatile cache.
     FreshBeforeZeroDurable = "S2",
     /// Blocks that resync skipped because their CRCs match are not verified by hash.
-    SkipHashProof = "S13",
+    SkipHashProof = "R5",
     /// Resync relies on change tracking that began after the returning replica had missed updates.
     TrustLateTracking = "R34",
     /// Resync does not zero blocks that were deallocated while the replica was offline.
-    ForgetDeallocations = "S14",
+    ForgetDeallocations = "S3",
     /// Ordinary records use the journal's reserve.
-    FillJournalReserve = "S15",
+    FillJournalReserve = "S4",
     /// Capacity Exceeded is returned while another lane has free extents.
-    CapacityBeforeHandover = "S16",
+    CapacityBeforeHandover = "S7",
     /// Growing writes the front copies of the superblock first.
-    GrowFrontFirst = "S17",
+    GrowFrontFirst = "S4",
     /// A device is opened while I/O from the previous process may still be in flight.
     OpenBusyDevice = "S18",
     /// A lane relies on a device flush that was already running when the lane requested one.
-    JoinRunningFlush = "S19",
+    JoinRunningFlush = "S6",
     /// A replica accepts requests from a superseded primary.
     AcceptOldEpoch = "R1",
     /// The primary stops waiting for a failed replica before its removal is committed.
@@ -154,7 +154,7 @@ bugs! {
     /// A restarted replica stays in sync as if it were the previous instance.
     RejoinSilently = "R3",
     /// A restarted replica claims to have kept its write cache even after a power loss.
-    TrustLostCache = "R30",
+    TrustLostCache = "R3",
     /// Restarted replicas with volatile write caches wait for all others indefinitely.
     WaitForAllReplicas = "R31",
     /// Restarted replicas that may have lost their write cache do not wait for absent ones.
@@ -172,7 +172,7 @@ bugs! {
     /// A fence is acknowledged while older requests are still in flight.
     FenceWithRequestsInFlight = "R6",
     /// Requests that arrive late on a connection are executed although its session has moved to another one.
-    ServeReplacedConnection = "R37",
+    ServeReplacedConnection = "R6",
     /// A resync copy overwrites blocks that were written since the comparison.
     CopyOvertakesWrite = "R7",
     /// Resync frees an extent that was written since the comparison.
@@ -204,19 +204,19 @@ bugs! {
     /// A request times out while it is queued or in transit on a connection that makes progress.
     TimeOutInTransit = "R35",
     /// A renewal on the lease connection counts although another process has granted it.
-    AcceptLeaseOfOtherProcess = "R36",
+    AcceptLeaseOfOtherProcess = "R35",
     /// A fence is acknowledged before the previous primary's lease has expired.
     FenceBeforeLeaseEnds = "R13",
     /// A replica that can still reach the previous primary rejects the new one.
-    ObjectToTakeover = "R14",
+    ObjectToTakeover = "R1",
     /// Sequence numbers restart each time the volume is opened.
     RestartSequence = "R15",
     /// During a switchover, the primary releases its leases before the promotion of its successor is committed.
-    ReleaseBeforePromotion = "R16",
+    ReleaseBeforePromotion = "R13",
     /// A stopping primary acknowledges cached writes after its last flush.
-    ShutdownKeepsCaching = "R16",
+    ShutdownKeepsCaching = "R13",
     /// A local replica counts as lease coverage for replicas on other nodes.
-    CoverByLocalReplica = "R17",
+    CoverByLocalReplica = "R12",
     /// A shard counts as clean as soon as its flush starts, so a concurrent Flush returns early.
     CleanBeforeFlushed = "R20",
     /// A Flush succeeds without a valid lease if nothing is dirty.
@@ -258,15 +258,15 @@ bugs! {
     /// A call to another core stops counting as in flight when its caller gives up.
     ForgetAbandonedCall = "M4",
     /// A session that reconnects is served by another core, which does not wait for its earlier requests.
-    ReconnectToOtherCore = "M5",
+    ReconnectToOtherCore = "M4",
     /// A takeover fences only the cores through which the new primary enters.
     FenceEntryCoreOnly = "M6",
     /// A shard move does not copy the blocks that are written meanwhile.
     MoveMissesWrites = "V1",
     /// A shard move does not copy the uncommitted records.
-    MoveDropsUncommitted = "V2",
+    MoveDropsUncommitted = "V1",
     /// Updates are not flushed after a move to a volatile cache that the primary does not know about.
-    MoveHidesVolatileCache = "V3",
+    MoveHidesVolatileCache = "V1",
     /// A shard move activates the destination without retiring the source.
     MoveKeepsSourceLive = "V4",
     /// An incoming copy is served although its source is missing.
@@ -276,7 +276,7 @@ bugs! {
     /// Shards stay on an oversubscribed device.
     NeverMoveShards = "V5",
     /// A write fails although a shard move is about to free space.
-    FailWriteBeforeMove = "V6",
+    FailWriteBeforeMove = "V5",
     /// A device that is added after a node's first snapshot does not allow layers.
     NewDeviceWithoutLayers = "F1",
     /// The shards of a clone are placed without regard to its ancestors.
@@ -322,17 +322,17 @@ bugs! {
     /// A volume serves all host queues in arrival order.
     FifoHostQueues = "Q1",
     /// Each core enforces a volume's limits on its own.
-    LimitPerCore = "Q2",
+    LimitPerCore = "Q1",
     /// Background I/O ignores the load on its devices.
     UnthrottledBackground = "Q3",
     /// The writes of imports and restores reserve no time on their devices.
     UnpacedTransfer = "Q3",
     /// Background traffic ignores the load on the network.
-    UnthrottledNetwork = "Q4",
+    UnthrottledNetwork = "Q3",
     /// A new primary admits I/O without enforcing the volume's reservations.
-    TakeoverIgnoresReservations = "R24",
+    TakeoverIgnoresReservations = "R23",
     /// A reservation command completes before the target enforces its result.
-    AcknowledgeReservationEarly = "R25",
+    AcknowledgeReservationEarly = "R23",
     /// The agent does not reopen a resized volume.
     AgentIgnoresResize = "C12",
     /// A write overwrites a block's newest version even if a snapshot contains it.
@@ -488,7 +488,7 @@ bugs! {
     /// A primary without the master key keeps its volumes.
     KeepLockedPrimary = "E10",
     /// A master key that is in use is dropped when it vanishes from the keyring file.
-    ForgetVanishedKey = "E11",
+    ForgetVanishedKey = "E10",
     /// A node confirms a rotation before the new records are on its devices.
     ConfirmRewrapEarly = "E12",
     /// A recovered control plane returns to the master key of its backup.
@@ -618,8 +618,8 @@ mod tests {
 
     #[test]
     fn every_breakable_rule_has_a_bug() {
-        let unused = ["S12", "L4"];
-        for (prefix, last) in [('S', 19), ('R', 17), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
+        let unused = ["S9", "S11", "S12", "S13", "S14", "S15", "S16", "S17", "R14", "L4"];
+        for (prefix, last) in [('S', 18), ('R', 15), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
             for rule in (1..=last).map(|number| format!("{prefix}{number}")) {
                 let is_covered = Bug::ALL.iter().any(|bug| bug.rule() == rule);
                 assert!(is_covered || unused.contains(&rule.as_str()), "no bug covers rule {rule}");

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use crate::Buffer;
 
-/// Power-fail atomicity of 4 KiB writes (PROTOCOL S9).
+/// Power-fail atomicity of 4 KiB writes (PROTOCOL S2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tearing {
     /// An aligned block is written completely or not at all.

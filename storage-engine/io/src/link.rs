@@ -99,7 +99,7 @@ pub trait Dial: 'static {
     fn dial(&self) -> impl Future<Output = Result<Self::Link, LinkError>>;
 
     /// Waits until the node is to be reached at another address than that of the latest [`Self::dial`]. The caller then
-    /// abandons its connections and attempts, and dials again (PROTOCOL R37). Only one task may wait.
+    /// abandons its connections and attempts, and dials again (PROTOCOL R6). Only one task may wait.
     fn rerouted(&self) -> impl Future<Output = ()> {
         std::future::pending()
     }

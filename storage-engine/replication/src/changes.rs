@@ -1,7 +1,7 @@
 //! Tracks which blocks a replica changes while another is out of sync (PROTOCOL R34).
 //!
 //! Extent versions tell a resync which 4 MiB extents to compare. Within them, checksums find most differences, but
-//! equal checksums prove nothing (S13), so without more information both sides must be read in full. A block that
+//! equal checksums prove nothing (R5), so without more information both sides must be read in full. A block that
 //! neither side has changed since they were last identical needs no such proof.
 //!
 //! The replicas keep the record, not the primary, so it outlasts failovers and switchovers. It is only in memory, and

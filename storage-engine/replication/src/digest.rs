@@ -1,4 +1,4 @@
-//! Content hashes, used to verify that two replicas hold identical data (PROTOCOL S13).
+//! Content hashes, used to verify that two replicas hold identical data (PROTOCOL R5).
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::ReadData;

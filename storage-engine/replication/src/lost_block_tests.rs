@@ -1,4 +1,4 @@
-//! Tests of blocks that no in-sync replica can verify (PROTOCOL R27, R28).
+//! Tests of blocks that no in-sync replica can verify (PROTOCOL R27).
 
 use std::time::Duration;
 

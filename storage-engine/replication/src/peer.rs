@@ -291,7 +291,7 @@ pub enum PeerError {
     #[error("no space for extent {extent}")]
     NoSpace {
         extent: ExtentIndex,
-        /// Whether a shard move or the release of a snapshot is expected to free space (PROTOCOL V6).
+        /// Whether a shard move or the release of a snapshot is expected to free space (PROTOCOL V5).
         is_temporary: bool,
     },
     /// The backing file system or the lane is full. The request had no effect.
@@ -405,7 +405,7 @@ pub trait Peer<W: World>: 'static {
         async { Ok(Reservation::IMMEDIATE) }
     }
 
-    /// Requests time for `bytes` of background traffic on the link of one node (PROTOCOL Q4). `direction` is that which
+    /// Requests time for `bytes` of background traffic on the link of one node (PROTOCOL Q3). `direction` is that which
     /// the primary sees. Responds immediately.
     fn reserve_network(
         &self,
@@ -432,7 +432,7 @@ pub trait Peer<W: World>: 'static {
         extent: ExtentIndex,
     ) -> impl Future<Output = Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError>>;
 
-    /// Reads and verifies blocks, and returns their digest (PROTOCOL S13).
+    /// Reads and verifies blocks, and returns their digest (PROTOCOL R5).
     fn digest(
         &self,
         scope: Scope,

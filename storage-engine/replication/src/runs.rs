@@ -4,7 +4,7 @@ use ashlar_io::World;
 use ashlar_store::Blocks;
 
 /// Maximum number of blocks that a resync paces, locks and compares at a time. They fit into one message, because a
-/// second message would leave unpaced, and could coincide with the next run (PROTOCOL Q4).
+/// second message would leave unpaced, and could coincide with the next run (PROTOCOL Q3).
 pub(crate) const RUN_BLOCKS: u32 = 32;
 
 /// Returns the largest read, in blocks, that fits in one buffer, capped at `RUN_BLOCKS`.

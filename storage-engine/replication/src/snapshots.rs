@@ -308,7 +308,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Waits until the in-sync replicas have time for a background read of `blocks` (PROTOCOL Q3, Q4).
+    /// Waits until the in-sync replicas have time for a background read of `blocks` (PROTOCOL Q3).
     pub async fn pace_transfer(&self, blocks: Blocks) {
         self.0.pace_in_sync(blocks.count()).await;
         self.0.pace_reading(blocks.count()).await;

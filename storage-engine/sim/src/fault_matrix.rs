@@ -143,7 +143,7 @@ pub const FAULT_MATRIX: &[Entry] = &[
         faults: &[ReadErrorOnce, ReadErrorUntilWritten, WriteErrorOnce, BitRot, MisdirectedWrite, LostWrite],
         one_replica: Masked,
         two_replicas: Masked,
-        reason: "four copies, written one after the other; the highest valid generation wins (S17)",
+        reason: "four copies, written one after the other; the highest valid generation wins (S4)",
     },
     Entry {
         zones: &[Catalog, Root, Journal, SlabHeader, TablePage, ChecksumPage],
@@ -204,7 +204,7 @@ pub const FAULT_MATRIX: &[Entry] = &[
         faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
         one_replica: Reported,
         two_replicas: Masked,
-        reason: "a later block has a copy (S21), or else the affected shards are uncertain (S22); loss of the \
+        reason: "a later block has a copy (S5), or else the affected shards are uncertain (S22); loss of the \
              newest block is detectable only from another replica's watermark (S5)",
     },
     Entry {

@@ -1,5 +1,5 @@
 //! Exhaustive model check of takeovers, fencing, leases, in-sync set changes and switchovers, for three nodes and one
-//! block (PROTOCOL R1, R2, R12-R17).
+//! block (PROTOCOL R1, R2, R12, R13, R15).
 //!
 //! This checks an abstract model, not the implementation. Keep it consistent with `remote/fencing`, `remote/session`,
 //! `shard/lease`, `shard/fanout` and `in_sync_set` in the replication crate.

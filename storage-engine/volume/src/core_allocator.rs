@@ -1,4 +1,4 @@
-//! Assigns lanes and incoming replication connections to data cores (PROTOCOL M1, M5).
+//! Assigns lanes and incoming replication connections to data cores (PROTOCOL M2, M4).
 //!
 //! Assignments exist only in memory, so a node can restart with any number of cores.
 

@@ -106,7 +106,7 @@ pub trait Platform: Clone + 'static {
     }
 
     /// Returns a value that never recurs once the device may have lost its volatile write cache, not even in another
-    /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R30).
+    /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R3).
     fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;
 
     /// Queries a drive within a few seconds. Returns `None` if the device is not one, or does not respond.

@@ -1,4 +1,4 @@
-//! The limits on the commands and bytes of a volume (PROTOCOL Q2).
+//! The limits on the commands and bytes of a volume (PROTOCOL Q1).
 
 use ashlar_io::Instant;
 use ashlar_store::qos::TokenBucket;

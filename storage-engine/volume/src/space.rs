@@ -90,7 +90,7 @@ pub(crate) struct LaneSpace {
 pub(crate) struct DeviceSpace {
     pub(crate) slabs: u64,
     pub(crate) slab_extents: u64,
-    /// Extents that each lane sets aside for its write log (PROTOCOL S9).
+    /// Extents that each lane sets aside for its write log (PROTOCOL S2).
     pub(crate) log_extents: u64,
     pub(crate) lanes: Vec<LaneSpace>,
 }

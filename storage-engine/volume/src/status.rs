@@ -146,7 +146,7 @@ pub struct DeviceStatus {
     pub damaged_volumes: BTreeSet<VolumeId>,
     /// The latest report of the drive, if it is attached and gives any.
     pub drive: Option<DriveInfo>,
-    /// Whether every overwrite is logged, because the device could tear a block (PROTOCOL S9).
+    /// Whether every overwrite is logged, because the device could tear a block (PROTOCOL S2).
     pub non_atomic_writes: bool,
     /// Whether the device has a volatile write cache. Unknown unless it is attached.
     pub is_volatile: Option<bool>,

@@ -22,7 +22,7 @@ const LANES: u32 = 4;
 const WRITES: u64 = 20_000;
 /// Journal fill level at the crash, just below the checkpoint threshold of 50%.
 const JOURNAL_PERCENT: u64 = 45;
-/// Limit on that level in blocks, just below the length at which a small working set is checkpointed (PROTOCOL S15).
+/// Limit on that level in blocks, just below the length at which a small working set is checkpointed (PROTOCOL S4).
 const JOURNAL_BLOCKS_MAX: u64 = 24_000;
 
 /// Extents written while filling the journals; few enough that dirty pages do not trigger a checkpoint.

@@ -1,4 +1,4 @@
-//! Decides when an I/O command may start: once the backend's rate limits allow it (PROTOCOL Q2), and then once its
+//! Decides when an I/O command may start: once the backend's rate limits allow it (PROTOCOL Q1), and then once its
 //! queue may hold another buffer (NVME N14). A waiting command holds nothing that other queues need.
 
 use std::time::Duration;

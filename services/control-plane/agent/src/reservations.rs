@@ -1,4 +1,4 @@
-//! Executes reservation commands on a volume's primary (PROTOCOL R23 to R25).
+//! Executes reservation commands on a volume's primary (PROTOCOL R23).
 //!
 //! The commands of a volume run one at a time:
 //!
@@ -185,7 +185,7 @@ impl<E: Environment> ReservationExecutor<E> {
         Some(Session { id, epoch, slot, reservations })
     }
 
-    /// Flushes the volume, which also checks the leases (PROTOCOL R20, R25).
+    /// Flushes the volume, which also checks the leases (PROTOCOL R20, R23).
     async fn confirm_primary(&self, session: &Session) -> Result<(), Status> {
         self.node.flush_volume(session.id).await.map_err(|error| match error {
             IoError::NotPrimary => Status::INTERNAL_PATH_ERROR,

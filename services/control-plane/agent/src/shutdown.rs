@@ -130,7 +130,7 @@ impl<E: Environment> Shutdown<E> {
         Ok(())
     }
 
-    /// Switches volumes to write-through and flushes them (PROTOCOL R16). Returns those that were flushed in time. From
+    /// Switches volumes to write-through and flushes them (PROTOCOL R13). Returns those that were flushed in time. From
     /// now on, none of their acknowledged writes is only in the cache of an in-sync replica.
     async fn make_durable(&self, volumes: Arc<[VolumeId]>) -> Result<BTreeSet<VolumeId>, AgentError> {
         if !self.node.bug(Bug::ShutdownKeepsCaching) {

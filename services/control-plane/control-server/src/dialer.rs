@@ -109,7 +109,7 @@ impl Dialer {
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
-        // Heartbeats must not wait behind replication (PROTOCOL R36).
+        // Heartbeats must not wait behind replication (PROTOCOL R35).
         socket.set_priority(URGENT_SOCKET_PRIORITY)?;
         socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
         // Unlike a ping, this checks an idle connection without waking either process.

@@ -53,7 +53,7 @@ pub struct Entry {
     pub command: Command,
 }
 
-/// Assigns or clears a volume's primary (PROTOCOL R1, R14).
+/// Assigns or clears a volume's primary (PROTOCOL R1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PrimaryChange {
@@ -204,7 +204,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_volatile: bool,
     },
-    /// Records the state of a pool's volatile write caches (PROTOCOL R30, R31).
+    /// Records the state of a pool's volatile write caches (PROTOCOL R3, R31).
     ReportCache {
         pool: PoolId,
         /// The report of the pool's node.

@@ -96,7 +96,7 @@ impl AddressReport {
     }
 }
 
-/// The master keys of a node (ENCRYPTION E10, E11, E12).
+/// The master keys of a node (ENCRYPTION E10, E12).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyringReport {

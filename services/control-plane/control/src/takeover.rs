@@ -8,7 +8,7 @@
 //! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
 //!
 //! For example, a, b and c lose power with volatile write caches, and only a and b return. c may have kept writes that
-//! they lost, so [`begin`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R30), or
+//! they lost, so [`begin`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R3), or
 //! its wait expires (R31). Step 1 then removes c, and step 2 uses both a and b.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Replication connections between data cores of different nodes. They use the cluster port and start with a preamble
-//! whose key the receiving node maps to one of its cores (PROTOCOL M5).
+//! whose key the receiving node maps to one of its cores (PROTOCOL M4).
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind};

@@ -1,4 +1,4 @@
-//! Detects whether an aligned 4 KiB write is atomic on power loss (PROTOCOL S9).
+//! Detects whether an aligned 4 KiB write is atomic on power loss (PROTOCOL S2).
 //!
 //! Sector writes are atomic, so 4 KiB sectors never tear. With smaller sectors the device must report a guarantee,
 //! either through sysfs on newer kernels (`atomic_write_unit_*_bytes`) or through NVMe Identify. Without one, writes
@@ -7,7 +7,7 @@
 //! cannot be inspected (see `docs/reference/configuration.md`).
 //!
 //! NVMe guarantees atomicity only for commands up to the atomic write unit. We assume that larger commands tear only at
-//! unit boundaries, which satisfies S9. For a strict guarantee, format the namespace with 4 KiB sectors.
+//! unit boundaries, which satisfies S2. For a strict guarantee, format the namespace with 4 KiB sectors.
 
 use std::io;
 use std::os::fd::BorrowedFd;

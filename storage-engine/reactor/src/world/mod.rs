@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `device` | exclusive access to a file or block device |
 //! | `blank` | whether a device holds data |
-//! | `atomicity` | whether a 4 KiB write is atomic on power loss (PROTOCOL S9) |
+//! | `atomicity` | whether a 4 KiB write is atomic on power loss (PROTOCOL S2) |
 //! | `nvme` | querying an NVMe device for its atomic write units |
 //! | `disk` | per-core I/O on a file or block device |
 //! | `memory`, `memory_chunk` | an in-memory disk |

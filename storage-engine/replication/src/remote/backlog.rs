@@ -1,4 +1,4 @@
-//! The order in which the volumes of a congested session send their requests (PROTOCOL R36).
+//! The order in which the volumes of a congested session send their requests (PROTOCOL R35).
 //!
 //! This is start-time fair queuing by bytes. The requests of one [`Flow`] keep their order.
 
@@ -15,7 +15,7 @@ pub(super) enum Flow {
     /// Renewals and probes.
     Session,
     /// The background I/O of a volume. It has few requests in flight, so behind the queue of a host it would get less
-    /// than its share (PROTOCOL Q4), and would hold its range locks for several times the host's latency. The replica
+    /// than its share (PROTOCOL Q3), and would hold its range locks for several times the host's latency. The replica
     /// lets it overtake host I/O too (Q3).
     Background(VolumeId),
     /// All other requests of a volume.

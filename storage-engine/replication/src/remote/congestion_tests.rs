@@ -1,4 +1,4 @@
-//! Tests of a session on a full link (PROTOCOL R35, R36).
+//! Tests of a session on a full link (PROTOCOL R35).
 
 use std::cell::Cell;
 use std::pin::pin;

@@ -1,5 +1,5 @@
 //! The primary's side of the lease that one session holds (PROTOCOL R12, R13), and the connection that renews it while
-//! the session's own is congested (R36).
+//! the session's own is congested (R35).
 //!
 //! The two connections need no order between them. The replica keeps one lease per process, lists all excluded volumes
 //! in every renewal, and makes a takeover wait for the last lease that it has granted on any connection.

@@ -24,7 +24,7 @@ pub(crate) struct Hello {
     pub(crate) node: NodeId,
     /// Process instance ID, which changes on every restart (PROTOCOL R3).
     pub(crate) instance: Instance,
-    /// Index of the connecting core. Each core has one session per peer node (PROTOCOL M5).
+    /// Index of the connecting core. Each core has one session per peer node (PROTOCOL M4).
     pub(crate) core: CoreId,
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct Hello {
 const AUXILIARY_CORE: u16 = 1 << 15;
 
 impl Hello {
-    /// Returns the handshake for the lease connection of the same session (PROTOCOL R36).
+    /// Returns the handshake for the lease connection of the same session (PROTOCOL R35).
     pub(crate) fn for_leases(self) -> Self {
         Self { core: CoreId(self.core.0 | AUXILIARY_CORE), ..self }
     }
@@ -108,11 +108,11 @@ pub(crate) enum Request {
     Ping,
     /// Returns its payload. Shows that large messages pass in both directions (CONTROL C53).
     Echo,
-    /// Measures the queues on the way, and reports what the previous probe has found (PROTOCOL Q4).
+    /// Measures the queues on the way, and reports what the previous probe has found (PROTOCOL Q3).
     Probe { previous_delay_us: Option<u32> },
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
     TakeOver { volume: VolumeId, epoch: PrimaryEpoch, shards: Vec<ShardLocation> },
-    /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
+    /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13).
     Release { volume: VolumeId, epoch: PrimaryEpoch },
     /// Performs an operation on one replica shard. Operations that do not address blocks ignore `scope`.
     Shard { address: Address, scope: Scope, request: ShardRequest },

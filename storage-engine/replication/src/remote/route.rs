@@ -1,4 +1,4 @@
-//! A core's route to the lane of a shard replica, which a shard move pauses and redirects (PROTOCOL V3).
+//! A core's route to the lane of a shard replica, which a shard move pauses and redirects (PROTOCOL V1).
 //!
 //! A request borrows the [`LaneRoute`] until the lane has answered, so the borrow count is the number of requests in
 //! flight.

@@ -65,7 +65,7 @@ pub trait ServerNode<W: World>: TakeoverLedger + Clone {
     /// Returns the number of cores, which is at least 1.
     fn core_count(&self) -> u16;
 
-    /// Returns this core's handle to the throttle of background traffic, if the node has one (PROTOCOL Q4).
+    /// Returns this core's handle to the throttle of background traffic, if the node has one (PROTOCOL Q3).
     fn network_throttle(&self) -> Option<&NetworkThrottle> {
         None
     }
@@ -460,7 +460,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         self.volumes.borrow().get(&volume)?.routes.borrow().get(&key).cloned()
     }
 
-    /// Holds this core's requests to `shards` until [`Self::resume`], and waits for those in flight (PROTOCOL V3). Only
+    /// Holds this core's requests to `shards` until [`Self::resume`], and waits for those in flight (PROTOCOL V1). Only
     /// one shard of a volume can be paused at a time.
     pub async fn pause(&self, shards: &[(ReplicaId, ShardId)]) {
         let keys =

@@ -5,7 +5,7 @@
 //! new one (PROTOCOL R6). A resent update therefore cannot overwrite a newer one.
 //!
 //! A full link is not a failure. While the connection is congested (see `progress`), its volumes take turns, requests
-//! in transit do not time out, and the lease is also renewed on a second connection (R35, R36).
+//! in transit do not time out, and the lease is also renewed on a second connection (R35).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -156,7 +156,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.close();
     }
 
-    /// Puts the session's traffic under its node's throttle (PROTOCOL Q4). Only the first call has an effect.
+    /// Puts the session's traffic under its node's throttle (PROTOCOL Q3). Only the first call has an effect.
     pub fn set_throttle(&self, throttle: &NetworkThrottle) {
         self.sharing.throttle.get_or_init(|| throttle.clone());
     }
@@ -233,7 +233,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Ends the connection, or the attempt to make one, whenever the remote node is to be reached at another address.
-    /// The session itself continues, so the server orders the two connections like any others (PROTOCOL R37).
+    /// The session itself continues, so the server orders the two connections like any others (PROTOCOL R6).
     async fn follow_route(&self) {
         loop {
             self.dial.rerouted().await;
@@ -363,7 +363,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         Ok(())
     }
 
-    /// Renews the lease on a connection of its own whenever the session's is congested (PROTOCOL R36).
+    /// Renews the lease on a connection of its own whenever the session's is congested (PROTOCOL R35).
     async fn renew_beside_congestion(&self) {
         let is_needed =
             || self.peers.get() > 0 && self.progress.was_congested(LEASE_CONNECTION_LINGER, self.world.now());
@@ -398,7 +398,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Releases the lease on a volume that this process has stopped serving in `epoch` and has not reopened (PROTOCOL
-    /// R13, R16). Without a connection, returns immediately and sends the release later.
+    /// R13). Without a connection, returns immediately and sends the release later.
     pub async fn release(&self, volume: VolumeId, epoch: PrimaryEpoch) {
         self.lease.forget(volume);
         if self.is_connected() {

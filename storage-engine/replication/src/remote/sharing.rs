@@ -1,4 +1,4 @@
-//! A session's part in sharing the network between hosts and background traffic (PROTOCOL Q4).
+//! A session's part in sharing the network between hosts and background traffic (PROTOCOL Q3).
 //!
 //! While it has background traffic, the session sends probes on its connection. Each tells the other node how long the
 //! previous one was delayed, so the throttles at both ends see the same queues.

@@ -373,7 +373,7 @@ fn late_handshakes_do_not_evict_primary_that_has_no_lease_yet() {
     });
 }
 
-/// Only the control plane decides who is primary (PROTOCOL R14).
+/// Only the control plane decides who is primary (PROTOCOL R1).
 #[test]
 fn takeover_succeeds_while_previous_primary_holds_a_lease() {
     assert_holds(async |local: SimWorld| {

@@ -39,7 +39,7 @@ const FIRST_BLOCK: Blocks = Blocks::new(0, 1).expect("an extent has blocks");
 enum Action {
     /// The block reads as zeroes on both sides, or has changed on neither.
     Skip,
-    /// The checksums match. Confirm with a digest that the data does too (PROTOCOL S13).
+    /// The checksums match. Confirm with a digest that the data does too (PROTOCOL R5).
     CompareDigest,
     /// The bytes differ.
     Copy,
@@ -69,7 +69,7 @@ fn action_for(source: Checksum, destination: Checksum) -> Action {
         (true, _) if source == destination => Action::CompareDigest,
         (true, _) => Action::Copy,
         (false, true) => Action::Zero,
-        // Both read as zeroes, but only the marker shows that the block was deallocated (PROTOCOL S14).
+        // Both read as zeroes, but only the marker shows that the block was deallocated (PROTOCOL S3).
         (false, false) if source == Checksum::ZERO && destination == Checksum::UNWRITTEN => Action::Zero,
         (false, false) => Action::Skip,
     }
@@ -300,7 +300,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         sources
     }
 
-    /// Reserves time for `blocks` on both devices, and for `copies` blocks on the network (PROTOCOL Q3, Q4).
+    /// Reserves time for `blocks` on both devices, and for `copies` blocks on the network (PROTOCOL Q3).
     async fn pace(&self, blocks: u32, copies: u32) {
         let sources = self.sources();
         let urgency = if sources.len() == 1 { Urgency::LastReplica } else { Urgency::Resync };

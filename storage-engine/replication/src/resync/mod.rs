@@ -1,4 +1,4 @@
-//! Resyncs a returning replica of a shard, or rebuilds a new one, while hosts keep writing (PROTOCOL R5, R7, S13).
+//! Resyncs a returning replica of a shard, or rebuilds a new one, while hosts keep writing (PROTOCOL R5, R7).
 //!
 //! 1. Drain earlier requests to the replica, which could otherwise land on top of a copy (R6), and fetch its report.
 //!    Its *base* is the version up to which it is known to have every update. Durably freeze the base: new writes

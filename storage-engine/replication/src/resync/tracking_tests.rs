@@ -1,4 +1,4 @@
-//! Tests of what a resync reads, and of what it must still find (PROTOCOL S13, R34).
+//! Tests of what a resync reads, and of what it must still find (PROTOCOL R5, R34).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Scrub: verifies every block on every in-sync replica in the background, and repairs corruption while a valid replica
-//! still exists (design D4, PROTOCOL S8). It also compares the replicas with each other (PROTOCOL R28).
+//! still exists (design D4, PROTOCOL S8). It also compares the replicas with each other (PROTOCOL R27).
 //!
 //! Every core scans its shards in volume address order. The minimum position across cores is therefore the volume's
 //! progress, and remains valid if the node restarts with a different core count.

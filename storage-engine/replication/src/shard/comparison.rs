@@ -1,4 +1,4 @@
-//! Compares the in-sync replicas with each other (PROTOCOL R28).
+//! Compares the in-sync replicas with each other (PROTOCOL R27).
 //!
 //! Checksums show that a block is what its own replica wrote, not that the replicas agree. They can differ if a device
 //! has lost a write together with its record, or has returned with older contents. The majority repairs such a block.

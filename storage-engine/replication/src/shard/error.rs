@@ -14,7 +14,7 @@ pub enum ShardError {
     NoSpace {
         shard: ShardId,
         extent: ExtentIndex,
-        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        /// Whether a shard move is expected to free space (PROTOCOL V5).
         is_temporary: bool,
     },
     /// No replica has valid data for these blocks (design D4).

@@ -113,7 +113,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.wait_for_grant(member, || member.peer.reserve_background(bytes, urgency)).await;
     }
 
-    /// Like [`Self::pace`], for the network between this node and `member` (PROTOCOL Q4). Must be the last wait before
+    /// Like [`Self::pace`], for the network between this node and `member` (PROTOCOL Q3). Must be the last wait before
     /// the I/O, which would otherwise leave in bursts.
     pub(crate) async fn pace_network(
         self: &Rc<Self>,

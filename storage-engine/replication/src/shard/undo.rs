@@ -122,7 +122,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let destination_failed = |cause| CopyFailure::new(destination, cause);
         let wanted = self.checksums(source, lock, extent).await.map_err(source_failed)?;
         let found = self.checksums(destination, lock, extent).await.map_err(destination_failed)?;
-        // Data is copied even if its checksum matches, because checksums can collide (PROTOCOL S13).
+        // Data is copied even if its checksum matches, because checksums can collide (PROTOCOL R5).
         let difference = |block: u32| {
             let content = self.content(extent, wanted[block as usize]);
             let needs_copy =

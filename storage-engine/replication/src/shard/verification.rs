@@ -1,4 +1,4 @@
-//! Verifies blocks on all in-sync replicas, and repairs those that are corrupt or differ (PROTOCOL S23, R28).
+//! Verifies blocks on all in-sync replicas, and repairs those that are corrupt or differ (PROTOCOL S23, R27).
 
 use std::rc::Rc;
 

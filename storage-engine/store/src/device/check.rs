@@ -1,7 +1,7 @@
 //! Offline, read-only consistency check of all metadata and checksums on a device.
 //!
 //! A crash never explains a checksum mismatch (PROTOCOL S2), so each is an error. The one exception is a block that
-//! recovery will restore from the write log (S9).
+//! recovery will restore from the write log (S2).
 
 use std::collections::BTreeMap;
 use std::fmt;

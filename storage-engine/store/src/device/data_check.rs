@@ -1,4 +1,4 @@
-//! Verifies the data blocks of one extent for the offline check, with the same result as recovery (PROTOCOL S2, S9).
+//! Verifies the data blocks of one extent for the offline check, with the same result as recovery (PROTOCOL S2).
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 

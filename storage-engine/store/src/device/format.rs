@@ -28,7 +28,7 @@ pub enum ExistingData {
     Overwrite,
 }
 
-/// Policy for a disk without atomic 4 KiB writes (PROTOCOL S9).
+/// Policy for a disk without atomic 4 KiB writes (PROTOCOL S2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TornBlocks {
     /// Log every overwrite unless writes are known to be atomic.

@@ -1,4 +1,4 @@
-//! Extends a device after its disk was enlarged, and rewrites superblock copies (PROTOCOL S17).
+//! Extends a device after its disk was enlarged, and rewrites superblock copies (PROTOCOL S4).
 
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 

@@ -197,7 +197,7 @@ pub enum EventKind {
     /// The block was written.
     Written {
         checksum: Checksum,
-        /// Device address of the block's copy in the write log, if the write was logged (PROTOCOL S9).
+        /// Device address of the block's copy in the write log, if the write was logged (PROTOCOL S2).
         log_address: Option<u64>,
     },
     /// The block was zeroed.

@@ -1,7 +1,7 @@
 //! Finds the newest valid superblock of a device.
 //!
 //! The front copies record the location of the back copies. The last two blocks of the disk are always read as well,
-//! because both front copies may be corrupt and because growing writes the new back copies first (PROTOCOL S17). The
+//! because both front copies may be corrupt and because growing writes the new back copies first (PROTOCOL S4). The
 //! highest generation wins.
 //!
 //! Versions 0.3 and 0.4 write the same superblock, so the roots tell whether the contents are too old.

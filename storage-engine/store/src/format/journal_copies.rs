@@ -1,4 +1,4 @@
-//! Copies of earlier journal blocks, stored in the unused space of later ones (PROTOCOL S21).
+//! Copies of earlier journal blocks, stored in the unused space of later ones (PROTOCOL S5).
 //!
 //! Most journal blocks are far from full. Each therefore repeats the records of its predecessors, newest first, for as
 //! long as they fit. Where they do not fit, it lists the shards that they change. The copies follow the records.

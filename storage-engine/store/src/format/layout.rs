@@ -22,7 +22,7 @@ pub const MAX_JOURNAL_BLOCKS: u64 = 1 << 18;
 /// Copies of the superblock: two at the front, two at the back.
 pub const SUPERBLOCK_COPIES: u32 = 4;
 
-/// A slab is at most 1/256 of the device, because only its lane can use its free extents (PROTOCOL S16).
+/// A slab is at most 1/256 of the device, because only its lane can use its free extents (PROTOCOL S7).
 const SLAB_DIVISOR: u64 = 256;
 /// Alignment of the extents of large devices, in blocks (1 MiB). A drive must read and rewrite every indirection unit
 /// that a write or discard covers only in part.
@@ -37,7 +37,7 @@ const VOLATILE_JOURNAL_BLOCKS_MIN: u64 = 8192;
 const CATALOG_DIVISOR: u64 = 4096;
 const MIN_CATALOG_BLOCKS: u64 = 16;
 const MAX_CATALOG_BLOCKS: u64 = 4096;
-/// Root slots are sized for the device to grow by this factor (PROTOCOL S17).
+/// Root slots are sized for the device to grow by this factor (PROTOCOL S4).
 const ROOT_GROWTH: u64 = 64;
 /// Maximum root slot size in blocks, so that the body length fits in 32 bits.
 const MAX_ROOT_BLOCKS: u64 = 1 << 19;
@@ -257,7 +257,7 @@ impl Layout {
     }
 
     /// Returns the layout for an enlarged device, with as many slabs as fit on the device and in the roots (PROTOCOL
-    /// S17).
+    /// S4).
     ///
     /// # Errors
     /// Fails if `device_blocks` is less than the current size.

@@ -15,12 +15,12 @@ pub const FORMAT_VERSION: u32 = 2;
 /// Maximum label length in bytes.
 pub const LABEL_BYTES: usize = 64;
 
-/// Superblock flag: the device may tear blocks (PROTOCOL S9).
+/// Superblock flag: the device may tear blocks (PROTOCOL S2).
 const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
 /// Incompatible feature: the lanes may contain packs and layer records (SNAPSHOTS L12).
 const FEATURE_LAYERS: u32 = 1 << 0;
-/// Incompatible feature: the lanes may contain XXH3 checksums and logged writes (PROTOCOL S7, S9).
+/// Incompatible feature: the lanes may contain XXH3 checksums and logged writes (PROTOCOL S7, S2).
 const FEATURE_WRITE_LOG: u32 = 1 << 1;
 
 /// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
@@ -60,7 +60,7 @@ pub struct Superblock {
     pub layout: Layout,
     /// Unix time of formatting, in seconds.
     pub formatted_at: u64,
-    /// Whether the device may tear blocks, so that every overwrite must be logged (PROTOCOL S9).
+    /// Whether the device may tear blocks, so that every overwrite must be logged (PROTOCOL S2).
     pub non_atomic_writes: bool,
     /// Whether the device may store snapshots and clones. Set by [`crate::device::enable_layers`], and never cleared.
     pub layers: bool,

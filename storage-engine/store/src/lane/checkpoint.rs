@@ -1,4 +1,4 @@
-//! Checkpoints write dirty metadata so that the journal tail can advance (PROTOCOL S4, S10, S15).
+//! Checkpoints write dirty metadata so that the journal tail can advance (PROTOCOL S4, S10).
 //!
 //! 1. Wait for the write-back of logged data. Write dirty checksum pages and pack maps, then dirty table pages.
 //! 2. Carry uncommitted records forward to the journal head (S1).
@@ -123,7 +123,7 @@ impl<W: World> Checkpointer<W> {
             || self.is_replay_long()
     }
 
-    /// Returns whether a checkpoint is cheap compared with the replay that it would save after a crash (PROTOCOL S15).
+    /// Returns whether a checkpoint is cheap compared with the replay that it would save after a crash (PROTOCOL S4).
     pub(super) fn is_replay_long(&self) -> bool {
         let cache = self.checksums.cache();
         let cost = cache.updates + self.journal.used() * REPLAY_COST_PER_BLOCK;
@@ -317,7 +317,7 @@ impl<W: World> Checkpointer<W> {
         let acked_through = self.journal.written_through();
         assert!(tail.sequence <= acked_through, "a root needs its tail block, so that is durable first");
         let image = self.encode_root(generation, tail, acked_through)?;
-        // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
+        // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S5).
         // Recovery trusts the copy only if that block declares its predecessor durable, which takes a flush.
         if !self.device.world.bug(Bug::RootBeforeDataDurable) {
             self.log.flush().await?;

@@ -1,4 +1,4 @@
-//! Cache of checksum pages (PROTOCOL S4, S10, S11).
+//! Cache of checksum pages (PROTOCOL S4, S10).
 //!
 //! An entry holds either a full page or only the *deltas*, the checksums that changed since the page was last written.
 //! An overwrite therefore never reads its page. Full pages are evicted with the CLOCK algorithm, and evicting a dirty

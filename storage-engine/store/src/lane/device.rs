@@ -19,7 +19,7 @@ pub(super) struct LaneDevice<W: World> {
     pub(super) world: W,
     pub(super) disk: W::Disk,
     pub(super) site: LaneLocation,
-    /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S9).
+    /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S2).
     pub(super) tears_blocks: bool,
     journal: Rc<Journal<W>>,
     metadata_ios: Cell<u64>,

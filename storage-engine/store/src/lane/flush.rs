@@ -1,4 +1,4 @@
-//! Flush coalescing: the lanes of a device have at most one cache flush in flight (PROTOCOL S6, S19).
+//! Flush coalescing: the lanes of a device have at most one cache flush in flight (PROTOCOL S6).
 //!
 //! The lanes may be on different cores, so they share only a sequence counter, which is odd while a flush runs. A
 //! caller computes the value that the counter will have after a flush that has not started yet, and waits for it. The

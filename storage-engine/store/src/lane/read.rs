@@ -195,7 +195,7 @@ impl<W: World> BlockReader<W> {
         Ok(())
     }
 
-    /// Reads the checksum page and the data in parallel (PROTOCOL S11).
+    /// Reads the checksum page and the data in parallel (PROTOCOL S10).
     async fn read_cold(
         &self,
         extent: PhysicalExtent,

@@ -16,7 +16,7 @@ use crate::qos::{BackgroundThrottle, Contention};
 const OWNER_BITS: u32 = 8;
 
 /// Owners of all slabs of a device. All its lanes must be opened with the same map, through which they also share their
-/// flushes (PROTOCOL S19) and their scheduling state (Q1, Q3).
+/// flushes (PROTOCOL S6) and their scheduling state (Q1, Q3).
 #[derive(Debug)]
 pub struct SlabMap {
     device: DeviceId,

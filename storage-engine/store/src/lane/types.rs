@@ -64,7 +64,7 @@ pub enum LaneError {
     NoSpace {
         /// The extent that could not be allocated.
         extent: ExtentId,
-        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        /// Whether a shard move is expected to free space (PROTOCOL V5).
         is_temporary: bool,
     },
     /// The backing storage of a sparse device is full. The change was not applied.
@@ -216,7 +216,7 @@ pub struct Space {
 pub struct Occupancy {
     /// Allocated extents.
     pub extents: u64,
-    /// Slabs with at least one of them. Other lanes cannot use the rest of these slabs (PROTOCOL S16).
+    /// Slabs with at least one of them. Other lanes cannot use the rest of these slabs (PROTOCOL S7).
     pub slabs: u64,
 }
 
@@ -232,13 +232,13 @@ pub struct JournalPosition {
 /// Parameters for opening a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneConfig {
-    /// Checksum pages kept in memory, 4 KiB each (S11).
+    /// Checksum pages kept in memory, 4 KiB each (S10).
     pub cache_pages: usize,
     /// Memory for the snapshot index, in bytes. Only shards that are in use can exceed it (SNAPSHOTS L15).
     pub index_bytes: usize,
     /// Fill level in bytes at which a journal block is submitted even though others are in flight (S10).
     pub early_bytes: usize,
-    /// Log every overwrite even if the disk does not report that it tears blocks (S9).
+    /// Log every overwrite even if the disk does not report that it tears blocks (S2).
     pub non_atomic_writes: bool,
     /// An earlier result of [`super::Lane::position`]. A lane that falls short of it has lost changes, and opens with
     /// all its shards damaged (S25).

@@ -20,7 +20,7 @@
 //! it slows a sustained load down smoothly.
 //!
 //! Two kinds of write have no choice, and wait for space in the log: those to a block whose write-back is not durable,
-//! and overwrites on a device that can tear a block, where recovery needs a whole copy (S9).
+//! and overwrites on a device that can tear a block, where recovery needs a whole copy (S2).
 //!
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
 //! bookkeeping before and after them is synchronous, and allocation, waits for space and retries are boxed. The

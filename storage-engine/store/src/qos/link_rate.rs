@@ -1,4 +1,4 @@
-//! Chooses the rate of background traffic in one direction of a node's link (PROTOCOL Q4).
+//! Chooses the rate of background traffic in one direction of a node's link (PROTOCOL Q3).
 //!
 //! A link on which every probe of a slot was delayed has had a queue all the time, so the bytes that it has carried are
 //! its capacity. Background traffic is then *held* at a part of what hosts leave of that, which empties the queue, or

@@ -1,4 +1,4 @@
-//! Quality of service: decides when I/O may start (PROTOCOL Q1–Q4, docs/design/qos.md).
+//! Quality of service: decides when I/O may start (PROTOCOL Q1, Q3, docs/design/qos.md).
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Shares a node's network link between hosts and background traffic (PROTOCOL Q4).
+//! Shares a node's network link between hosts and background traffic (PROTOCOL Q3).
 //!
 //! Each core counts the payload that it sends and receives. Sessions with background traffic send *probes*, which touch
 //! no device, and report how long each was delayed. The first probe after a slot evaluates it (`link_rate`).

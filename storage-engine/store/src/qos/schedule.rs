@@ -1,4 +1,4 @@
-//! Spaces background I/O at a given rate, more urgent work first (PROTOCOL Q3, Q4).
+//! Spaces background I/O at a given rate, more urgent work first (PROTOCOL Q3).
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,4 +1,4 @@
-//! A token bucket that all cores share without a lock (PROTOCOL Q2).
+//! A token bucket that all cores share without a lock (PROTOCOL Q1).
 //!
 //! It uses the generic cell rate algorithm, whose only state is the time at which the bucket is full again. There are
 //! no per-core shares to rebalance, so the rate is exact however the load is spread.

@@ -113,7 +113,7 @@ proptest! {
         assert_valid(&layout);
         prop_assert_eq!(Layout::check(layout.geometry()), Ok(layout));
         let slab = layout.slab_blocks();
-        // Slab metadata may slightly exceed the fraction that S16 allows.
+        // Slab metadata may slightly exceed the fraction that S7 allows.
         prop_assert!(slab <= (blocks / 256 + blocks / 256 / 50).max(1030), "a slab has {} blocks", slab);
         let behind = layout.superblocks()[2] - layout.slab(Slab(layout.slabs() - 1)).header(Slot::Even);
         prop_assert!(behind < 2 * slab, "no further slab fits");

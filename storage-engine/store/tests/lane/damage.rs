@@ -1,4 +1,4 @@
-//! Lost journal blocks, table pages and roots (PROTOCOL S21, S22).
+//! Lost journal blocks, table pages and roots (PROTOCOL S5, S22).
 
 use std::time::Duration;
 

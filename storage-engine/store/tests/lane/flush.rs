@@ -1,4 +1,4 @@
-//! Tests for flushes that the lanes of a device share (PROTOCOL S19).
+//! Tests for flushes that the lanes of a device share (PROTOCOL S6).
 
 use std::cell::RefCell;
 use std::pin::pin;

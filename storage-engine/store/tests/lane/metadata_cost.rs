@@ -1,4 +1,4 @@
-//! Tests for the I/O cost of metadata (PROTOCOL S10, S11).
+//! Tests for the I/O cost of metadata (PROTOCOL S10).
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -152,7 +152,7 @@ fn write_is_not_acknowledged_ahead_of_an_earlier_journal_block() {
     });
 }
 
-/// Writes leave a reserve in the journal for the records that release space (PROTOCOL S15).
+/// Writes leave a reserve in the journal for the records that release space (PROTOCOL S4).
 #[test]
 fn extent_is_freed_while_writes_wait_for_a_checkpoint() {
     run(async |fixture: Fixture| {

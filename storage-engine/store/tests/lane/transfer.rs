@@ -1,4 +1,4 @@
-//! Copying a shard between lanes (PROTOCOL V1, V2).
+//! Copying a shard between lanes (PROTOCOL V1).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Encrypts and decrypts the data of a volume on the core where a request enters (ENCRYPTION E3).
+//! Encrypts and decrypts the data of a volume on the core where a request enters (ENCRYPTION E1).
 
 use std::cell::RefCell;
 

@@ -194,7 +194,7 @@ impl<C: GateCalls> IoGate<C> {
     }
 
     /// Makes every write to this core's shards durable before it completes, including the writes in flight. Cannot be
-    /// undone. Used for write-through volumes (NVME N16) and during a shutdown (PROTOCOL R16).
+    /// undone. Used for write-through volumes (NVME N16) and during a shutdown (PROTOCOL R13).
     pub fn enable_write_through(&self) {
         self.is_write_through.set(true);
     }
@@ -241,7 +241,7 @@ impl<C: GateCalls> IoGate<C> {
         cipher.run(|cipher| cipher.decrypt(offset, &mut blocks[piece.range.skip..][..piece.range.len]))
     }
 
-    /// Charges a command with `bytes` of data to the volume's limits, unless it would have to wait (PROTOCOL Q2).
+    /// Charges a command with `bytes` of data to the volume's limits, unless it would have to wait (PROTOCOL Q1).
     #[inline]
     pub fn try_admit(&self, bytes: u64) -> bool {
         self.limiter.borrow().as_ref().is_none_or(|limiter| limiter.try_reserve(bytes, self.world.now()))
@@ -281,7 +281,7 @@ impl<C: GateCalls> IoGate<C> {
         self.queue.enter(FlowId(queue), cost, self.world.now())
     }
 
-    /// Counts the data that a piece moves between the host and this node (PROTOCOL Q4).
+    /// Counts the data that a piece moves between the host and this node (PROTOCOL Q3).
     #[inline]
     fn record_traffic(&self, piece: &Piece, request: &RequestOf<C>) {
         let direction = match request {
@@ -324,7 +324,7 @@ impl<C: GateCalls> IoGate<C> {
         }
     }
 
-    /// Delays the retry of a write that found no space (PROTOCOL V6).
+    /// Delays the retry of a write that found no space (PROTOCOL V5).
     async fn wait_for_space(
         &self,
         segment: SegmentIndex,

@@ -174,7 +174,7 @@ impl<C: CoreCalls> DataCore<C> {
         self.lanes.borrow().iter().filter_map(|(id, lane)| Some((id.device, lane.stage(shard)?))).collect()
     }
 
-    /// Sets the devices on which no move will free space (PROTOCOL V6).
+    /// Sets the devices on which no move will free space (PROTOCOL V5).
     pub(crate) fn set_exhausted(&self, devices: &BTreeSet<DeviceId>) {
         for (id, lane) in self.lanes.borrow().iter() {
             lane.set_expects_space(!devices.contains(&id.device));

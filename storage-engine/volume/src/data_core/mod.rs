@@ -1,6 +1,6 @@
 //! The part of the runtime that runs on each data core.
 //!
-//! A core has three independent roles (PROTOCOL M1–M6). It runs lanes, it owns shards of the volumes for which this
+//! A core has three independent roles (PROTOCOL M2–M6). It runs lanes, it owns shards of the volumes for which this
 //! node is the primary, and it serves connections from other primaries. Owners and connections reach lanes on any core.
 //!
 //! | module | contents |

@@ -15,7 +15,7 @@
 //!
 //! Closing has two steps. [`DataCore::close`] drains host I/O, and [`DataCore::release_leases`] lets the next primary
 //! start without waiting. A release applies to the whole node, so a core that was still serving reads could otherwise
-//! return data that the next primary has overwritten (R16).
+//! return data that the next primary has overwritten (R13).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -182,7 +182,7 @@ impl<C: CoreCalls> DataCore<C> {
             .ok_or(PeerError::TimedOut)?
     }
 
-    /// Returns this core's session with a node. A new one asks to be served by the core of `to` (PROTOCOL M5).
+    /// Returns this core's session with a node. A new one asks to be served by the core of `to` (PROTOCOL M4).
     pub(crate) fn session(&self, identity: Identity, to: CoreAddress) -> Rc<Session<C::World, C::Dialer>> {
         let key = ConnectionKey::new(identity.node, self.id, to.core);
         let new = || {

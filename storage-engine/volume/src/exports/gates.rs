@@ -1,4 +1,4 @@
-//! Gives the gates of a volume on all cores their rate limits and their key (PROTOCOL Q1, Q2, ENCRYPTION E3).
+//! Gives the gates of a volume on all cores their rate limits and their key (PROTOCOL Q1, ENCRYPTION E1).
 
 use std::sync::Arc;
 

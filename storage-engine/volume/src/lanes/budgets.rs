@@ -1,4 +1,4 @@
-//! Divides the node's memory for checksums and snapshot indexes among its lanes (PROTOCOL S11, SNAPSHOTS L15).
+//! Divides the node's memory for checksums and snapshot indexes among its lanes (PROTOCOL S10, SNAPSHOTS L15).
 
 use std::collections::BTreeMap;
 

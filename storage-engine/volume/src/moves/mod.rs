@@ -1,5 +1,5 @@
 //! Moves shards between the lanes of a pool: to keep provisioned space writable, to evacuate devices and to even out
-//! utilization (PROTOCOL V1–V6).
+//! utilization (PROTOCOL V1, V4, V5).
 //!
 //! Moves are local to the node. The replica stays in sync, and its primary sees only a short delay. One task measures
 //! the lanes, plans moves and executes them one at a time. Plans are never persisted. Each module uses only those below

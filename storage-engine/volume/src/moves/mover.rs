@@ -304,7 +304,7 @@ impl<P: Platform> Mover<P> {
         Ok(sources.into_iter().map(|device| (device, progress(device))).collect())
     }
 
-    /// Tells the lanes whether a write that finds no space should wait for a move (PROTOCOL V6).
+    /// Tells the lanes whether a write that finds no space should wait for a move (PROTOCOL V5).
     async fn update_exhausted(&self, map: &PlacementMap, moves: &[PlannedMove]) -> Result<(), MoveError> {
         let mut relieved: BTreeSet<_> = moves.iter().map(|planned| planned.shard.lane.device).collect();
         relieved.extend(self.tracker.awaited_retries(self.platform.now()));

@@ -429,7 +429,7 @@ impl PlacementMap {
         }
     }
 
-    /// Records that the move of a shard has been committed (PROTOCOL V3).
+    /// Records that the move of a shard has been committed (PROTOCOL V1).
     pub(crate) fn record_move(&mut self, shard: ShardId, from: LaneId, to: LaneId) {
         debug_assert!(
             self.lanes.get(&shard).is_some_and(|lanes| lanes.contains(&from)),

@@ -23,7 +23,7 @@ pub(super) enum Medium {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
     /// A journal block that later blocks record as durable. If the next block has a copy, nothing may be lost
-    /// (PROTOCOL S21). Otherwise reads may fail.
+    /// (PROTOCOL S5). Otherwise reads may fail.
     JournalBlock,
     /// Both slots of a table page. Reads may fail, but must not return wrong data (PROTOCOL S22).
     TablePage,

@@ -1,5 +1,5 @@
 //! Store scenario: random I/O on the lanes of one small device, with crashes and power loss at any step, checked
-//! against the model (PROTOCOL S1–S9, S15, S16, S18). Unless the device was damaged, every block must
+//! against the model (PROTOCOL S1–S8, S18). Unless the device was damaged, every block must
 //! read after every crash, with its flushed data or newer.
 //!
 //! The scenario stands in for the replication layer: it assigns versions, orders overlapping requests, advances the
@@ -57,7 +57,7 @@ impl Scenario for Lanes {
     }
 
     fn description(&self) -> &'static str {
-        "lanes of a small device with a tiny journal, crashes and power losses: S1-S9, S15, S16, S18"
+        "lanes of a small device with a tiny journal, crashes and power losses: S1–S8, S18"
     }
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
@@ -93,7 +93,7 @@ struct Engine {
 impl Engine {
     fn new(simulation: &Simulation, random: &mut Random) -> Self {
         let torn = random.one_in(4);
-        // A drive that tears needs its write logs. Any other has them only while data leaves room (PROTOCOL S9).
+        // A drive that tears needs its write logs. Any other has them only while data leaves room (PROTOCOL S2).
         let used = if torn || random.coin() { EXTENTS + ALL_LOG_EXTENTS } else { EXTENTS };
         let capacity = if random.one_in(3) { Capacity::Insufficient } else { Capacity::Sufficient };
         let layout = tiny_layout::generate(used, capacity, random);
@@ -314,9 +314,9 @@ impl Engine {
         .await;
     }
 
-    /// Checks that a drive with atomic writes gives up its write log when data needs the space (PROTOCOL S9).
+    /// Checks that a drive with atomic writes gives up its write log when data needs the space (PROTOCOL S2).
     async fn check_capacity(&self, world: &SimWorld, lanes: &[Lane<SimWorld>], random: Random) {
-        // With two lanes, free extents may lie in the other's slabs (S16).
+        // With two lanes, free extents may lie in the other's slabs (S7).
         let [lane] = lanes else { return };
         if self.torn || self.medium != Medium::Healthy {
             return;
@@ -325,7 +325,7 @@ impl Engine {
         let expected = EXTENTS.min(self.sites[0].layout.extents());
         let used = lane.space().used;
         if used != u64::from(expected) {
-            self.simulation.fail(format!("only {used} of {expected} extents could be allocated (S9)"));
+            self.simulation.fail(format!("only {used} of {expected} extents could be allocated (S2)"));
         }
         self.read_all(world, lanes, random).await;
     }

@@ -1,4 +1,4 @@
-//! The distribution of work over cores, and delayed calls between them (PROTOCOL M1–M6).
+//! The distribution of work over cores, and delayed calls between them (PROTOCOL M2–M6).
 
 use std::rc::Rc;
 
@@ -33,8 +33,7 @@ async fn ensure_spread(h: &Harness, node: usize, cores: u64) {
         process.platform.cores.iter().map(|core| core.extent_counts(h.volume_id()).into_values().sum());
     let counts: Vec<u64> = counts.filter(|count| *count > 0).collect();
     let is_even = counts.iter().all(|count| 2 * count * cores <= 5 * counts.iter().sum::<u64>());
-    h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (M1, M2)"))
-        .await;
+    h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (M2)")).await;
 }
 
 /// Fails the first drive of a single node, and rebuilds its data on a new one.
@@ -106,7 +105,7 @@ pub(super) async fn remote_replica_uses_8_cores(h: &Harness) {
     let before = queues.calls();
     write_all_shards(h).await;
     let calls = queues.calls() - before;
-    h.ensure(calls == 0, &format!("the secondary forwarded its writes with {calls} calls (M5)")).await;
+    h.ensure(calls == 0, &format!("the secondary forwarded its writes with {calls} calls (M4)")).await;
 }
 
 /// Every call from the control thread wakes a core. Periodic tasks must not call all cores once for each drive.
@@ -181,7 +180,7 @@ pub(super) async fn forwarded_write_outlives_connection(h: &Harness) {
         process(h, node).platform.queues.resume();
     };
     join(writes, reconnect).await;
-    h.ensure(h.is_in_sync(node), "the reconnect cost a replica (M5)").await;
+    h.ensure(h.is_in_sync(node), "the reconnect cost a replica (M4)").await;
     h.switch_over(node).await;
     h.read(node, 0).await;
 }

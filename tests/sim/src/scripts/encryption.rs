@@ -53,7 +53,7 @@ pub(super) async fn locked_volume_resyncs_and_follows_its_key(h: &Harness) {
     }
     h.heal();
     h.wait("the locked volume", || has_condition(h, Kind::VolumeLocked)).await;
-    h.wait("the resync without a key (E3)", || (0..3).all(|node| h.is_in_sync(node))).await;
+    h.wait("the resync without a key (E1)", || (0..3).all(|node| h.is_in_sync(node))).await;
     h.ensure(!is_served(h), "a locked volume is served (E5)").await;
     let [primary, second, third] = h.roles().await;
     h.cluster.keys.provide(third);
@@ -75,7 +75,7 @@ pub(super) async fn failover_uses_a_vanished_key(h: &Harness) {
     let old = h.primary().await;
     h.kill(old);
     h.wait_for_failover(old).await;
-    h.wait("I/O with the key in memory (E11)", || is_served(h)).await;
+    h.wait("I/O with the key in memory (E10)", || is_served(h)).await;
     h.verify().await;
     for node in 0..3 {
         h.cluster.keys.provide(node);

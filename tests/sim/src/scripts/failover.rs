@@ -108,7 +108,7 @@ pub(super) async fn unflushed_writes(h: &Harness) {
     }
 }
 
-/// A primary that reaches no other node completes no request after the failover (PROTOCOL R2, R12, R17).
+/// A primary that reaches no other node completes no request after the failover (PROTOCOL R2, R12).
 pub(super) async fn isolated_primary(h: &Harness) {
     let old = h.primary().await;
     h.write(old, 0).await;

@@ -1,4 +1,4 @@
-//! The host's Flush command (PROTOCOL R20), the last flush of a stopping primary (R16), and write-through volumes,
+//! The host's Flush command (PROTOCOL R20), the last flush of a stopping primary (R13), and write-through volumes,
 //! which need neither (NVME N16).
 
 use std::time::Duration;

@@ -54,7 +54,7 @@ async fn ensure_scrub_finds(h: &Harness, lost_blocks: u64) {
     h.ensure(counts.verified_bytes > 0 && counts.lost_blocks == lost_blocks, &message).await;
 }
 
-/// The replicas read their own data, and only digests cross the network (PROTOCOL R28).
+/// The replicas read their own data, and only digests cross the network (PROTOCOL R27).
 pub(super) async fn scrub_sends_no_data(h: &Harness) {
     let [_, replica] = h.roles().await;
     h.write_block(0).await;

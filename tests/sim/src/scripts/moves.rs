@@ -1,4 +1,4 @@
-//! Shard moves between the drives of a pool (PROTOCOL V1–V6).
+//! Shard moves between the drives of a pool (PROTOCOL V1, V4, V5).
 
 use std::rc::Rc;
 
@@ -223,7 +223,7 @@ pub(super) async fn move_to_volatile_cache(h: &Harness) {
     // Unlike an overwrite that waits for its record, zeroing needs no flush of its own.
     let flushes = drive.device.flushes();
     h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");
-    h.ensure(drive.device.flushes() > flushes, "the update was not flushed (V3)").await;
+    h.ensure(drive.device.flushes() > flushes, "the update was not flushed (V1)").await;
     h.cut_power(0);
 }
 
@@ -233,7 +233,7 @@ pub(super) async fn write_through_on_volatile_cache(h: &Harness) {
     h.write(0, 0).await;
     start_removal(h, 0, &h.drive(0, 0)).await;
     wait_for_removal(h, &h.drive(0, 0)).await;
-    // The primary reopens the volume and learns of the cache, so V3 no longer causes the flush.
+    // The primary reopens the volume and learns of the cache, so V1 no longer causes the flush.
     h.enable_write_through().await;
     let flushes = drive.device.flushes();
     h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");

@@ -1,4 +1,4 @@
-//! Outages of all replicas, after which a node or a drive does not return (PROTOCOL R30–R32).
+//! Outages of all replicas, after which a node or a drive does not return (PROTOCOL R3, R31, R32).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Isolation between host queues, volumes and background work (PROTOCOL Q1–Q4), measured in simulated time.
+//! Isolation between host queues, volumes and background work (PROTOCOL Q1, Q3), measured in simulated time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -192,7 +192,7 @@ pub(super) async fn io_limits(h: &Harness) {
     };
     let expect = async |loads: &[Latencies], expected: f64| {
         let iops: f64 = measure(h, loads).await.iter().sum();
-        check(h, (iops / expected - 1.0).abs() <= 0.05, format!("{iops} IOPS, expected {expected} (Q2)"))
+        check(h, (iops / expected - 1.0).abs() <= 0.05, format!("{iops} IOPS, expected {expected} (Q1)"))
             .await;
     };
     let start_all = || {
@@ -259,7 +259,7 @@ pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
 pub(super) async fn rebuild_on_slow_network(h: &Harness) {
     let rebuild = rebuild_beside(h, Load { depth: 1, ..WRITER }, Some(Bandwidth::new(25_000_000))).await;
     let is_met = rebuild.during <= 3 * rebuild.alone && rebuild.elapsed <= Duration::from_secs(10);
-    check(h, is_met, format!("{rebuild:?} (Q4)")).await;
+    check(h, is_met, format!("{rebuild:?} (Q3)")).await;
 }
 
 /// Writes the blocks that loads use as a restore does, and returns how long that took.

@@ -1,4 +1,4 @@
-//! NVMe reservations (PROTOCOL R23 to R25, CONTROL C30).
+//! NVMe reservations (PROTOCOL R23, CONTROL C30).
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -196,7 +196,7 @@ pub(super) async fn preempt_fences_writes(h: &Harness) {
                 // A conflict means that an attempt whose outcome was unknown has taken effect.
                 _ = send_with_retry(h, host, preempt(host, victim)).await;
                 h.ensure(h.volume().reservations.state.is_holder(host), "the preempt was lost (R23)").await;
-                let fenced = ensure_fenced(h, victim, "a host wrote after it was preempted (R25)");
+                let fenced = ensure_fenced(h, victim, "a host wrote after it was preempted (R23)");
                 let (contents, ()) = join(read(h), fenced).await;
                 contents
             };
@@ -205,8 +205,8 @@ pub(super) async fn preempt_fences_writes(h: &Harness) {
             let primary = h.primary().await;
             h.crash(primary);
             h.wait_for_failover(primary).await;
-            ensure_fenced(h, victim, "a new primary admitted a preempted host (R24)").await;
-            h.ensure(read(h).await == contents, "a write of a preempted host has landed (R25)").await;
+            ensure_fenced(h, victim, "a new primary admitted a preempted host (R23)").await;
+            h.ensure(read(h).await == contents, "a write of a preempted host has landed (R23)").await;
         };
         until(keep_writing(h, victim), round).await;
         h.settle().await;
@@ -226,7 +226,7 @@ pub(super) async fn late_reservation_change(h: &Harness) {
         if is_failover {
             h.isolate(primary);
             h.wait_for_failover(primary).await;
-            h.ensure(report(h, primary).await.is_err(), "a superseded primary sent a report (R25)").await;
+            h.ensure(report(h, primary).await.is_err(), "a superseded primary sent a report (R23)").await;
             h.settle().await;
         } else {
             change(h, A, Change::Acquire { key: key(A), rtype: RTYPE }).await;
@@ -248,10 +248,10 @@ pub(super) async fn reservation_without_quorum(h: &Harness) {
     h.ensure(!write(h, primary, B).await, "the reservation needed a quorum (R23)").await;
     h.crash(primary);
     h.start(primary);
-    h.ensure_unavailable("a restarted primary serves without a quorum (R24)").await;
+    h.ensure_unavailable("a restarted primary serves without a quorum (R23)").await;
     h.settle().await;
     ensure_writes(h, A, "the holder cannot write").await;
-    ensure_fenced(h, B, "the reservation was lost (R24)").await;
+    ensure_fenced(h, B, "the reservation was lost (R23)").await;
 }
 
 /// A reservation outlasts the loss of all power and of the control plane, until an operator clears it.
@@ -267,7 +267,7 @@ pub(super) async fn reservation_survives_outages(h: &Harness) {
         }
         h.settle().await;
         ensure_writes(h, A, "the holder cannot write").await;
-        ensure_fenced(h, B, "the reservation was lost (R24)").await;
+        ensure_fenced(h, B, "the reservation was lost (R23)").await;
     }
     let is_cleared = h.operator.propose(Command::ClearReservations { volume: h.volume_id() }).await;
     h.ensure(is_cleared, "failed to clear the reservation").await;

@@ -1,4 +1,4 @@
-//! Failures of one of two networks (PROTOCOL R37, CONTROL C52).
+//! Failures of one of two networks (PROTOCOL R6, CONTROL C52).
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ pub(super) async fn write_arrives_on_abandoned_network(h: &Harness) {
     write_promptly(h, primary).await;
     h.cluster.network.repair(Component::Switch(Subnet::First));
     h.sleep_ms(500).await;
-    h.ensure(h.is_in_sync(replica), "the late write cost a replica (R37)").await;
+    h.ensure(h.is_in_sync(replica), "the late write cost a replica (R6)").await;
     h.switch_over(replica).await;
     h.read(replica, 0).await;
 }

@@ -1,4 +1,4 @@
-//! Reports the write caches of this node's pools, and times their wait for absent replicas (PROTOCOL R30, R31).
+//! Reports the write caches of this node's pools, and times their wait for absent replicas (PROTOCOL R3, R31).
 //!
 //! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
 //! It starts again when another of its devices appears, because the devices of other nodes may be returning too.

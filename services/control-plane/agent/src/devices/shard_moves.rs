@@ -1,4 +1,4 @@
-//! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5, V6, Q3).
+//! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5, Q3).
 
 use ashlar_control::Command;
 use ashlar_control::command::IntegrityChange;

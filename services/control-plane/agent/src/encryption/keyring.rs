@@ -1,4 +1,4 @@
-//! This node's master keys, and its part in a rotation (ENCRYPTION E11, E12).
+//! This node's master keys, and its part in a rotation (ENCRYPTION E10, E12).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

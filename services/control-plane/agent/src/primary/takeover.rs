@@ -5,7 +5,7 @@
 //!
 //! 1. Locate the replicas and assign each shard to a core.
 //! 2. Fence the in-sync replicas with the new epoch. That fails the old primary's writes, and waits for the leases
-//!    under which it serves reads. Enforce the volume's reservations, so that a preempted host stays locked out (R24),
+//!    under which it serves reads. Enforce the volume's reservations, so that a preempted host stays locked out (R23),
 //!    and have its snapshot list persisted (SNAPSHOTS A1).
 //! 3. Remove replicas from the in-sync sets: unreachable ones are about to miss writes, and restarted ones may have
 //!    lost a volatile cache. Either could otherwise be promoted later without an acknowledged write.

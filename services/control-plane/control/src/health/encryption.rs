@@ -1,4 +1,4 @@
-//! Missing master keys and locked volumes (ENCRYPTION E10, E11).
+//! Missing master keys and locked volumes (ENCRYPTION E10).
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;

@@ -1,5 +1,5 @@
 //! Failover and switchover: the leader assigns each volume a live primary that its hosts can reach (PROTOCOL R1, R5,
-//! R14; CONTROL C1, C18).
+//! R1; CONTROL C1, C18).
 //!
 //! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
 //! primary's fence until the old primary's lease has expired (R13).
@@ -166,7 +166,7 @@ impl Failover {
 /// means that a concurrent change superseded the command.
 ///
 /// The node's replicas of the `durable` volumes first leave every in-sync set that keeps a live replica, so that the
-/// new primaries do not wait for them. Any other replica may hold the only copy of a cached write (PROTOCOL R16).
+/// new primaries do not wait for them. Any other replica may hold the only copy of a cached write (PROTOCOL R13).
 pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary, durable: &BTreeSet<VolumeId>) -> Vec<Command> {
     let live_nodes = &view.live_nodes.iter().copied().filter(|node| *node != primary.node).collect();
     let view = ClusterView { live_nodes, ..view };

@@ -1,4 +1,4 @@
-//! What a pool's volatile write caches have kept across restarts of its node (PROTOCOL R30, R31).
+//! What a pool's volatile write caches have kept across restarts of its node (PROTOCOL R3, R31).
 //!
 //! A node reports a *cache ID* for each device, which changes whenever the device may have lost its cache. If a new
 //! process reports the same IDs as its predecessor, the pool still has every write that the predecessor accepted.

@@ -1,4 +1,4 @@
-//! A volume's limits on host I/O, which its primary enforces (PROTOCOL Q2).
+//! A volume's limits on host I/O, which its primary enforces (PROTOCOL Q1).
 
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ pub enum Standing {
     Waiting,
     /// It may have lost unflushed writes, but the wait is over (PROTOCOL R31).
     Expired,
-    /// It has restarted without losing a write (PROTOCOL R30).
+    /// It has restarted without losing a write (PROTOCOL R3).
     Intact,
     /// Its node is not known to have restarted.
     Running,

@@ -1,4 +1,4 @@
-//! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R30–R32).
+//! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R3, R31, R32).
 
 use ashlar_io::PrimaryEpoch;
 

@@ -1,4 +1,4 @@
-//! Keeps the agent supplied with the contents of the keyring file (ENCRYPTION E11, E14).
+//! Keeps the agent supplied with the contents of the keyring file (ENCRYPTION E10, E14).
 
 use std::path::Path;
 use std::rc::Rc;

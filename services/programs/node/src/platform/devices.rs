@@ -53,7 +53,7 @@ pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
 }
 
 /// Identifies a regular file and the mount of its file system, which keeps completed writes for as long as it stays
-/// mounted (PROTOCOL R30).
+/// mounted (PROTOCOL R3).
 ///
 /// Block devices have no such ID. A drive can lose power and be reset without a change in sysfs, and reading its power
 /// cycle counter needs `CAP_SYS_ADMIN`.

@@ -1,4 +1,4 @@
-//! The memory available to this process, and the share of it for checksum caches (PROTOCOL S11).
+//! The memory available to this process, and the share of it for checksum caches (PROTOCOL S10).
 
 use std::fs;
 use std::path::Path;

@@ -21,7 +21,7 @@ use crate::ids::{Blocks, ExtentId, ExtentIndex, ShardId, Version};
 const FLAG_COPY: u8 = 1 << 0;
 /// Record flag: carried forward from the journal tail (PROTOCOL S1).
 const FLAG_CARRIED: u8 = 1 << 1;
-/// Record flag: the checksums are followed by the address of a logged copy (PROTOCOL S9).
+/// Record flag: the checksums are followed by the address of a logged copy (PROTOCOL S2).
 const FLAG_LOGGED: u8 = 1 << 2;
 
 /// Size of the record header in bytes.
@@ -74,7 +74,7 @@ pub enum Record<'a> {
         blocks: Blocks,
         /// One checksum per block.
         checksums: RecordChecksums<'a>,
-        /// Device address of the contiguous copy in the write log, if the write is logged (PROTOCOL S9).
+        /// Device address of the contiguous copy in the write log, if the write is logged (PROTOCOL S2).
         log_address: Option<u64>,
     },
     /// Blocks were zeroed or deallocated.
@@ -131,7 +131,7 @@ pub enum Record<'a> {
         /// See [`ChangeSubject::carried`].
         carried: bool,
     },
-    /// Sets the version of an extent that a shard move has copied (PROTOCOL V2).
+    /// Sets the version of an extent that a shard move has copied (PROTOCOL V1).
     Imported {
         extent: PhysicalExtent,
         /// Version of its last change in the source lane.
@@ -147,7 +147,7 @@ pub enum Record<'a> {
         tag: Tag,
         /// One checksum per block for [`TagKind::Data`](super::TagKind::Data), otherwise none.
         checksums: RecordChecksums<'a>,
-        /// Device address of the contiguous copy in the write log, if the write is logged (PROTOCOL S9).
+        /// Device address of the contiguous copy in the write log, if the write is logged (PROTOCOL S2).
         log_address: Option<u64>,
     },
     /// A replicated change to a layer, wherever it was placed. Recovery only reports it (PROTOCOL S1).

@@ -1,4 +1,4 @@
-//! Finds extents for the write log, and gives them back when data needs the space (PROTOCOL S9).
+//! Finds extents for the write log, and gives them back when data needs the space (PROTOCOL S2).
 //!
 //! The extents are free on disk and reserved only in memory. That is safe because recovery has read the copies, and
 //! made their data durable in place, before anything is allocated.

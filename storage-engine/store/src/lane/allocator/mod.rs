@@ -1,4 +1,4 @@
-//! Allocates extents, and acquires and releases slabs (PROTOCOL S7, S16).
+//! Allocates extents, and acquires and releases slabs (PROTOCOL S7).
 
 pub(super) mod log_extents;
 pub(super) mod space_limit;
@@ -30,7 +30,7 @@ use crate::format::shard::{Origin, ShardStage};
 use crate::format::{ChangeSubject, PhysicalExtent, Record, Slab};
 use crate::ids::{EXTENT_BLOCKS, ExtentId, Version};
 
-/// Number of times a full lane waits for another lane to release a slab before reporting no space (S16).
+/// Number of times a full lane waits for another lane to release a slab before reporting no space (S7).
 const SLAB_CLAIM_ATTEMPTS: u32 = 4;
 
 /// An extent that is ready for a write and has the write counted as in flight.

@@ -1,4 +1,4 @@
-//! Requests that move and delete shards (PROTOCOL V1, V2).
+//! Requests that move and delete shards (PROTOCOL V1).
 
 use ashlar_io::World;
 

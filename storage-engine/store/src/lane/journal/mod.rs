@@ -1,4 +1,4 @@
-//! Journal writer: group commit, watermarks and space accounting (PROTOCOL S1, S5, S10, S15).
+//! Journal writer: group commit, watermarks and space accounting (PROTOCOL S1, S5, S10, S4).
 //!
 //! Records accumulate in a block until it is submitted. Every write waits for its block, so a block is delayed only
 //! when the delay costs less than another journal write would:
@@ -35,13 +35,13 @@ use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, RecentBlocks, Record};
 
-/// Bytes per block reserved for commit watermark records and the summary of the previous block (S21).
+/// Bytes per block reserved for commit watermark records and the summary of the previous block (S5).
 const MARK_BYTES: usize = 512;
 
-/// Journal usage that triggers a checkpoint, early enough that writes can continue while it runs (S15).
+/// Journal usage that triggers a checkpoint, early enough that writes can continue while it runs (S4).
 const CHECKPOINT_PERCENT: u64 = 50;
 
-/// Share of the journal that ordinary records leave free for the records that let the tail advance (S15).
+/// Share of the journal that ordinary records leave free for the records that let the tail advance (S4).
 const RESERVE_PERCENT: u64 = 10;
 
 /// Share of the journal reserved for checkpoints, which would deadlock if they had to wait for space.
@@ -77,7 +77,7 @@ pub(super) struct Tail {
     pub(super) first_record: u64,
 }
 
-/// Determines how much of the journal a record may use (S15).
+/// Determines how much of the journal a record may use (S4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SpaceClass {
     /// Must leave 10% free.
@@ -207,7 +207,7 @@ impl<W: World> Journal<W> {
         state.next_sequence + state.queue.len() as u64 - state.tail
     }
 
-    /// Returns whether journal usage requires a checkpoint (S15).
+    /// Returns whether journal usage requires a checkpoint (S4).
     pub(super) fn is_checkpoint_due(&self) -> bool {
         self.used() * 100 >= self.blocks * CHECKPOINT_PERCENT
     }
@@ -283,7 +283,7 @@ impl<W: World> Journal<W> {
         }
     }
 
-    /// Returns an error if the lane has stopped. A failed flush on any lane of the device stops it (S19).
+    /// Returns an error if the lane has stopped. A failed flush on any lane of the device stops it (S6).
     #[inline]
     pub(super) fn check(&self) -> Result<(), LaneError> {
         if self.flushes.failure().is_none() && self.stopped.borrow().is_none() {
@@ -422,7 +422,7 @@ impl<W: World> Journal<W> {
     }
 
     /// Writes a watermark-only block if the journal is idle and a watermark has advanced (S1), or if the newest block
-    /// has no copy (S21).
+    /// has no copy (S5).
     pub(super) fn mark_idle(self: &Rc<Self>) {
         let pending = self.marks().is_some_and(|marks| marks.pending());
         {

@@ -34,7 +34,7 @@ pub(super) struct JournalState<B> {
     pub(super) oldest_incarnation: u32,
     pub(super) previous_crc: u32,
     pub(super) recent: RecentBlocks,
-    /// Whether the newest block needs a successor, without which its loss could not be detected (S21).
+    /// Whether the newest block needs a successor, without which its loss could not be detected (S5).
     pub(super) needs_successor: bool,
     /// First record number of each block from the tail to the newest sealed block.
     pub(super) first_records: VecDeque<u64>,

@@ -1,4 +1,4 @@
-//! Advances the landed watermark with flushes, and the tail with checkpoints (PROTOCOL S1, S6, S19).
+//! Advances the landed watermark with flushes, and the tail with checkpoints (PROTOCOL S1, S6).
 
 use std::rc::Rc;
 
@@ -28,7 +28,7 @@ impl<W: World> Journal<W> {
         state.assert_ordered();
     }
 
-    /// Flushes the device, then advances the watermarks to their positions before the flush (S19).
+    /// Flushes the device, then advances the watermarks to their positions before the flush (S6).
     pub(in crate::lane) async fn flush(&self) -> Result<(), LaneError> {
         self.check()?;
         let before = self.before_flush();

@@ -28,7 +28,7 @@ struct UpdateGuard<'a> {
     _preparing: ShardGuard<'a>,
 }
 
-/// Finds space for one update. A full lane waits for a slab before it refuses an allocation (PROTOCOL S16). Updates
+/// Finds space for one update. A full lane waits for a slab before it refuses an allocation (PROTOCOL S7). Updates
 /// that were queued meanwhile are refused at once, or their waits would add up to a replica timeout.
 struct UpdateSpace<'a, W: World> {
     layers: &'a Layers<W>,

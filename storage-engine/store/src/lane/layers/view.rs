@@ -58,7 +58,7 @@ pub(super) enum Source {
 /// How blocks in the last home of a search are located.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LastHome {
-    /// All count as stored, so that a read can load the checksum page in parallel (PROTOCOL S11).
+    /// All count as stored, so that a read can load the checksum page in parallel (PROTOCOL S10).
     Assumed,
     /// Unwritten blocks count as absent.
     Checked,

@@ -1,4 +1,4 @@
-//! The write log, which lets a lane acknowledge an overwrite before it touches the old data (PROTOCOL S9).
+//! The write log, which lets a lane acknowledge an overwrite before it touches the old data (PROTOCOL S2).
 //!
 //! A logged write sends its record to the journal and a copy of its data to the log, in parallel. Once the device has
 //! both, the write is acknowledged, and recovery can finish it from the copy. *Write-back* does the rest:

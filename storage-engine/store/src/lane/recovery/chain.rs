@@ -1,4 +1,4 @@
-//! Decides which version an in-doubt block has (PROTOCOL S1, S9). Recovery and the offline check share this.
+//! Decides which version an in-doubt block has (PROTOCOL S1, S2). Recovery and the offline check share this.
 
 use ashlar_io::{Bug, World};
 use smallvec::SmallVec;

@@ -1,4 +1,4 @@
-//! Scans the journal ring from its tail (PROTOCOL S5, S21, S25).
+//! Scans the journal ring from its tail (PROTOCOL S5, S25).
 //!
 //! 1. Follow the chain of valid blocks. After a crash it simply ends.
 //! 2. Search the rest of the ring, or as far as the anchor allows, for blocks that declare later ones durable.
@@ -28,7 +28,7 @@ const READS_IN_FLIGHT: usize = 8;
 const SEARCHED_BLOCKS: u64 = 4 * ANCHOR_INTERVAL;
 
 /// Length of a run of bad sectors that is not taken for the end of the journal. A shorter one is usually followed by
-/// blocks that have copies of it, if it was in use (PROTOCOL S21).
+/// blocks that have copies of it, if it was in use (PROTOCOL S5).
 const UNREADABLE_RUN_BLOCKS: u64 = 32;
 
 /// Upper bound of the number of records in a block, whose smallest record has 8 bytes.

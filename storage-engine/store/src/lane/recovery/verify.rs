@@ -1,5 +1,5 @@
 //! Resolves in-doubt writes: finds the newest version of each block that the device has, in place or in the write log
-//! (PROTOCOL S1, S9).
+//! (PROTOCOL S1, S2).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

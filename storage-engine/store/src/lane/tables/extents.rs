@@ -14,7 +14,7 @@ use crate::lane::flush::FlushSequence;
 pub(in crate::lane) enum ExtentState {
     /// Available for allocation.
     Free,
-    /// Reserved for the write log (PROTOCOL S9). Checkpointed as free.
+    /// Reserved for the write log (PROTOCOL S2). Checkpointed as free.
     Log,
     /// Allocated, but the record is not durable yet. Checkpointed as free.
     Allocating,

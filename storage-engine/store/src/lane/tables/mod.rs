@@ -277,7 +277,7 @@ impl Tables {
         Some(extent)
     }
 
-    /// Reserves a free extent for the write log (PROTOCOL S9).
+    /// Reserves a free extent for the write log (PROTOCOL S2).
     pub(super) fn reserve_for_log(&mut self) -> Option<PhysicalExtent> {
         let extent = self.take_free()?;
         self.info_mut(extent).state = ExtentState::Log;

@@ -174,7 +174,7 @@ impl<W: World> Transfers<W> {
     }
 }
 
-/// Splits a range into runs, omitting blocks that were never written (PROTOCOL S14).
+/// Splits a range into runs, omitting blocks that were never written (PROTOCOL S3).
 fn split<D: Data>(
     extent: ExtentIndex,
     range: Blocks,

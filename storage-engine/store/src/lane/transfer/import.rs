@@ -1,4 +1,4 @@
-//! The destination side of a shard move, and the deletion of shards (PROTOCOL V1, V2).
+//! The destination side of a shard move, and the deletion of shards (PROTOCOL V1).
 //!
 //! Data is imported with [`Version::ZERO`], so recovery never reports it as uncommitted. The real versions of the
 //! extents, and the source's uncommitted records, follow at the end. One lock serializes imports and deletions, so an

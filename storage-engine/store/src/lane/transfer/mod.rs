@@ -1,4 +1,4 @@
-//! Moves a shard to another lane in batches (PROTOCOL V1, V2). `export` is the source side and `import` the other.
+//! Moves a shard to another lane in batches (PROTOCOL V1). `export` is the source side and `import` the other.
 
 mod export;
 mod import;

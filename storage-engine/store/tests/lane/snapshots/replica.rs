@@ -52,7 +52,7 @@ async fn resync_extent(
     let mut differences = Vec::new();
     for range in chunks(EXTENT_BLOCKS) {
         let is_ambiguous = |block: usize| wanted[block].has_data() && wanted[block] == found[block];
-        // Equal checksums do not prove equal data (PROTOCOL S13).
+        // Equal checksums do not prove equal data (PROTOCOL R5).
         let mut has_other_data = [false; CHUNK as usize];
         if range.indices().any(is_ambiguous) {
             let ours = source.read_delta(shard, delta, index, range).await?.buffer.ok_or("no data")?;

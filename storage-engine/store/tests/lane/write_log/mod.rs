@@ -1,4 +1,4 @@
-//! Tests that a lane recovers every block by itself, whichever way it was written (PROTOCOL S2, S9).
+//! Tests that a lane recovers every block by itself, whichever way it was written (PROTOCOL S2).
 
 mod interleavings;
 mod methods;
