@@ -7,12 +7,14 @@ use std::process::Command;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, connect_from};
+use ashlar_proto::credential::{Channel, Credential, connect_from};
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
 use ashlar_proto::v1::{AttachVolumeRequest, Attachment, DetachVolumeRequest, Volume};
 use ashlar_proxmox::{Access, DiskName, GuestRole, Node, Placement, SnapshotName, Storage, StorageId};
-use ashlar_tests::cluster::Cluster;
+use ashlar_tests::cluster::{Cluster, NAMES, configuration, node};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::ports::free_ports;
+use ashlar_tests::relay::Relay;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -38,6 +40,10 @@ struct TestNode {
     role: Cell<GuestRole>,
     /// By the name of the volume. As on a real node, an entry remains when the node is fenced.
     attachments: RefCell<BTreeMap<String, Attachment>>,
+    /// The node refuses to attach until it has detached, as with a record that it cannot check.
+    has_leftover: Cell<bool>,
+    /// Each call goes to the next member, as those of the attacher do after a failure.
+    calls: Cell<usize>,
 }
 
 impl Node for &TestNode {
@@ -50,6 +56,9 @@ impl Node for &TestNode {
     }
 
     async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
+        if self.has_leftover.get() {
+            return Err(Status::failed_precondition("an attached volume has the same name"));
+        }
         let request = AttachVolumeRequest {
             name: volume.name.clone(),
             host_nqn: self.host_nqn()?,
@@ -69,6 +78,7 @@ impl Node for &TestNode {
         let request = DetachVolumeRequest { name: format!("volumes/{name}"), host_nqn: self.host_nqn()? };
         self.client().await.detach_volume(request).await?;
         self.attachments.borrow_mut().remove(name);
+        self.has_leftover.set(false);
         Ok(())
     }
 
@@ -85,7 +95,14 @@ impl TestNode {
                 .command(&["credential", "create", name, "--role=admin", "--project=pve"])
                 .arg(&credential),
         );
-        Self { name, credential, role: Cell::new(role), attachments: RefCell::default() }
+        Self {
+            name,
+            credential,
+            role: Cell::new(role),
+            attachments: RefCell::default(),
+            has_leftover: Cell::new(false),
+            calls: Cell::new(0),
+        }
     }
 
     fn storage(&self, id: &str) -> Storage<&Self> {
@@ -93,7 +110,8 @@ impl TestNode {
     }
 
     async fn client(&self) -> AttachmentServiceClient<Channel> {
-        let connection = connect_from(&self.credential, Duration::from_secs(10), 0, None).await;
+        let first = self.calls.replace(self.calls.get() + 1);
+        let connection = connect_from(&self.credential, Duration::from_secs(10), first, None).await;
         AttachmentServiceClient::new(connection.expect("connect to the API").channel(None))
     }
 
@@ -183,6 +201,45 @@ async fn restart_elsewhere_fences_the_old_node_and_live_migration_does_not() {
     second.role.set(GuestRole::Owner);
     second.storage(STORAGE).activate(&disk).await.expect("restart the guest again");
     assert!(!first.can_write(&volume, "e"), "the old node was not fenced");
+
+    // The guest migrates back to a node that could not clean up after it was fenced.
+    first.role.set(GuestRole::Other);
+    first.has_leftover.set(true);
+    first.storage(STORAGE).activate(&disk).await.expect("activate despite the leftover");
+    assert_eq!(first.read(&volume), "c");
+}
+
+#[tokio::test]
+async fn guest_starts_while_the_first_member_of_the_credential_has_no_quorum() {
+    let ports = free_ports(6).expect("reserve ports");
+    let cut_off = Relay::to(ports[3]).expect("start relay");
+    // Peers reach the first member through the relay, and the plugin connects directly.
+    let first = ashlar_tests::node::Node::start(&[ports[0]], |directory| {
+        let listen = format!("listen = \"{}\"\n", ports[3]);
+        let text = configuration(directory, NAMES[0], ports[0], ports[3]);
+        text.replace(&listen, &format!("{listen}advertise = \"{}\"\n", cut_off.address()))
+    });
+    let others = [1, 2].map(|index| node(index, ports[index], ports[3 + index]));
+    let cluster = Cluster::form([first.expect("start process")].into_iter().chain(others).collect());
+    cluster.run(&["project", "create", "pve"]);
+    let host = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let mut credential = Credential::read(&host.credential).expect("read credential");
+    credential.addresses = ports[3..].iter().map(ToString::to_string).collect();
+    let text = serde_json::to_vec(&credential).expect("serialize credential");
+    std::fs::write(&host.credential, text).expect("write credential");
+    let placement = Placement { replicas: Some(3), class: None };
+    let disk = host.storage(STORAGE).allocate(100, None, EFI_BYTES, &placement).await.expect("allocate disk");
+
+    cut_off.cut();
+    wait_until("only the other members have a quorum", || {
+        let has_quorum = |index| {
+            let output = cluster.command_on(index, &["cluster", "token", "--timeout", "2s"]).output();
+            output.expect("run command").status.success()
+        };
+        !has_quorum(0) && has_quorum(1)
+    });
+
+    host.storage(STORAGE).activate(&parse(&disk.name)).await.expect("activate through another member");
 }
 
 #[tokio::test]

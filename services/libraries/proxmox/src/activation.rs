@@ -16,7 +16,7 @@ use ashlar_proto::v1::{
     Attachment, CloneVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, GetAttachmentRequest,
     RevokeHostRequest, Volume,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::names::{DiskName, SnapshotName, TEMPLATE_SNAPSHOT};
 use crate::node::{Access, GuestRole, Node};
@@ -24,6 +24,25 @@ use crate::storage::{Disk, POLL_INTERVAL, Storage, if_found};
 
 /// How long to retry fencing a host. If it was also the volume's primary, the volume must fail over first.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Attempts to attach or detach. The node has its own connection to the API, which moves to the next member after each
+/// failure, and two of five voters may be cut off.
+const NODE_ATTEMPTS_MAX: usize = 3;
+
+/// No further attempt starts after this time.
+const NODE_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Repeats an attach or a detach whose outcome is unknown. Both complete an earlier attempt.
+async fn with_retries(attempt: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
+    let start = Instant::now();
+    for _ in 1..NODE_ATTEMPTS_MAX {
+        match Box::pin(attempt()).await {
+            Err(status) if is_outcome_unknown(&status) && start.elapsed() < NODE_RETRY_TIMEOUT => {}
+            result => return result,
+        }
+    }
+    Box::pin(attempt()).await
+}
 
 impl<N: Node> Storage<N> {
     /// Makes a disk available at [`crate::StorageId::device_path`], until it is deactivated or the node restarts.
@@ -46,12 +65,12 @@ impl<N: Node> Storage<N> {
             None => name.is_template() && if_found(self.snapshot(&disk, TEMPLATE_SNAPSHOT).await)?.is_some(),
         };
         self.wait_until_open(volume).await?;
-        self.node.attach(volume, if is_read_only { Access::ReadOnly } else { Access::ReadWrite }).await
+        self.attach(volume, if is_read_only { Access::ReadOnly } else { Access::ReadWrite }).await
     }
 
     /// Succeeds if the disk is not active or does not exist.
     pub async fn deactivate(&self, name: &DiskName) -> Result<(), Status> {
-        self.node.detach(&self.id.volume_name(name, None)).await
+        self.detach(&self.id.volume_name(name, None)).await
     }
 
     /// Makes a snapshot readable at [`crate::StorageId::device_path`].
@@ -69,7 +88,7 @@ impl<N: Node> Storage<N> {
             self.call(async |channel| VolumeServiceClient::new(channel).clone_volume(request).await);
         let view = response.await?.into_inner().volume.unwrap_or_default();
         self.wait_until_open(&view).await?;
-        self.node.attach(&view, Access::ReadOnly).await
+        self.attach(&view, Access::ReadOnly).await
     }
 
     /// Detaches a snapshot's view, and deletes it unless another node has attached it too.
@@ -89,7 +108,7 @@ impl<N: Node> Storage<N> {
 
     async fn detach_view(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<Option<Volume>, Status> {
         let view_name = self.id.volume_name(name, Some(snapshot));
-        self.node.detach(&view_name).await?;
+        self.detach(&view_name).await?;
         // A writable volume is not a view, whatever its name is, and must not be purged.
         Ok(if_found(self.volume(&view_name).await)?.filter(|view| view.read_only))
     }
@@ -120,6 +139,23 @@ impl<N: Node> Storage<N> {
             )));
         }
         self.fence_others(volume, None).await
+    }
+
+    /// The remains of an earlier attachment can be in the way: a grant that a killed command did not record, or a
+    /// record that the node cannot check, because its credential was replaced. A detach removes them unless in use.
+    async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
+        let attempt = async || self.node.attach(volume, access).await;
+        match with_retries(&attempt).await {
+            Err(refusal) if refusal.code() == Code::FailedPrecondition => {
+                self.detach(&volume.display_name).await.map_err(|_| refusal)?;
+                with_retries(&attempt).await
+            }
+            result => result,
+        }
+    }
+
+    async fn detach(&self, name: &str) -> Result<(), Status> {
+        with_retries(async || self.node.detach(name).await).await
     }
 
     async fn own_attachment(&self, volume: &Volume) -> Result<Option<Attachment>, Status> {

@@ -8,6 +8,7 @@ use ashlar_client::api::is_outcome_unknown;
 use ashlar_client::reconnecting::{Endpoint, ReconnectingClient};
 use ashlar_client::requests::{all_volumes, fetch_volume};
 use ashlar_proto::credential::Channel;
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -16,6 +17,7 @@ use ashlar_proto::v1::{
     Volume, VolumeHealth,
 };
 use serde::Serialize;
+use tokio::sync::OnceCell;
 use tonic::{Code, Status};
 
 use crate::names::{DiskName, StorageId};
@@ -38,6 +40,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Timeout for the status. Proxmox asks all storage entries in turn, every 10 s.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long to look for a member that has a quorum. It covers an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the first member may take to respond before the next is tried. Later attempts get more time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a volume that was just created or is failing over may take to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -142,19 +150,46 @@ pub struct Storage<N> {
     pub(crate) id: StorageId,
     pub(crate) node: N,
     client: ReconnectingClient,
+    /// Set once `client` has reached a member with a quorum.
+    quorum_found: OnceCell<()>,
 }
 
 impl<N: Node> Storage<N> {
     /// Does not connect yet. The credential determines the project.
     pub fn new(id: StorageId, credential: PathBuf, node: N) -> Self {
-        Self { id, node, client: ReconnectingClient::for_all_projects(Endpoint::Path(credential)) }
+        let client = ReconnectingClient::for_all_projects(Endpoint::Path(credential));
+        Self { id, node, client, quorum_found: OnceCell::new() }
     }
 
     pub(crate) async fn call<T>(
         &self,
         rpc: impl AsyncFnOnce(Channel) -> Result<T, Status>,
     ) -> Result<T, Status> {
+        self.quorum_found.get_or_try_init(|| Box::pin(self.find_quorum())).await?;
         self.client.call_as(None, CALL_TIMEOUT, |channel| rpc(channel)).await
+    }
+
+    /// Moves the connection to a member that has a quorum. Each command is a new process that starts with the first
+    /// member, so one that is cut off would otherwise fail them all, and a change cannot be repeated elsewhere.
+    async fn find_quorum(&self) -> Result<(), Status> {
+        let start = Instant::now();
+        while let Some(left) = QUORUM_TIMEOUT.checked_sub(start.elapsed()) {
+            // It takes a quorum even to learn that a volume does not exist. After a failure or a timeout, the client
+            // connects to the next member.
+            let probe = self.client.call_as(None, CALL_TIMEOUT, |channel| fetch_volume(channel, "probe"));
+            let limit = left.min(PROBE_TIMEOUT + start.elapsed() / 2);
+            match tokio::time::timeout(limit, probe).await {
+                Ok(Err(status)) if Reason::from_status(&status) == Some(Reason::NoLeader) => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                // The next call reports any other error, such as an expired credential.
+                Ok(_) => return Ok(()),
+                Err(_) => {}
+            }
+        }
+        Err(Status::unavailable(format!(
+            "no node with a quorum responded within {QUORUM_TIMEOUT:?}; check the network and `ashlar cluster status`"
+        )))
     }
 
     /// Checks that the credential may manage the volumes of one project and no others. Returns that project.
