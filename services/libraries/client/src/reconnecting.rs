@@ -94,6 +94,11 @@ impl ReconnectingClient {
         Ok(cached.insert(connected.map_err(Status::unavailable)?).clone())
     }
 
+    /// Makes the next call connect to another member.
+    pub fn leave_member(&self) {
+        drop(ReconnectGuard { client: self, keep_channel: false });
+    }
+
     /// Makes one call, and connects first if necessary.
     pub async fn call<T>(
         &self,

@@ -70,10 +70,16 @@ impl Cluster for Remote {
     }
 
     async fn get(&self, api: &Path, request: GetAttachmentRequest) -> Result<GetAttachmentResponse, Status> {
-        self.call(api, async |channel| {
-            AttachmentServiceClient::new(channel).get_attachment(request.clone()).await
-        })
-        .await
+        let response = self
+            .call(api, async |channel| {
+                AttachmentServiceClient::new(channel).get_attachment(request.clone()).await
+            })
+            .await?;
+        // A member that is cut off keeps responding, while the others may have a quorum.
+        if response.stale {
+            self.client(api).leave_member();
+        }
+        Ok(response)
     }
 
     async fn detach(&self, api: &Path, request: DetachVolumeRequest) -> Result<(), Status> {
