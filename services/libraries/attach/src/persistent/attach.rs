@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_proto::v1::{AttachVolumeRequest, Attachment, GetAttachmentRequest, RecordFormatRequest, Volume};
 use tonic::{Code, Status};
@@ -29,6 +29,9 @@ const CONNECT_ATTEMPTS: usize = 3;
 
 /// Delay between those attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// An attempt that takes this long has waited for a node that is down, and is not repeated. A refusal is immediate.
+const SLOW_CONNECT: Duration = Duration::from_secs(3);
 
 /// Whether to create a file system if the volume is blank.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -367,9 +370,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 tokio::time::sleep(CONNECT_RETRY_DELAY).await;
             }
             let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
+            let start = Instant::now();
             errors =
                 paths::connect(&self.host, &params, paths::missing(&controllers, &record.addresses)).await;
-            if errors.is_empty() {
+            if errors.is_empty() || start.elapsed() >= SLOW_CONNECT {
                 break;
             }
         }
