@@ -27,6 +27,8 @@ const CHUNK_BLOCKS: u64 = 4;
 /// Chunks used per extent; few enough to cause frequent conflicts.
 const CHUNKS_PER_EXTENT: u64 = 8;
 const CHUNKS: u64 = EXTENTS * CHUNKS_PER_EXTENT;
+/// Size of the writes that fill a volume.
+const FILL_BLOCKS: u64 = 32;
 
 /// Concurrent operations per host and volume.
 const WORKERS: usize = 4;
@@ -66,12 +68,13 @@ impl Host {
         Self::run(index, workload, |worker| async move { worker.work().await })
     }
 
-    /// Writes everything once.
+    /// Writes every block once, also those outside the chunks. The final comparison of the replicas covers whole
+    /// extents, and an unwritten block of a rebuilt replica holds whatever was on the device.
     pub(crate) fn write_all(index: usize, workload: Workload) -> Vec<Operation> {
         Self::run(index, workload, |worker| async move { worker.write_all().await }).join()
     }
 
-    /// Reads everything once.
+    /// Reads every chunk once.
     pub(crate) fn read_all(index: usize, workload: Workload) -> Vec<Operation> {
         Self::run(index, workload, |worker| async move { worker.read_all().await }).join()
     }
@@ -201,20 +204,21 @@ impl Worker {
         self.history
     }
 
-    /// Returns this worker's share of the chunks when a single host covers them all.
-    fn share(&self) -> impl Iterator<Item = u64> + use<> {
-        (self.global_index as u64 % WORKERS as u64..CHUNKS).step_by(WORKERS)
+    /// Returns this worker's share of `count` items when a single host covers them all.
+    fn share(&self, count: u64) -> impl Iterator<Item = u64> + use<> {
+        (self.global_index as u64 % WORKERS as u64..count).step_by(WORKERS)
     }
 
     async fn write_all(mut self) -> Vec<Operation> {
-        for chunk in self.share() {
-            self.write(chunk_blocks(chunk), Writers::One).await;
+        for piece in self.share(EXTENTS * EXTENT_BLOCKS / FILL_BLOCKS) {
+            let first = piece * FILL_BLOCKS;
+            self.write(first..first + FILL_BLOCKS, Writers::One).await;
         }
         self.history
     }
 
     async fn read_all(mut self) -> Vec<Operation> {
-        for chunk in self.share() {
+        for chunk in self.share(CHUNKS) {
             self.read(chunk_blocks(chunk)).await;
         }
         self.history
