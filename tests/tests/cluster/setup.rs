@@ -37,7 +37,8 @@ fn portals(cluster: &Cluster) -> Vec<String> {
 fn with_blocked_port<T>(network: &Network, machine: usize, to: &str, work: impl FnOnce() -> T) -> T {
     let (ip, port) = to.split_once(':').expect("address has a port");
     let change_rule = |action: &str| {
-        let rule = ["rule", action, "to", ip, "ipproto", "tcp", "dport", port, "prohibit"];
+        // 6 is TCP. The name needs /etc/protocols, which a minimal system lacks.
+        let rule = ["rule", action, "to", ip, "ipproto", "6", "dport", port, "prohibit"];
         network.on(machine, || succeed(Command::new("ip").args(rule)));
     };
     change_rule("add");
