@@ -266,6 +266,17 @@ test('a node failure shows in panels and pages once', async () => {
   ]);
 });
 
+// Writes to a read-only volume. The counter of a status does not exist until a command has failed with it.
+function causeCommandError() {
+  const host = 'nqn.2026-01.io.ashlar:reader';
+  ashlar('volume', 'create', 'protected', '--size', '16m', '--replicas', '1');
+  ashlar('volume', 'grant', 'protected', host, '--read-only');
+  ashlar('volume', 'wait', 'protected');
+  const write = ['io', 'write', '--volume', 'protected', '--host-nqn', host, '--from', zeros(`${home}/block`, 4096)];
+  assert.throws(() => ashlar(...write, '--yes'), /Namespace is Write Protected/);
+  ashlar('volume', 'delete', 'protected', '--yes');
+}
+
 test('every expression returns data', async () => {
   ashlar('io', 'read', '--volume', 'db', '--length', String(WRITTEN), '--to', '/dev/null');
   // After the failed node restarts, make it the primary again so that it scrubs the volume.
@@ -287,6 +298,7 @@ test('every expression returns data', async () => {
   ashlar('backup', 'restore', 'scratch', 'spare', '--standby', '--replicas', '1');
   await eventually('the standby has applied the backup', () => value('max(ashlar_volume_standby_timestamp_seconds)'));
   ashlar('volume', 'delete', 'spare', '--yes');
+  causeCommandError();
   ashlar('project', 'set', 'default', '--quota', '1t');
   const recorded = [...readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8').matchAll(/record: (.+)/g)];
   const panels = BOARDS.flatMap(({ uid, panels }) =>
