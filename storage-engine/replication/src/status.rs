@@ -198,7 +198,7 @@ pub struct ReplicaSymptoms {
     /// Replicas that have held up I/O for as long, possibly with a series of slow responses. Unlike `blocking`, these
     /// do not make a primary without a quorum withdraw its paths (CONTROL C17).
     pub delaying: BTreeSet<ReplicaId>,
-    /// Replicas that have held up I/O for as long, but only because the link to them is full (PROTOCOL R35).
+    /// Replicas with a request of any age in transit on a full link (PROTOCOL R35).
     pub congested: BTreeSet<ReplicaId>,
     /// The reason that each failed replica left, or is leaving, the in-sync set.
     pub failures: BTreeMap<ReplicaId, String>,

@@ -579,10 +579,13 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             symptoms.blocking.insert(member.replica);
         });
         self.group.for_each_delaying(stalled_after, |_, member| {
+            if !member.peer.is_in_transit(stalled_after) {
+                symptoms.delaying.insert(member.replica);
+            }
+        });
+        self.group.for_each_pending(|_, member| {
             if member.peer.is_in_transit(stalled_after) {
                 symptoms.congested.insert(member.replica);
-            } else {
-                symptoms.delaying.insert(member.replica);
             }
         });
         for (_, segment) in self.open_segments() {

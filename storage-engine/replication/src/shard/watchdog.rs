@@ -86,6 +86,11 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         });
     }
 
+    /// Visits every replica with an outstanding request.
+    pub(crate) fn for_each_pending(&self, visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>)) {
+        self.for_each_member(self.locks.pending_since(self.world.now()), visit);
+    }
+
     /// Visits every replica that has kept a range locked for at least `age`, even if each of its requests
     /// completes in time. Must be called periodically.
     pub(crate) fn for_each_delaying(

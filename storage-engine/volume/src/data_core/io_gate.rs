@@ -23,6 +23,7 @@ use super::encryption::{GateCipher, Protection};
 use super::open_volume::OpenVolume;
 use super::platform::{BufferOf, DataOf, RequestOf, RequestStage};
 use super::request::{Durability, IoError, ShardRequest, ShardResponse, is_demoted};
+use super::request_ages::RequestAges;
 use super::route::{INLINE_FLUSH_CALLS, ShardRoute};
 use super::server_node::ServerCalls;
 use crate::rate_limiter::RateLimiter;
@@ -117,6 +118,8 @@ pub struct IoGate<C: GateCalls> {
     generation: Cell<u64>,
     changed: Notify,
     queue: FairQueue,
+    /// Of the requests that have entered on this core.
+    pub(super) ages: RequestAges,
     network: NetworkThrottle,
     limiter: RefCell<Option<RateLimiter>>,
     is_write_through: Cell<bool>,
@@ -147,6 +150,7 @@ impl<C: GateCalls> IoGate<C> {
             generation: Cell::new(0),
             changed: Notify::new(),
             queue,
+            ages: RequestAges::default(),
             network,
             limiter: RefCell::default(),
             is_write_through: Cell::new(false),
@@ -363,6 +367,7 @@ impl<C: GateCalls> IoGate<C> {
             if self.cipher.as_ref().is_some_and(GateCipher::is_locked) {
                 return Err(IoError::NotPrimary);
             }
+            let _in_flight = self.ages.start();
             let mut failing_since = None;
             loop {
                 let mut permit = self.enqueue(piece, request, cancel);
@@ -522,6 +527,7 @@ impl<C: GateCalls> IoGate<C> {
     /// # Errors
     /// A device failure is not retryable, because cached writes stay lost even if the device returns (NVME N16).
     pub async fn flush(&self) -> Result<(), IoError> {
+        let _in_flight = self.ages.start();
         // The flags are valid only while the volume is open. Opening it made the writes of earlier epochs durable.
         self.open_volume().await?;
         let mut cores = self.route.borrow().cores_to_flush(self.core_id);

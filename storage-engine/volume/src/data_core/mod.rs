@@ -18,7 +18,7 @@
 //! | `request`, `route` | those requests, and the core that owns each shard |
 //! | `encryption` | the cipher of an encrypted volume |
 //! | `open_volume` | an open volume and its background tasks |
-//! | `symptoms` | stalls and errors of an open volume, for the health model |
+//! | `symptoms`, `request_ages` | stalls and errors of an open volume, for the health model |
 //! | `membership` | requests to change an in-sync set |
 //! | `server_node` | the replica server's access to other cores and persisted primary epochs |
 
@@ -32,6 +32,7 @@ mod membership;
 mod open_volume;
 mod platform;
 mod request;
+mod request_ages;
 mod resync;
 mod route;
 mod server_node;

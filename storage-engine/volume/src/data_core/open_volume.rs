@@ -70,8 +70,6 @@ pub struct OpenVolume<C: ServerCalls> {
     /// Set once the last in-sync replica of a segment has restarted or lost its device.
     pub(super) has_failed: Cell<bool>,
     pub(super) last_error: RefCell<Option<FailedRequest>>,
-    /// When a full link to each of these replicas last held up I/O for several seconds.
-    pub(super) congested_at: RefCell<BTreeMap<ReplicaId, Instant>>,
     /// Cancels the background tasks.
     pub(crate) closed: CancelSignal,
 }

@@ -279,11 +279,18 @@ impl<C: CoreCalls> DataCore<C> {
 
     /// Applies `inspect` to every open volume.
     pub async fn map_volumes<T>(&self, inspect: impl Fn(&OpenVolume<C>) -> T) -> BTreeMap<VolumeId, T> {
+        self.map_open_gates(|_, volume| inspect(volume)).await
+    }
+
+    pub(super) async fn map_open_gates<T>(
+        &self,
+        inspect: impl Fn(&IoGate<C>, &OpenVolume<C>) -> T,
+    ) -> BTreeMap<VolumeId, T> {
         let gates = Vec::from_iter(self.gates.borrow().iter().map(|(id, gate)| (*id, Rc::clone(gate))));
         let mut results = Vec::new();
         for (index, (id, gate)) in (1..).zip(gates) {
             if let Some(volume) = gate.volume() {
-                results.push((id, inspect(&volume)));
+                results.push((id, inspect(&gate, &volume)));
             }
             if index % VOLUMES_PER_YIELD == 0 {
                 self.world().yield_now().await;

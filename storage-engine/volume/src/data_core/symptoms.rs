@@ -1,23 +1,23 @@
 //! What one core observes to be wrong with an open volume. Successful requests do no work for this.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_io::{SegmentIndex, World};
+use ashlar_io::{SegmentIndex, VolumeId, World};
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
 use super::open_volume::{FailedRequest, OpenVolume};
 use super::request::IoError;
+use super::request_ages::RequestAges;
 use super::server_node::ServerCalls;
+use super::state::{CoreCalls, DataCore};
 
 /// The wait after which I/O counts as stalled. Longer than the replica timeout, which ends ordinary waits.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a failed request is reported. Covers the time for which the gate holds it for a retry.
 const ERROR_RETENTION: Duration = Duration::from_secs(15);
-
-/// How long a wait for a full link is reported. Under a steady load, waits come and go, but the condition should not.
-const CONGESTION_RETENTION: Duration = Duration::from_secs(30);
 
 /// See the [module documentation](self).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -26,6 +26,8 @@ pub struct Symptoms {
     pub needs_takeover: bool,
     /// Problems of individual replicas.
     pub replicas: ReplicaSymptoms,
+    /// A host request that entered on this core has waited for 5 s. Another core may own its shard.
+    pub has_slow_request: bool,
     /// The segment and the cause of a recently failed request.
     pub error: Option<(SegmentIndex, String)>,
     /// Some blocks are known to have no valid replica.
@@ -58,18 +60,8 @@ impl<C: ServerCalls> OpenVolume<C> {
         }
     }
 
-    fn replica_symptoms(&self) -> ReplicaSymptoms {
-        let now = self.world.now();
-        let mut symptoms = self.shards.symptoms(STALLED_AFTER);
-        let mut congested_at = self.congested_at.borrow_mut();
-        congested_at.retain(|_, at| now.since(*at) < CONGESTION_RETENTION);
-        congested_at.extend(symptoms.congested.iter().map(|replica| (*replica, now)));
-        symptoms.congested.extend(congested_at.keys());
-        symptoms
-    }
-
-    /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
-    pub fn symptoms(&self) -> Option<Box<Symptoms>> {
+    /// Returns the volume's symptoms on this core, if it has any.
+    fn symptoms(&self, ages: &RequestAges) -> Option<Box<Symptoms>> {
         let now = self.world.now();
         self.last_error.borrow_mut().take_if(|failed| now.since(failed.at) >= ERROR_RETENTION);
         let failed = self.last_error.borrow().as_ref().map(|failed| (failed.segment, failed.cause.clone()));
@@ -81,10 +73,18 @@ impl<C: ServerCalls> OpenVolume<C> {
         };
         let symptoms = Symptoms {
             needs_takeover: self.needs_takeover(),
-            replicas: self.replica_symptoms(),
+            replicas: self.shards.symptoms(STALLED_AFTER),
+            has_slow_request: ages.sample(now) >= STALLED_AFTER,
             error: failed.or(unopened),
             has_lost_blocks: self.shards.has_lost_blocks(),
         };
         (symptoms != Symptoms::default()).then(|| Box::new(symptoms))
+    }
+}
+
+impl<C: CoreCalls> DataCore<C> {
+    /// Returns the open volumes, with their symptoms if they have any. Must be called periodically.
+    pub async fn symptoms(&self) -> BTreeMap<VolumeId, Option<Box<Symptoms>>> {
+        self.map_open_gates(|gate, volume| volume.symptoms(&gate.ages)).await
     }
 }

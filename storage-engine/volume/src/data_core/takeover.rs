@@ -250,7 +250,6 @@ impl<C: CoreCalls> DataCore<C> {
             is_probing: Default::default(),
             has_failed: Default::default(),
             last_error: RefCell::default(),
-            congested_at: RefCell::default(),
             closed: Default::default(),
         };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))

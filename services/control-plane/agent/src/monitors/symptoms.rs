@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::State;
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
 use ashlar_control::state::Volume;
+use ashlar_io::Instant;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
 
@@ -21,8 +22,40 @@ use crate::state::volume_table::{Phase, VolumeTable};
 /// Interval for detecting suspended and fenced volumes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a wait for a full link is reported. Under a steady load, waits come and go, but the condition should not.
+const CONGESTION_RETENTION: Duration = Duration::from_secs(30);
+
 /// The volumes that are open on one core, with their symptoms if they have any.
 type CoreSymptoms = BTreeMap<VolumeId, Option<Box<Symptoms>>>;
+
+/// When each replica was last behind a full link while a host request of its volume was slow (PROTOCOL R35).
+#[derive(Default)]
+struct Congestion(BTreeMap<VolumeId, BTreeMap<ReplicaId, Instant>>);
+
+impl Congestion {
+    fn update(&mut self, cores: &[CoreSymptoms], now: Instant) {
+        self.0.retain(|_, replicas| {
+            replicas.retain(|_, seen_at| now.since(*seen_at) < CONGESTION_RETENTION);
+            !replicas.is_empty()
+        });
+        let symptoms = || cores.iter().flatten().filter_map(|(id, core)| Some((*id, core.as_deref()?)));
+        let slow: BTreeSet<_> =
+            symptoms().filter(|(_, core)| core.has_slow_request).map(|(id, _)| id).collect();
+        for (id, core) in symptoms().filter(|(id, _)| slow.contains(id)) {
+            for replica in &core.replicas.congested {
+                self.0.entry(id).or_default().insert(*replica, now);
+            }
+        }
+    }
+
+    fn affects(&self, volume: VolumeId) -> bool {
+        self.0.contains_key(&volume)
+    }
+
+    fn contains(&self, volume: VolumeId, replica: ReplicaId) -> bool {
+        self.0.get(&volume).is_some_and(|replicas| replicas.contains_key(&replica))
+    }
+}
 
 /// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
 fn registered_instances(state: &State) -> Option<BTreeSet<Instance>> {
@@ -30,21 +63,26 @@ fn registered_instances(state: &State) -> Option<BTreeSet<Instance>> {
 }
 
 /// Combines a volume's symptoms on all cores.
-fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> VolumeSymptoms {
+fn merge_symptoms(
+    state: &State,
+    id: VolumeId,
+    cores: &[CoreSymptoms],
+    congestion: &Congestion,
+) -> VolumeSymptoms {
     let is_suspended = cores.iter().any(|core| !core.contains_key(&id));
     let mut merged = VolumeSymptoms { is_suspended, ..VolumeSymptoms::default() };
+    let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
+    let replicas = segments.flat_map(|segment| &segment.replicas);
+    let congested = replicas.clone().filter(|(replica, _)| congestion.contains(id, **replica));
+    merged.congested = congested.map(|(_, replica)| replica.pool).collect();
     for core in cores.iter().filter_map(|core| core.get(&id)?.as_deref()) {
         merged.is_suspended |= core.needs_takeover;
         merged.has_lost_blocks |= core.has_lost_blocks;
         merged.error = merged.error.or_else(|| core.error.clone().map(|(segment, cause)| (segment.0, cause)));
-        let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
-        for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
+        for (id, replica) in replicas.clone() {
             let pool = replica.pool;
             if core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id) {
                 merged.blocking.insert(pool);
-            }
-            if core.replicas.congested.contains(id) {
-                merged.congested.insert(pool);
             }
             if core.replicas.resyncing.contains(id) {
                 merged.resyncing.insert(pool);
@@ -96,6 +134,7 @@ pub(crate) struct SymptomMonitor<E: Environment> {
     volumes: Rc<VolumeTable>,
     reporter: Rc<Reporter<E>>,
     isolation: Rc<IsolationMonitor<E>>,
+    congestion: Congestion,
 }
 
 impl<E: Environment> SymptomMonitor<E> {
@@ -112,10 +151,11 @@ impl<E: Environment> SymptomMonitor<E> {
             volumes: Rc::clone(volumes),
             reporter: Rc::clone(reporter),
             isolation: Rc::clone(isolation),
+            congestion: Congestion::default(),
         }
     }
 
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let mut affected = BTreeSet::new();
         loop {
             self.node.platform().tick(CHECK_INTERVAL).await;
@@ -125,12 +165,15 @@ impl<E: Environment> SymptomMonitor<E> {
                 if let Some(registered) = registered {
                     core.close_stale_sessions(&registered);
                 }
-                core.map_volumes(|volume| volume.symptoms()).await
+                core.symptoms().await
             });
             let Ok(cores) = cores.await else { return };
             let Some(state) = self.dispatched.get() else { continue };
             self.reporter.update_lazily(|report| report.summary.resyncs = merge_resyncs(&state, &cores));
-            let has_symptoms = |id: &VolumeId| cores.iter().any(|core| core.get(id) != Some(&None));
+            self.congestion.update(&cores, self.node.platform().now());
+            let has_symptoms = |id: &VolumeId| {
+                self.congestion.affects(*id) || cores.iter().any(|core| core.get(id) != Some(&None))
+            };
             let current =
                 open.volumes.iter().filter(|(id, volume)| volume.open_epoch.is_some() && has_symptoms(id));
             let previous = std::mem::replace(&mut affected, current.map(|(id, _)| *id).collect());
@@ -154,7 +197,7 @@ impl<E: Environment> SymptomMonitor<E> {
         } else {
             self.isolation.set_unblocked(id);
         }
-        let symptoms = merge_symptoms(state, id, cores);
+        let symptoms = merge_symptoms(state, id, cores, &self.congestion);
         if let Some(history) = slot.history() {
             history.set_has_lost_blocks(symptoms.has_lost_blocks);
         }
