@@ -274,7 +274,7 @@ fn ten_nodes_survive_the_loss_of_a_zone() {
 }
 
 #[test]
-#[ignore = "make test-long: takes several minutes"]
+#[ignore = "make test-long: takes half an hour and 5 GiB of memory"]
 fn hundred_nodes_with_100_000_snapshots_survive_the_loss_of_a_zone() {
     survives_loss_of_leaders_zone(100, 10_000);
 }
