@@ -19,7 +19,13 @@ impl Engine {
             let lane = &lanes[self.state.borrow().shards[index].lane];
             let report = lane.report(id);
             let checked = check(&self.state.borrow(), index, report, self.medium);
-            // The older root may need journal blocks that have been overwritten. The lane must then say so (S22).
+            lane.set_incomplete_segments([id.segment]);
+            let slot = match lane.shard(id).await {
+                Ok(slot) => slot,
+                Err(error) => return self.simulation.fail(format!("failed to register shard: {error}")),
+            };
+            // The older root may need journal blocks that have been overwritten. The lane must then say so (S22). If it
+            // has lost the whole shard, it can do that only once the shard is registered again.
             let reports_lost_records = self.medium == Medium::Damaged(Damage::Root)
                 && self.state.borrow().damaged
                 && lane.condition(id) != ShardCondition::Intact;
@@ -29,11 +35,6 @@ impl Engine {
             {
                 self.simulation.fail(format!("shard {}: {violation}", id.index));
             }
-            lane.set_incomplete_segments([id.segment]);
-            let slot = match lane.shard(id).await {
-                Ok(slot) => slot,
-                Err(error) => return self.simulation.fail(format!("failed to register shard: {error}")),
-            };
             let committed = report.map_or(Version::ZERO, |report| report.committed);
             self.state.borrow_mut().shards[index].begin(epoch, slot, committed);
             self.simulation.note(format!(
