@@ -1,8 +1,8 @@
 //! Finds the age of the oldest host request in flight, without a list of requests.
 //!
-//! A request can wait in the fair queue, for a range lock, for its replicas and for a flush, so no single wait shows how
-//! long the host has waited. All requests that start between two samples hold the same reference-counted token, which
-//! lives for as long as the slowest of them.
+//! A request can wait in the fair queue, for a range lock, for its replicas and for a flush, so no single wait shows
+//! how long the host has waited. All requests that start between two samples hold the same reference-counted token,
+//! which lives for as long as the slowest of them.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -15,8 +15,8 @@ use ashlar_io::Instant;
 pub(super) struct RequestAges {
     /// The token of the requests that have started since the last sample.
     current: RefCell<Rc<()>>,
-    /// The earlier tokens that are still held, oldest first, with the time of the first sample that saw each. The number
-    /// of requests in flight bounds their number.
+    /// The earlier tokens that are still held, oldest first, with the time of the first sample that saw each. The
+    /// number of requests in flight bounds their number.
     sampled: RefCell<Vec<(Instant, Weak<()>)>>,
 }
 
