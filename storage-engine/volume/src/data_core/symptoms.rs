@@ -1,4 +1,4 @@
-//! What one core observes to be wrong with an open volume. Successful requests do no work for this.
+//! What one core observes to be wrong with an open volume. Successful requests only hold a token for this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
