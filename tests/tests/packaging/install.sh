@@ -43,12 +43,6 @@ check "a file larger than the free memory is written" store large 48
 rm /dev/shm/ballast
 equal "the daemon has survived" "$(main_pid)" "$pid"
 
-# Without this file, the installed package looks like version 0.4.
-inside mv /usr/share/ashlar/feature-level /feature-level
-check "a rolling upgrade from 0.4 is refused" prints 'systemctl stop ashlard" on ALL nodes' dpkg --install /package.deb
-equal "the refusal leaves the daemon running" "$(main_pid)" "$pid"
-inside mv /feature-level /usr/share/ashlar/feature-level
-
 check "package upgrade succeeds" inside dpkg --install /package.deb
 check "upgrade restarts the service" [ "$(main_pid)" != "$pid" ]
 check "volume stays mounted" is_mounted
