@@ -13,8 +13,8 @@ storage:
   # Labels of the storage nodes. Taints are ignored. One label must have the prefix node-restriction.kubernetes.io/,
   # which a kubelet cannot set, because a storage node gets the master keys and an administrator's credential.
   nodeSelector: { node-restriction.kubernetes.io/ashlar-storage: 'true' }
-  # Project for the volumes of claims, to which the plugin's credentials are limited. It is created if necessary. Keep
-  # the default when you upgrade from version 0.4. With an external cluster, the credentials determine the project.
+  # Project for the volumes of claims, to which the plugin's credentials are limited. It is created if necessary.
+  # With an external cluster, the credentials determine the project.
   project: kubernetes
   # Subnet for NVMe/TCP, replication and the API, such as 192.0.2.0/24. Each storage node uses its first address in it,
   # which all plugin pods must be able to reach. By default, a node uses its primary address.

@@ -88,7 +88,7 @@ test('storage nodes are selected by a label that kubelets cannot set', () => {
     render('--set', 'image=x,storage.devices={/dev/a}', '--set-json', `storage.nodeSelector=${selector}`);
   };
   select('example.node-restriction.kubernetes.io/disks');
-  for (const label of ['ashlar.io/storage', 'no-node-restriction.kubernetes.io/a', 'node-restriction.kubernetes.io']) {
+  for (const label of ['a.example/storage', 'no-node-restriction.kubernetes.io/a', 'node-restriction.kubernetes.io']) {
     assert.throws(() => select(label), /could label itself/);
   }
 });

@@ -134,15 +134,6 @@ upgrade_without_devices_is_refused() {
     [[ $output == *"would stop all storage nodes"* ]] || fail "an upgrade without devices failed with: $output"
 }
 
-rolling_upgrade_from_0_4_is_refused() {
-    local output
-    # Without the annotation, the DaemonSet looks like that of version 0.4.
-    k annotate daemonset ashlar-storage ashlar.io/feature-level- > /dev/null
-    output=$(chart upgrade 2>&1) && fail "a rolling upgrade from 0.4 succeeded"
-    [[ $output == *"delete daemonset ashlar-storage"* ]] || fail "a rolling upgrade from 0.4 failed with: $output"
-    k annotate daemonset ashlar-storage ashlar.io/feature-level=14 > /dev/null
-}
-
 # The kubelet records the output of a failed probe in an event.
 has_failed_readiness_probe() {
     [[ $(k get events --field-selector reason=Unhealthy --output 'jsonpath={.items[*].message}') == *"$1"* ]]
@@ -267,7 +258,6 @@ nodes_move_to_a_storage_network() {
 
 run_steps set_up silent_node_prevents_the_bootstrap install_forms_a_cluster console_accepts_the_admin_credential \
     unsafe_drain_waits concurrent_drains_take_turns upgrade_without_devices_is_refused \
-    rolling_upgrade_from_0_4_is_refused rolling_update_waits_for_replicas \
-    lost_secrets_are_replaced secrets_follow_a_ca_rotation reinstall_keeps_the_data \
+    rolling_update_waits_for_replicas lost_secrets_are_replaced secrets_follow_a_ca_rotation reinstall_keeps_the_data \
     node_without_state_rejoins_and_spares_a_used_device cluster_without_any_state_is_recovered \
     nodes_move_to_a_storage_network

@@ -42,9 +42,6 @@ set_up() {
 worker_cannot_become_a_storage_node() {
     expect_refusal 'not allowed to modify labels' as_worker label node worker "$STORAGE_LABEL=true"
     expect_refusal 'no relationship' as_worker get secret ashlar-keyring
-    # Nor can the previous label block an upgrade.
-    as_worker label node worker ashlar.io/storage=true > /dev/null
-    chart upgrade
 }
 
 # Prints a pod as the storage pods create it, changed by a jq filter.
@@ -157,19 +154,14 @@ uninstall_waits_for_attachments() {
     done
 }
 
-upgrade_from_0_4_waits_for_the_new_label() {
-    kubectl label nodes node-1 node-2 ashlar.io/storage=true "$STORAGE_LABEL-" > /dev/null
-    k annotate daemonset ashlar-storage ashlar.io/feature-level- > /dev/null
-    k patch daemonset ashlar-storage --type json --patch '[{ "op": "replace",
-        "path": "/spec/template/spec/nodeSelector", "value": { "ashlar.io/storage": "true" } }]' > /dev/null
-    expect_refusal 'storage.nodeSelector: node-1, node-2, worker;' chart upgrade
-    kubectl label node node-1 "$STORAGE_LABEL=true" > /dev/null
-    k delete daemonset ashlar-storage > /dev/null
-    expect_refusal 'storage.nodeSelector: node-2, worker;' chart upgrade
-    kubectl label nodes --all ashlar.io/storage- "$STORAGE_LABEL-" > /dev/null
-    expect_refusal 'no node has the labels' chart upgrade
-    kubectl label nodes node-1 node-2 "$STORAGE_LABEL=true" > /dev/null
-    chart upgrade
+new_selector_waits_for_its_label() {
+    local label=node-restriction.kubernetes.io/other
+    local selector=(--set-json "storage.nodeSelector={ \"$label\": \"true\" }")
+    expect_refusal 'storage.nodeSelector: node-1, node-2;' chart upgrade "${selector[@]}"
+    kubectl label node node-1 "$label=true" > /dev/null
+    expect_refusal 'storage.nodeSelector: node-2;' chart upgrade "${selector[@]}"
+    kubectl label node node-2 "$label=true" > /dev/null
+    chart upgrade "${selector[@]}"
 }
 
 upgrade_that_cannot_complete_is_refused() {
@@ -181,5 +173,5 @@ upgrade_that_cannot_complete_is_refused() {
 
 run_steps set_up worker_cannot_become_a_storage_node storage_pods_create_only_drain_guards \
     storage_pods_create_only_their_secrets fencing_changes_only_its_annotation_and_taint \
-    controller_changes_only_ashlar_volumes uninstall_waits_for_attachments upgrade_from_0_4_waits_for_the_new_label \
+    controller_changes_only_ashlar_volumes uninstall_waits_for_attachments new_selector_waits_for_its_label \
     upgrade_that_cannot_complete_is_refused

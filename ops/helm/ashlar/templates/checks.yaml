@@ -14,36 +14,24 @@
 {{- end }}
 {{- if not $isProtected }}
 {{- fail (print "storage.nodeSelector needs a label with the prefix node-restriction.kubernetes.io/, or any node could "
-  "label itself and get the master keys; add one or, instead of --reuse-values, pass --reset-then-reuse-values") }}
+  "label itself and get the master keys; add one") }}
 {{- end }}
 
-{{- /* An upgrade from 0.4 deletes the DaemonSet first. This was its default selector. */}}
-{{- $previous := dig "spec" "template" "spec" "nodeSelector" (dict "ashlar.io/storage" "true") $running }}
-{{- $nodes := (lookup "v1" "Node" "" "").items }}
+{{- $previous := dig "spec" "template" "spec" "nodeSelector" $selector $running }}
 {{- $selected := list }}
 {{- $dropped := list }}
-{{- range $nodes }}
+{{- range (lookup "v1" "Node" "" "").items }}
 {{- if include "ashlar.isSelected" (list . $selector) }}
 {{- $selected = append $selected . }}
 {{- else if include "ashlar.isSelected" (list . $previous) }}
 {{- $dropped = append $dropped .metadata.name }}
 {{- end }}
 {{- end }}
-{{- $label := print "`kubectl label nodes NAME..." (include "ashlar.labelArguments" $selector) "`" }}
-{{- if and .Release.IsUpgrade $dropped }}
-{{- fail (print "these nodes have the labels of the previous release (" (include "ashlar.labelArguments" $previous | trim)
-  "), but not those of storage.nodeSelector: " (join ", " $dropped) "; run " $label " for those that you have set up as "
-  "storage nodes, and remove the previous labels from any other, which may have labeled itself") }}
-{{- end }}
-{{- if and .Release.IsUpgrade $nodes (not $running) (not $selected) }}
-{{- fail (print "no node has the labels of storage.nodeSelector; run " $label " for the storage nodes") }}
-{{- end }}
-
-{{- /* The chart of version 0.4 did not set the annotation. */}}
-{{- if and $running (not (dig "metadata" "annotations" "ashlar.io/feature-level" "" $running)) }}
-{{- fail (print "the storage nodes run version 0.4, and a rolling upgrade from it is not supported; stop the pods that "
-  "use volumes, run `kubectl --namespace " .Release.Namespace " delete daemonset ashlar-storage --cascade=foreground`, "
-  "repeat this upgrade without --wait, and finalize it as described in docs/how-to/kubernetes.md") }}
+{{- if $dropped }}
+{{- fail (print "this upgrade would stop storage nodes that lack the labels of the new storage.nodeSelector: "
+  (join ", " $dropped) "; run `kubectl label nodes NAME..." (include "ashlar.labelArguments" $selector) "` for those "
+  "that are to stay, and remove the current labels ("
+  (include "ashlar.labelArguments" $previous | trim) ") from the others") }}
 {{- end }}
 
 {{- /* Kubernetes sets the taints with this prefix itself, while a node is cordoned or has a problem. */}}

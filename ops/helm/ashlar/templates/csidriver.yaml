@@ -1,4 +1,4 @@
-{{- /* Older versions do not copy a node's topology labels to its pods. */ -}}
+{{- /* Older versions of Kubernetes do not copy a node's topology labels to its pods. */ -}}
 {{- if and (without .Values.topology "node") (semverCompare "< 1.35.0-0" .Capabilities.KubeVersion.Version) }}
 {{- fail (printf "topology requires Kubernetes 1.35 or newer, not %s; unset it" .Capabilities.KubeVersion.Version) }}
 {{- end -}}

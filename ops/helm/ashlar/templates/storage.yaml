@@ -7,7 +7,6 @@ metadata:
   name: ashlar-storage
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
-  annotations: { ashlar.io/feature-level: '14' }
 spec:
   selector:
     matchLabels: {{- include "ashlar.selector" "storage-node" | nindent 6 }}

@@ -629,7 +629,6 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/version: "0.5.0"
     helm.sh/chart: ashlar-0.5.0
-  annotations: { ashlar.io/feature-level: '14' }
 spec:
   selector:
     matchLabels:
