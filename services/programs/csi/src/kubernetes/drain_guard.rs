@@ -98,7 +98,7 @@ enum Presence {
     /// A pod that has not started. No budget protects it yet.
     Pending,
     Active,
-    /// A pod with the image of an earlier release.
+    /// A pod whose image is not the template's.
     Outdated,
     /// A pod that has terminated, or an object for an earlier node of the same name.
     Useless,

@@ -88,8 +88,7 @@ impl CredentialSecret<'_> {
         let (Some(current), Some(file)) = (credentials.iter().find(is_stored), self.file(secret)) else {
             return Step::Issue;
         };
-        // Until the upgrade from version 0.4 is finalized, no credential has a project.
-        if !current.project.is_empty() && Some(current.project.as_str()) != self.project {
+        if current.project != self.project.unwrap_or_default() {
             return Step::KeepProject(current.project.clone());
         }
         let expiry_s = current.expire_time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or(0);
@@ -202,6 +201,7 @@ mod tests {
     fn plan(secret: Option<&Value>, cluster: &Cluster, names: &[&str], age: Duration) -> Step {
         let credentials = names.iter().map(|name| Credential {
             display_name: (*name).to_owned(),
+            project: "kubernetes".to_owned(),
             expire_time: Some((UNIX_EPOCH + LIFETIME).into()),
             ..Credential::default()
         });
@@ -238,7 +238,6 @@ mod tests {
         };
         assert_eq!(step("shop"), Step::KeepProject("shop".to_owned()));
         assert_eq!(step("kubernetes"), Step::Issue);
-        assert_eq!(step(""), Step::Issue);
     }
 
     #[test]

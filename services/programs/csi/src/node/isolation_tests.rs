@@ -67,7 +67,7 @@ async fn reconciler_repairs_the_firewall_and_follows_the_address() {
 }
 
 #[tokio::test]
-async fn connected_attachment_of_an_older_version_is_bound_but_gets_no_keys() {
+async fn connected_attachment_is_bound_again_but_gets_no_keys() {
     let fake = FakeHost::new(ID);
     stage(&fake, &[Measure::Authentication]).await.expect("stage volume");
     fake.state().volume.host_bindings.clear();
