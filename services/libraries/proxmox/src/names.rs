@@ -212,8 +212,9 @@ mod tests {
         }
     }
 
+    /// Disks are looked up by these names, also after a restore from a backup.
     #[test]
-    fn volume_names_are_those_of_earlier_versions() {
+    fn volume_names_are_stable() {
         let name = parse::<StorageId>("fast").volume_name(&parse("vm-100-state-Before_Upgrade"), None);
         assert_eq!(name, "vm-100-state-before-upgrade-1555fc095403");
     }

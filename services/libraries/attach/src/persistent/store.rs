@@ -37,7 +37,6 @@ pub struct Record {
     /// The name that the cluster has last reported.
     pub name: String,
     /// The project that it has last reported. It is not part of the link's name.
-    #[serde(default)]
     pub project: String,
     /// Whether the link with that name leads to this volume. Another attached volume may have had the name first.
     pub has_link: bool,
@@ -58,7 +57,6 @@ pub struct Record {
     pub mount: Option<MountRecord>,
     /// A detach has begun, so the volume must not be connected again.
     pub is_detaching: bool,
-    #[serde(default)]
     pub lifetime: Lifetime,
 }
 

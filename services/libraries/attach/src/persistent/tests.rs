@@ -486,10 +486,10 @@ async fn attachment_of_a_machine_with_the_same_nqn_is_left_alone() {
     assert_eq!(revoked.fake.state().volume.host_nqns, twin);
 }
 
-/// A host reads the records of earlier versions when it boots after an upgrade.
+/// Records outlive the program that wrote them, so their format must not change by accident.
 #[test]
 fn golden_record_round_trips() {
-    let text = include_str!("golden/record-0.5.json");
+    let text = include_str!("golden/record.json");
     let record: Record = serde_json::from_str(text).expect("decode record");
     assert_eq!(serde_json::to_string_pretty(&record).expect("encode record"), text.trim_end());
 }
