@@ -1,9 +1,11 @@
-//! A primary's report on its volumes: replicas, scrub, connected hosts and I/O counters.
+//! A primary's report on its volumes: replicas, scrub and connected hosts.
 
 use std::collections::BTreeMap;
 
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::subsystem;
 use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeLoad};
-use ashlar_target::target::{Counts, NamespaceMetrics};
+use ashlar_target::target::Counts;
 use ashlar_volume::status::{self, ReplicaStatus, ScrubProgress, VolumeStatus};
 
 use crate::convert::timestamp;
@@ -17,26 +19,29 @@ pub(crate) fn load(counts: &Counts) -> VolumeLoad {
     VolumeLoad { reads, writes, read_bytes, written_bytes, reads_ns, writes_ns }
 }
 
-/// Converts the status of locally served volumes to API form, including connected hosts and load.
-pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetView) -> Vec<Volume> {
+/// Converts the status of locally served volumes to API form, including their connected hosts.
+pub(crate) async fn with_hosts(volumes: Vec<VolumeStatus>, target: &dyn TargetView) -> Vec<Volume> {
     if volumes.is_empty() {
         // Avoid a round trip to the cores.
         return Vec::new();
     }
-    let metrics = target.metrics();
-    let by_volume: BTreeMap<String, &NamespaceMetrics> =
-        metrics.namespaces.iter().map(|namespace| (namespace.uuid.to_string(), namespace)).collect();
+    let mut hosts_by_subsystem = BTreeMap::<String, Vec<String>>::new();
     // Unresponsive cores are reported by the health check.
-    let connected = target.connected().await.unwrap_or_default();
-    let convert = |status: VolumeStatus| {
-        let volume = status_to_proto(status);
-        let Some(namespace) = by_volume.get(&volume.uid) else { return volume };
-        let hosts = connected.iter().filter(|connected| connected.subsystem == namespace.subsystem);
-        let mut connected_host_nqns = Vec::from_iter(hosts.map(|connected| connected.host.to_string()));
-        connected_host_nqns.dedup();
-        Volume { connected_host_nqns, load: Some(load(&namespace.counts)), ..volume }
-    };
-    volumes.into_iter().map(convert).collect()
+    for connected in target.connected().await.unwrap_or_default() {
+        let hosts = hosts_by_subsystem.entry(connected.subsystem.to_string()).or_default();
+        hosts.push(connected.host.to_string());
+    }
+    let mut volumes = Vec::from_iter(volumes.into_iter().map(status_to_proto));
+    for volume in &mut volumes {
+        if let Ok(id) = volume.uid.parse().map(VolumeId)
+            && let Some(mut hosts) = hosts_by_subsystem.remove(&subsystem(id))
+        {
+            // A host is listed once for each of its addresses.
+            hosts.dedup();
+            volume.connected_host_nqns = hosts;
+        }
+    }
+    volumes
 }
 
 fn status_to_proto(volume: VolumeStatus) -> Volume {

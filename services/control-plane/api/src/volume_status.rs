@@ -19,7 +19,7 @@ use crate::convert::to_status;
 use crate::health::set_conditions;
 use crate::locality;
 use crate::node_timeouts::NodeTimeouts;
-use crate::volume_report::with_usage;
+use crate::volume_report::with_hosts;
 use crate::volume_requests::{find, hide_sources};
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
@@ -29,7 +29,6 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 fn merge(volume: &mut Volume, reported: Volume) {
     volume.blocks = reported.blocks;
     volume.scrub = reported.scrub;
-    volume.load = reported.load;
     volume.connected_host_nqns = reported.connected_host_nqns;
     // The primary's copy of the state may lag, and must not contradict the health.
     if volume.health() != VolumeHealth::Healthy
@@ -40,7 +39,7 @@ fn merge(volume: &mut Volume, reported: Volume) {
 }
 
 impl Api {
-    /// Adds health, replica status and load to volumes, and removes what the caller may not see.
+    /// Adds health, replica status and connected hosts to volumes, and removes what the caller may not see.
     pub(crate) async fn add_live_status(&self, volumes: &mut [Volume]) {
         self.observe_volumes(volumes).await;
         for volume in volumes {
@@ -149,6 +148,6 @@ impl Api {
         let mut volumes = self.agent.volume_statuses().await.map_err(|error| to_status(&error))?;
         let ids = BTreeSet::from_iter(ids);
         volumes.retain(|volume| ids.contains(&volume.id));
-        Ok(with_usage(volumes, &*self.target).await)
+        Ok(with_hosts(volumes, &*self.target).await)
     }
 }
