@@ -31,7 +31,6 @@ const FILES: &[&str] = &[
     "ashlar/control/v1/layer.proto",
     "ashlar/control/v1/load.proto",
     "ashlar/control/v1/member.proto",
-    "ashlar/control/v1/timing.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

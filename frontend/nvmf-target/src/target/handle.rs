@@ -18,7 +18,6 @@ use ashlar_nvme::{Nqn, Nsid};
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
-use uuid::Uuid;
 
 use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem, Subsystem};
@@ -28,7 +27,7 @@ use crate::target::association::{ConnectedHost, Connection};
 use crate::target::black_hole::BlockedPath;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
-use crate::target::metrics::{CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
+use crate::target::metrics::{CoreCounts, CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
 use crate::target::watchdog::run_watchdog;
 use crate::transport::accept;
@@ -507,18 +506,34 @@ impl<F: OpenBackend> Target<F> {
 
     /// Returns a snapshot of all counters.
     pub fn metrics(&self) -> Metrics {
+        self.metrics_where(|_| true)
+    }
+
+    /// Like [`Self::metrics`], but leaves out a namespace on each core on which it has never completed a read, write or
+    /// flush. Much cheaper if most have not, as on the inaccessible paths of a cluster.
+    pub fn active_metrics(&self) -> Metrics {
+        self.metrics_where(CoreCounts::is_active)
+    }
+
+    fn metrics_where(&self, is_included: fn(&CoreCounts) -> bool) -> Metrics {
         let control = self.control();
         let mut cores = control.removed.clone();
         let mut namespaces = Vec::new();
         for ((nqn, nsid), storage) in &control.storage {
+            if !storage.counts.cores().iter().any(is_included) {
+                continue;
+            }
             let subsystem = control.inventory.subsystems.get(nqn);
             let Some(namespace) = subsystem.and_then(|subsystem| subsystem.namespaces.get(nsid)) else {
                 continue;
             };
             let mut counts = Counts::default();
-            for (sum, core_counts) in cores.iter_mut().zip(storage.counts.snapshot()) {
-                *sum += &core_counts;
-                counts += &core_counts;
+            for (sum, core) in cores.iter_mut().zip(storage.counts.cores()) {
+                if is_included(core) {
+                    let core_counts = core.snapshot();
+                    *sum += &core_counts;
+                    counts += &core_counts;
+                }
             }
             namespaces.push(NamespaceMetrics {
                 subsystem: nqn.clone(),
@@ -537,22 +552,6 @@ impl<F: OpenBackend> Target<F> {
             refused: connection_counts.refused.load(Ordering::Relaxed),
             authentication: self.shared.authentication.snapshot(),
         }
-    }
-
-    /// Returns the counters of the namespaces that have completed a read or write, with their UUIDs. Much cheaper than
-    /// [`Self::metrics`] if most have not, as on the inaccessible paths of a cluster.
-    pub fn active_counts(&self) -> Vec<(Uuid, Counts)> {
-        let control = self.control();
-        let mut active = Vec::new();
-        for ((nqn, nsid), storage) in &control.storage {
-            if let Some(counts) = storage.counts.active_sum()
-                && let Some(subsystem) = control.inventory.subsystems.get(nqn)
-                && let Some(namespace) = subsystem.namespaces.get(nsid)
-            {
-                active.push((namespace.uuid, counts));
-            }
-        }
-        active
     }
 
     /// Disconnects all hosts, stops the target and waits for all started commands to finish.

@@ -184,9 +184,10 @@ impl CoreCounts {
         add(count, 1);
     }
 
-    fn has_reads_or_writes(&self) -> bool {
-        let [reads, writes, ..] = &self.operations;
-        reads.load(Ordering::Relaxed) > 0 || writes.load(Ordering::Relaxed) > 0
+    /// Returns whether the core has completed a read, write or flush.
+    pub(crate) fn is_active(&self) -> bool {
+        let [reads, writes, flushes, ..] = &self.operations;
+        [reads, writes, flushes].iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
     pub(crate) fn snapshot(&self) -> Counts {
@@ -230,13 +231,9 @@ impl NamespaceCounts {
         self.cores.get(core.index())
     }
 
-    /// Returns the sum over the cores that have completed a read or write, if there are any.
-    pub(crate) fn active_sum(&self) -> Option<Counts> {
-        let mut sum: Option<Counts> = None;
-        for core in self.cores.iter().filter(|core| core.has_reads_or_writes()) {
-            *sum.get_or_insert_default() += &core.snapshot();
-        }
-        sum
+    /// Returns the counters of each core, in core order.
+    pub(crate) fn cores(&self) -> &[CoreCounts] {
+        &self.cores
     }
 
     /// Returns a snapshot of each core's counters, in core order.

@@ -10,7 +10,6 @@ use ashlar_control_server::ControlPlane;
 use ashlar_control_server::leader::Delivery;
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
-use ashlar_store::qos::NetworkThrottle;
 use ashlar_transfer::Supervisor;
 use ashlar_workflows::Workflows;
 use ashlar_workflows::scope::Scope;
@@ -20,7 +19,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::device_probes::DeviceProbes;
 use crate::node_addresses::AddressRequest;
-use crate::statistics::{Samples, start_sampling};
+use crate::sampler::Sampler;
 use crate::target_view::TargetView;
 use crate::transfer_thread::TransferThread;
 
@@ -40,7 +39,7 @@ pub struct Api {
     pub(crate) agent: AgentHandle,
     pub(crate) target: Arc<dyn TargetView>,
     pub(crate) cores: CoresHandle,
-    pub(crate) samples: Arc<parking_lot::Mutex<Samples>>,
+    pub(crate) sampler: Arc<Sampler>,
     pub(crate) origin: RequestOrigin,
     /// The projects of the caller. Each management call gets an `Api` of its own; see `scoping`.
     pub(crate) scope: Scope,
@@ -54,7 +53,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates the handlers, and starts the backup jobs and the statistics of this node.
+    /// Creates the handlers, and starts the backup jobs of this node.
     ///
     /// # Errors
     /// Fails if a thread cannot be started.
@@ -63,12 +62,11 @@ impl Api {
         agent: AgentHandle,
         target: impl TargetView,
         cores: CoresHandle,
-        network: NetworkThrottle,
+        sampler: Arc<Sampler>,
         supervisor: Supervisor,
         listeners: mpsc::Sender<AddressRequest>,
     ) -> io::Result<Self> {
         let target: Arc<dyn TargetView> = Arc::new(target);
-        let samples = start_sampling(Arc::clone(&target), cores.clone(), network);
         let origin = RequestOrigin::Local;
         let add_device_lock = Arc::default();
         TransferThread::start(supervisor, |transfers| Self {
@@ -76,7 +74,7 @@ impl Api {
             agent,
             target,
             cores,
-            samples,
+            sampler,
             origin,
             scope: Scope::Cluster,
             transfers,

@@ -20,6 +20,7 @@
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `integrity` | requested scrubs and lost blocks |
+//! | `sampler` | the readings of this node's I/O counters, for the metrics and the next two modules |
 //! | `latency` | the latency breakdown of a volume, and its bottleneck |
 //! | `statistics` | the current load, and the host I/O of the last hour |
 //! | `reservations` | NVMe reservations in API form |
@@ -91,6 +92,7 @@ mod request_metrics;
 mod reservations;
 mod revocation;
 pub mod roles;
+mod sampler;
 mod scoping;
 mod server;
 mod snapshots;
@@ -116,5 +118,6 @@ pub use device_format::{PrepareError, format_unowned};
 pub use device_probes::DeviceProbes;
 pub use node_addresses::{AddressRequest, NodeAddresses};
 pub use request_metrics::{RequestCounts, RequestMetrics};
+pub use sampler::{CoreSample, PayloadCounts, Sample, Sampler, VolumeTimings};
 pub use server::{Listeners, listen, serve};
 pub use target_view::TargetView;

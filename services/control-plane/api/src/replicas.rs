@@ -8,9 +8,8 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
     CallAgentRequest, CallAgentResponse, ConfirmRevokedRequest, ConfirmRevokedResponse,
-    DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeIoRequest, DescribeIoResponse,
-    DescribeLoadRequest, DescribeLoadResponse, DescribeRequest, DescribeResponse, MeasureIoRequest,
-    MeasureIoResponse, MeasureReplicasRequest, MeasureReplicasResponse, OpenReplicasRequest,
+    DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeLoadRequest, DescribeLoadResponse,
+    DescribeRequest, DescribeResponse, MeasureReplicasRequest, MeasureReplicasResponse, OpenReplicasRequest,
     OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
 };
 use ashlar_proto::reason::Reason;
@@ -108,28 +107,14 @@ impl ReplicaService for Api {
         Ok(Response::new(MeasureReplicasResponse { allocated_bytes }))
     }
 
-    async fn measure_io(
-        &self,
-        request: Request<MeasureIoRequest>,
-    ) -> Result<Response<MeasureIoResponse>, Status> {
-        self.check_caller(request.metadata()).await?;
-        Ok(Response::new(self.sample_io(request.get_ref()).await?))
-    }
-
-    async fn describe_io(
-        &self,
-        request: Request<DescribeIoRequest>,
-    ) -> Result<Response<DescribeIoResponse>, Status> {
-        self.check_caller(request.metadata()).await?;
-        Ok(Response::new(self.local_io(request.get_ref())?))
-    }
-
     async fn describe_load(
         &self,
         request: Request<DescribeLoadRequest>,
     ) -> Result<Response<DescribeLoadResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        Ok(Response::new(DescribeLoadResponse { load: Some(self.local_load()) }))
+        let period = request.into_inner().period;
+        let period = period.ok_or_else(|| Reason::InvalidField.status("period is required"))?;
+        Ok(Response::new(self.sampler.describe(period).await?))
     }
 
     async fn describe_connections(

@@ -7,8 +7,7 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::backend::OpenBackend;
 use ashlar_target::inventory::Inventory;
-use ashlar_target::target::{ChangeError, ConnectedHost, Connection, Counts, Metrics};
-use uuid::Uuid;
+use ashlar_target::target::{ChangeError, ConnectedHost, Connection, Metrics};
 
 /// The methods of [`Target`] that handlers use.
 #[tonic::async_trait]
@@ -17,8 +16,8 @@ pub trait TargetView: Send + Sync + 'static {
     fn inventory(&self) -> Arc<Inventory>;
     /// See [`Target::metrics`].
     fn metrics(&self) -> Metrics;
-    /// See [`Target::active_counts`].
-    fn active_counts(&self) -> Vec<(Uuid, Counts)>;
+    /// See [`Target::active_metrics`].
+    fn active_metrics(&self) -> Metrics;
     /// See [`Target::connected`].
     async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError>;
     /// See [`Target::connections`].
@@ -37,8 +36,8 @@ impl<F: OpenBackend> TargetView for Target<F> {
         Target::metrics(self)
     }
 
-    fn active_counts(&self) -> Vec<(Uuid, Counts)> {
-        Target::active_counts(self)
+    fn active_metrics(&self) -> Metrics {
+        Target::active_metrics(self)
     }
 
     async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError> {

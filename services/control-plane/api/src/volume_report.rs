@@ -4,20 +4,11 @@ use std::collections::BTreeMap;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::subsystem;
-use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume, VolumeLoad};
-use ashlar_target::target::Counts;
+use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume};
 use ashlar_volume::status::{self, ReplicaStatus, ScrubProgress, VolumeStatus};
 
 use crate::convert::timestamp;
 use crate::target_view::TargetView;
-
-pub(crate) fn load(counts: &Counts) -> VolumeLoad {
-    let [reads, writes, ..] = counts.operations;
-    let [read_bytes, written_bytes, ..] = counts.bytes;
-    let reads_ns = counts.read_latency.sum_ns;
-    let writes_ns = counts.write_latency.sum_ns;
-    VolumeLoad { reads, writes, read_bytes, written_bytes, reads_ns, writes_ns }
-}
 
 /// Converts the status of locally served volumes to API form, including their connected hosts.
 pub(crate) async fn with_hosts(volumes: Vec<VolumeStatus>, target: &dyn TargetView) -> Vec<Volume> {

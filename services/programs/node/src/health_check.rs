@@ -5,8 +5,6 @@ use std::time::Duration;
 use ashlar_reactor::CoresHandle;
 use parking_lot::Mutex;
 
-use crate::core_monitor::is_responsive;
-
 /// A core that does not respond within this time is unhealthy.
 const CORE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,7 +44,8 @@ impl HealthCheck {
             Phase::Serving => {}
         }
         for core in self.cores.ids() {
-            if !is_responsive(&self.cores, core, CORE_TIMEOUT).await {
+            let reply = self.cores.run_on(core, || async {});
+            if !matches!(tokio::time::timeout(CORE_TIMEOUT, reply).await, Ok(Ok(()))) {
                 return Some(format!("data core {core} is not responding"));
             }
         }

@@ -6,7 +6,6 @@
 //! | `ballast` | a file that reserves space in the state directory |
 //! | [`cluster`] | starts the storage engine, the control plane member and the agent |
 //! | [`config`] | configuration parsing and validation |
-//! | `core_monitor` | responsiveness and busy time of the data cores |
 //! | [`dev`] | `ashlard dev`, a local development cluster |
 //! | `health_check` | the answer to `/healthz` and the systemd watchdog |
 //! | [`limits`] | resource limits and the shutdown timeout |
@@ -24,7 +23,6 @@
 
 mod ballast;
 pub mod cluster;
-mod core_monitor;
 pub mod dev;
 mod health_check;
 pub mod limits;

@@ -19,7 +19,6 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::cluster::{Cluster, ClusterError};
 use crate::config::{Config, ConfigSource};
-use crate::core_monitor::CoreMonitor;
 use crate::health_check::Phase;
 use crate::limits::DRAIN_TIMEOUT;
 use crate::log::LevelHandle;
@@ -108,9 +107,9 @@ impl Node {
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
         let (cluster, mut pending) =
-            Cluster::start(config, cores.handle(), &target, restore, request_metrics.clone()).await?;
-        let core_monitor = CoreMonitor::new(cores.handle(), cores_started);
-        let observer = Arc::new(Observer::new(core_monitor, target.clone(), &cluster, request_metrics));
+            Cluster::start(config, cores.handle(), cores_started, &target, restore, request_metrics.clone())
+                .await?;
+        let observer = Arc::new(Observer::new(cores.handle(), &cluster, request_metrics));
         let metrics = match config.metrics {
             None => None,
             Some(address) => {

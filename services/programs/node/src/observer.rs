@@ -5,38 +5,34 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_agent::AgentHandle;
-use ashlar_api::RequestMetrics;
+use ashlar_api::{RequestMetrics, Sample, Sampler};
 use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
-use ashlar_data_path::volume_opener::VolumeOpener;
-use ashlar_store::qos::NetworkThrottle;
-use ashlar_target::Target;
+use ashlar_reactor::CoresHandle;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::cluster::status::{ClusterStatus, cluster_status};
-use crate::core_monitor::CoreMonitor;
 use crate::health_check::{HealthCheck, Phase};
 use crate::metrics::server::Source;
-use crate::metrics::{HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
+use crate::metrics::{HealthMetrics, LastReload, NodeCounts, Snapshot};
 use crate::traces;
 
 /// How long a scrape waits for the agent or the Raft thread. It then omits their metrics.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Data source of the metrics and health endpoints.
-#[derive(Debug)]
 pub struct Observer {
-    cores: CoreMonitor,
+    sampler: Arc<Sampler>,
+    /// The highest busy time that a scrape has reported for each core.
+    busy_ns: Mutex<Vec<u64>>,
     health: HealthCheck,
-    target: Target<VolumeOpener>,
     plane: Arc<ControlPlane>,
     agent: AgentHandle,
     calls: RequestMetrics,
     transfers: TransferStatus,
-    network: NetworkThrottle,
     counts: Mutex<NodeCounts>,
     events: Mutex<EventCounts>,
     /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
@@ -56,22 +52,16 @@ struct EventCounts {
 }
 
 impl Observer {
-    pub(crate) fn new(
-        cores: CoreMonitor,
-        target: Target<VolumeOpener>,
-        cluster: &Cluster,
-        calls: RequestMetrics,
-    ) -> Self {
+    pub(crate) fn new(cores: CoresHandle, cluster: &Cluster, calls: RequestMetrics) -> Self {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         Self {
-            health: HealthCheck::new(cores.cores().clone()),
-            cores,
-            target,
+            sampler: Arc::clone(&cluster.sampler),
+            busy_ns: Mutex::new(vec![0; cores.count()]),
+            health: HealthCheck::new(cores),
             plane: Arc::clone(&cluster.plane),
             agent: cluster.handle.clone(),
             calls,
             transfers: cluster.transfers.clone(),
-            network: cluster.network.clone(),
             counts: Mutex::new(NodeCounts { start_s, ..NodeCounts::default() }),
             events: Mutex::default(),
             hidden_names: Mutex::default(),
@@ -90,6 +80,17 @@ impl Observer {
             LastReload::Applied => counts.reloads_applied += 1,
             LastReload::Failed => counts.reloads_failed += 1,
         }
+    }
+
+    /// Returns a sample in which no busy time is lower than in an earlier one. Prometheus would take that for a
+    /// restart, and show a spike.
+    async fn sample(&self) -> Sample {
+        let mut sample = self.sampler.sample().await;
+        for (core, reported_ns) in sample.cores.iter_mut().zip(self.busy_ns.lock().iter_mut()) {
+            core.busy_ns = core.busy_ns.max(*reported_ns);
+            *reported_ns = core.busy_ns;
+        }
+        sample
     }
 
     /// Returns the current volume and device status, or `None` on error or timeout.
@@ -137,20 +138,14 @@ impl Observer {
 
 impl Source for Observer {
     async fn snapshot(&self) -> Snapshot {
-        let mut cores = Vec::new();
-        for id in self.cores.cores().ids() {
-            cores.push(self.cores.snapshot(id).await);
-        }
-        let payload = PayloadCounts::of(&self.network);
-        let node = NodeCounts { transfers: self.transfers.counts(), payload, ..*self.counts.lock() };
+        let node = NodeCounts { transfers: self.transfers.counts(), ..*self.counts.lock() };
         // Unresponsive cores are reported by /healthz.
         let (mut volumes, devices) = self.volumes().await.unwrap_or_default();
         let (health, cluster) = self.cluster().await;
         // The Raft thread may be blocked on disk I/O.
         let member = tokio::time::timeout(STATUS_TIMEOUT, self.plane.metrics()).await.ok().flatten();
-        let target = self.target.metrics();
+        let sample = self.sample().await;
         let calls = self.calls.snapshot();
-        let stages = self.cores.cores().stages();
         volumes.retain(|volume| !self.trashed.lock().contains(&volume.id));
         let hidden_names = self.hidden_names.lock();
         for volume in &mut volumes {
@@ -159,7 +154,7 @@ impl Source for Observer {
             }
         }
         let exemplars = traces::exemplars();
-        Snapshot { cores, stages, node, target, volumes, devices, cluster, health, member, calls, exemplars }
+        Snapshot { sample, node, volumes, devices, cluster, health, member, calls, exemplars }
     }
 
     async fn health_error(&self) -> Option<String> {

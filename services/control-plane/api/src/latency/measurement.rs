@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
-use ashlar_proto::control::v1::{DeviceIo, HostIo, IoKind, MeasureIoResponse, PrimaryIo};
+use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoKind, PrimaryIo};
 use ashlar_workflows::scope::Scope;
+
+use crate::sampler::rates;
 
 /// A pool that has replicas of the volume.
 #[derive(Debug, Clone)]
@@ -33,7 +35,7 @@ pub(super) struct Measurement {
     /// Sorted by name.
     pub(super) pools: Vec<Pool>,
     /// The nodes that have responded, by name.
-    pub(super) nodes: BTreeMap<String, MeasureIoResponse>,
+    pub(super) nodes: BTreeMap<String, Interval>,
     /// The names of the volumes that those nodes mention and the caller may see, by UUID.
     pub(super) volume_names: BTreeMap<String, String>,
 }
@@ -74,15 +76,9 @@ impl Measurement {
         }
     }
 
-    pub(super) fn add_node(
-        &mut self,
-        state: &State,
-        scope: &Scope,
-        node: NodeId,
-        response: MeasureIoResponse,
-    ) {
-        let of_hosts = response.hosts.iter().map(|io| &io.volume);
-        for uid in of_hosts.chain(response.devices.iter().map(|io| &io.volume)) {
+    pub(super) fn add_node(&mut self, state: &State, scope: &Scope, node: NodeId, interval: Interval) {
+        let of_hosts = interval.hosts.iter().map(|io| &io.volume);
+        for uid in of_hosts.chain(interval.devices.iter().map(|io| &io.volume)) {
             if let Ok(id) = uid.parse().map(VolumeId)
                 && let Some(volume) = state.known_volume(id)
                 && scope.contains(volume.project())
@@ -90,7 +86,7 @@ impl Measurement {
                 self.volume_names.insert(uid.clone(), volume.display_name(id));
             }
         }
-        self.nodes.insert(state.node_name(node), response);
+        self.nodes.insert(state.node_name(node), interval);
     }
 
     /// Returns `None` unless the primary has responded, and has served the volume throughout.
@@ -113,8 +109,7 @@ impl Measurement {
 
     /// Converts a count of a node to a rate.
     pub(super) fn per_second(&self, node: &str, count: u64) -> f64 {
-        let elapsed =
-            self.nodes.get(node).map_or(self.interval, |node| Duration::from_nanos(node.elapsed_ns));
-        count as f64 / elapsed.max(self.interval).as_secs_f64()
+        let elapsed_ns = self.nodes.get(node).map_or(0, |node| node.elapsed_ns);
+        rates::per_second(count, elapsed_ns.max(self.interval.as_nanos() as u64))
     }
 }

@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_io::BLOCK_BYTES;
-
 use super::measurement::Measurement;
+use crate::sampler::cost;
 
 /// A volume is busy if it keeps this many requests outstanding on some node, not counting those that wait for a limit.
 const BUSY_DEPTH: f64 = 2.0;
@@ -17,11 +16,6 @@ const BUSY_BYTES_PER_SECOND: f64 = 50e6;
 
 /// The share of the load from which busy neighbors count. A fair queue gives one of them about half.
 const SHARE_MIN: f64 = 0.4;
-
-/// The cost of requests as the fair queues count it (PROTOCOL Q1).
-pub(super) fn cost(count: u64, bytes: u64) -> u64 {
-    count.saturating_add(bytes / BLOCK_BYTES as u64)
-}
 
 /// The busy volume that causes the most load on a resource.
 #[derive(Debug, Clone)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_proto::control::v1::{DeviceIo, HostIo, IoKind, MeasureIoResponse, PrimaryIo, ReplicaIo};
+use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoKind, PrimaryIo, ReplicaIo};
 use ashlar_proto::v1::{Bottleneck, BottleneckKind, LatencyBreakdown};
 
 use super::measurement::{Measurement, Pool};
@@ -27,10 +27,10 @@ fn idle() -> Measurement {
         replicas: [(format!("replica-{node}"), 0)].into(),
         devices: [(format!("device-{node}"), format!("/dev/sd{node}"))].into(),
     };
-    let response = |node: &str| MeasureIoResponse {
+    let response = |node: &str| Interval {
         elapsed_ns: 1_000_000_000,
         primary: (node == "a").then(PrimaryIo::default),
-        ..MeasureIoResponse::default()
+        ..Interval::default()
     };
     Measurement {
         uid: "db-uid".to_owned(),
@@ -45,7 +45,7 @@ fn idle() -> Measurement {
 }
 
 impl Measurement {
-    fn node(&mut self, name: &str) -> &mut MeasureIoResponse {
+    fn node(&mut self, name: &str) -> &mut Interval {
         self.nodes.get_mut(name).expect("the node has responded")
     }
 

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::control::v1::{DescribeIoResponse, IoInterval};
-use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates, IoSample};
+use ashlar_proto::control::v1::{DescribeLoadResponse, Interval, IoSum};
+use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates, IoSample, NodeLoad};
 
-use super::history::{RETENTION_S, STEP, step_start_s};
-use super::interval::RateSum;
 use crate::convert::timestamp;
+use crate::sampler::rates::{self, RateSum};
+use crate::sampler::{RETENTION_S, STEP, step_start_s};
 
 /// What is known about the commands that one node has served.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct NodeIo {
     /// The Unix time since which the control plane has considered the node down, if it does.
     pub(super) down_since_s: Option<u64>,
     /// `None` if the node was not asked, or has not responded.
-    pub(super) response: Option<DescribeIoResponse>,
+    pub(super) response: Option<DescribeLoadResponse>,
 }
 
 /// Returns the sum of the interval that `select` takes from each response, unless it is unknown. The interval has begun
@@ -30,14 +30,14 @@ pub(super) struct NodeIo {
 fn sum(
     nodes: &[NodeIo],
     start_s: u64,
-    select: impl Fn(&DescribeIoResponse) -> Option<IoInterval>,
+    select: impl Fn(&DescribeLoadResponse) -> Option<IoSum>,
 ) -> Option<IoRates> {
     let mut sum = RateSum::default();
     let mut is_measured = false;
     let mut is_complete = true;
     for node in nodes {
         if let Some(interval) = node.response.as_ref().and_then(&select) {
-            sum.add(&interval);
+            sum.add(&interval.counts.unwrap_or_default(), interval.elapsed_ns);
             is_measured = true;
         } else if node.may_have_served && node.down_since_s.is_none_or(|since_s| since_s > start_s) {
             is_complete = false;
@@ -46,15 +46,32 @@ fn sum(
     (is_measured && (is_complete || !sum.is_idle())).then(|| sum.rates())
 }
 
-fn current_volumes(nodes: &[NodeIo]) -> BTreeMap<&String, RateSum> {
-    let mut volumes = BTreeMap::<&String, RateSum>::new();
-    for response in nodes.iter().filter_map(|node| node.response.as_ref()) {
-        let Some(current) = response.current else { continue };
-        for (uid, load) in &response.volumes {
-            volumes.entry(uid).or_default().add(&IoInterval { load: Some(*load), ..current });
+fn current_sum(response: &DescribeLoadResponse) -> Option<IoSum> {
+    let current = response.current.as_ref()?;
+    Some(IoSum { elapsed_ns: current.elapsed_ns, counts: Some(rates::total(&current.hosts)) })
+}
+
+fn current_volumes(nodes: &[NodeIo]) -> BTreeMap<&str, RateSum> {
+    let mut volumes = BTreeMap::<&str, RateSum>::new();
+    for current in nodes.iter().filter_map(|node| node.response.as_ref()?.current.as_ref()) {
+        for (uid, counts) in rates::by_volume(&current.hosts) {
+            volumes.entry(uid).or_default().add(&counts, current.elapsed_ns);
         }
     }
     volumes
+}
+
+/// Returns the load of a node, without its name and links.
+pub(super) fn node_load(current: &Interval) -> NodeLoad {
+    let mut io = RateSum::default();
+    io.add(&current.total.unwrap_or_default(), current.elapsed_ns);
+    NodeLoad {
+        cores: current.cores.clone(),
+        io: Some(io.rates()),
+        sent_bytes_per_second: Some(rates::per_second(current.sent_bytes, current.elapsed_ns)),
+        received_bytes_per_second: Some(rates::per_second(current.received_bytes, current.elapsed_ns)),
+        ..NodeLoad::default()
+    }
 }
 
 /// Returns the statistics at cluster time `now_ms`. The step in progress is left out, because only some nodes may have
@@ -69,25 +86,33 @@ pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
     }
     let unreachable = nodes.iter().filter(|node| node.response.is_none());
     GetIoStatisticsResponse {
-        current: sum(nodes, now_ms / 1000, |response| response.current),
+        current: sum(nodes, now_ms / 1000, current_sum),
         samples,
         step: STEP.try_into().ok(),
         unreachable_nodes: unreachable.map(|node| node.name.clone()).collect(),
-        volumes: current_volumes(nodes).into_iter().map(|(uid, sum)| (uid.clone(), sum.rates())).collect(),
+        volumes: current_volumes(nodes).into_iter().map(|(uid, sum)| (uid.to_owned(), sum.rates())).collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::VolumeLoad;
+    use ashlar_proto::control::v1::{HostIo, IoCounts, IoKind};
 
     use super::*;
 
     const NOW_MS: u64 = 145_000;
 
-    fn interval(seconds: u64, reads: u64, reads_ns: u64) -> IoInterval {
-        let load = VolumeLoad { reads, reads_ns, ..VolumeLoad::default() };
-        IoInterval { elapsed_ns: seconds * 1_000_000_000, load: Some(load) }
+    fn step(reads: u64) -> IoSum {
+        IoSum { elapsed_ns: 10_000_000_000, counts: Some(IoCounts { reads, ..IoCounts::default() }) }
+    }
+
+    /// A node on which the volume `db` has had `count` commands during the last `seconds`.
+    fn serving(seconds: u64, kind: IoKind, count: u64, total_ns: u64) -> NodeIo {
+        let io = HostIo { volume: "db".to_owned(), kind: kind.into(), count, total_ns, ..HostIo::default() };
+        let current =
+            Interval { elapsed_ns: seconds * 1_000_000_000, hosts: vec![io], ..Interval::default() };
+        let response = DescribeLoadResponse { current: Some(current), ..Default::default() };
+        NodeIo { response: Some(response), ..silent() }
     }
 
     fn silent() -> NodeIo {
@@ -96,8 +121,9 @@ mod tests {
 
     /// A node that is idle now, with the number of reads in each step.
     fn responding(steps: &[(u64, u64)]) -> NodeIo {
-        let steps = steps.iter().map(|(start_s, reads)| (*start_s, interval(10, *reads, 0))).collect();
-        let response = DescribeIoResponse { current: Some(interval(2, 0, 0)), steps, ..Default::default() };
+        let steps = steps.iter().map(|(start_s, reads)| (*start_s, step(*reads))).collect();
+        let current = Interval { elapsed_ns: 2_000_000_000, ..Interval::default() };
+        let response = DescribeLoadResponse { current: Some(current), steps };
         NodeIo { response: Some(response), ..silent() }
     }
 
@@ -108,16 +134,28 @@ mod tests {
 
     #[test]
     fn rates_add_up_and_latency_is_weighted_by_commands() {
-        let serving = |current: IoInterval| {
-            let volumes = [("db".to_owned(), current.load.unwrap_or_default())].into();
-            let response = DescribeIoResponse { current: Some(current), volumes, ..Default::default() };
-            NodeIo { response: Some(response), ..silent() }
-        };
-        let nodes = [serving(interval(2, 30, 30_000_000_000)), serving(interval(1, 10, 50_000_000_000))];
+        let nodes =
+            [serving(2, IoKind::Read, 30, 30_000_000_000), serving(1, IoKind::Read, 10, 50_000_000_000)];
         let merged = merge(&nodes, NOW_MS);
         let expected = IoRates { read_iops: 25.0, read_latency_seconds: Some(2.0), ..IoRates::default() };
         assert_eq!(merged.current, Some(expected));
         assert_eq!(merged.volumes["db"], expected);
+    }
+
+    #[test]
+    fn flushes_have_no_rates() {
+        let merged = merge(&[serving(2, IoKind::Flush, 30, 1000)], NOW_MS);
+        assert_eq!(merged.current, Some(IoRates::default()));
+        assert!(merged.volumes.is_empty());
+    }
+
+    #[test]
+    fn load_of_a_node_includes_the_volumes_that_are_not_selected() {
+        let total = Some(IoCounts { writes: 8, ..IoCounts::default() });
+        let load =
+            node_load(&Interval { elapsed_ns: 2_000_000_000, total, sent_bytes: 200, ..Interval::default() });
+        assert_eq!(load.io, Some(IoRates { write_iops: 4.0, ..IoRates::default() }));
+        assert_eq!([load.sent_bytes_per_second, load.received_bytes_per_second], [Some(100.0), Some(0.0)]);
     }
 
     #[test]

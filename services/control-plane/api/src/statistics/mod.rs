@@ -1,30 +1,20 @@
 //! `StatisticsService`: the current load, and the host I/O of the last hour.
 //!
-//! Each node samples its own counters and keeps the results in memory. The node that is asked has each live node add up
-//! the selected volumes, and merges these sums. Nothing depends on a quorum.
-//!
-//! | module | contents |
-//! |---|---|
-//! | `sampler` | the periodic readings of this node's counters |
-//! | `history` | this node's last hour |
-//! | `merge` | the sum over all nodes, and when it is unknown |
-//! | `interval` | differences, sums and rates of counters |
+//! The node that is asked has the sampler of each live node add up the selected volumes, and `merge` combines these
+//! sums. Nothing depends on a quorum.
 
-mod history;
-mod interval;
 mod merge;
-mod sampler;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ashlar_control::State;
 use ashlar_control::health::{Kind, Object, Observation};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::state::ControlMember;
 use ashlar_control_server::clock::now_ms;
-use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
-use ashlar_proto::control::v1::{DescribeIoRequest, DescribeIoResponse, DescribeLoadRequest};
+use ashlar_proto::control::v1::describe_load_request::Period;
+use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::statistics_service_server::StatisticsService;
 use ashlar_proto::v1::{
@@ -33,14 +23,10 @@ use ashlar_proto::v1::{
 };
 use ashlar_workflows::lookup::{find_node, resolve_in, resource_id};
 use futures_util::future::join_all;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use self::history::Selection;
-use self::merge::{NodeIo, merge};
-pub(crate) use self::sampler::{Samples, start_sampling};
+use self::merge::{NodeIo, merge, node_load};
 use crate::context::Api;
-use crate::convert::volume_id;
 
 /// How long a request waits for a node. After that, the node is reported as unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -89,19 +75,6 @@ fn links(observation: &Observation, node: NodeId) -> Vec<LinkLoad> {
 }
 
 impl Api {
-    /// Implements `ReplicaService.DescribeIo`.
-    pub(crate) fn local_io(&self, request: &DescribeIoRequest) -> Result<DescribeIoResponse, Status> {
-        let volumes: Result<BTreeSet<VolumeId>, Status> =
-            request.volumes.iter().map(|uid| volume_id(uid)).collect();
-        let selection = if request.all_volumes { Selection::All } else { Selection::Volumes(volumes?) };
-        Ok(self.samples.lock().io(&selection, Instant::now()))
-    }
-
-    /// Implements `ReplicaService.DescribeLoad`.
-    pub(crate) fn local_load(&self) -> NodeLoad {
-        self.samples.lock().node_load(Instant::now())
-    }
-
     async fn observation(&self) -> Result<Observation, Status> {
         self.plane.member()?;
         self.plane.observe().await.map_err(|failure| Reason::NotReady.status(failure.cause))
@@ -133,44 +106,26 @@ impl Api {
         Ok(vec![self.look_up(state, find).await?])
     }
 
-    /// Returns the request for all volumes that the caller's listings include.
-    fn request_for_scope(&self, state: &State) -> DescribeIoRequest {
+    /// Selects all volumes that the caller's listings include.
+    fn volumes_in_scope(&self, state: &State) -> RecentPeriod {
         if self.scope.project().is_none() {
-            return DescribeIoRequest { all_volumes: true, volumes: Vec::new() };
+            return RecentPeriod { all_volumes: true, volumes: Vec::new() };
         }
         let listed = self.scope.volumes(state).filter(|(_, volume)| self.scope.lists(volume.project()));
-        DescribeIoRequest { all_volumes: false, volumes: listed.map(|(id, _)| id.to_string()).collect() }
+        RecentPeriod { all_volumes: false, volumes: listed.map(|(id, _)| id.to_string()).collect() }
     }
 
-    /// Returns a client for another node, unless that is known to be down.
-    fn live_client(&self, observation: &Observation, node: NodeId) -> Option<ReplicaServiceClient<Channel>> {
-        if !observation.live_nodes.contains(&node) {
-            return None;
-        }
-        self.plane.channel(&observation.state.address(node)?).map(ReplicaServiceClient::new)
-    }
-
-    async fn fetch_io(
+    /// Returns `None` if the node does not respond. Another node that is known to be down is not asked.
+    async fn fetch_recent(
         &self,
         observation: &Observation,
         node: NodeId,
-        request: &DescribeIoRequest,
-    ) -> Option<DescribeIoResponse> {
-        if node == self.agent.local().node {
-            return self.local_io(request).ok();
+        selection: &RecentPeriod,
+    ) -> Option<DescribeLoadResponse> {
+        if node != self.agent.local().node && !observation.live_nodes.contains(&node) {
+            return None;
         }
-        let mut client = self.live_client(observation, node)?;
-        let call = client.describe_io(self.plane.peer_request(request.clone()));
-        Some(tokio::time::timeout(NODE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
-    }
-
-    async fn fetch_load(&self, observation: &Observation, node: NodeId) -> Option<NodeLoad> {
-        if node == self.agent.local().node {
-            return Some(self.local_load());
-        }
-        let mut client = self.live_client(observation, node)?;
-        let call = client.describe_load(self.plane.peer_request(DescribeLoadRequest {}));
-        tokio::time::timeout(NODE_TIMEOUT, call).await.ok()?.ok()?.into_inner().load
+        self.fetch_load(&observation.state, node, Period::Recent(selection.clone()), NODE_TIMEOUT).await
     }
 }
 
@@ -185,16 +140,14 @@ impl StatisticsService for Api {
         let state = &observation.state;
         let nodes = self.selected_nodes(state, &node).await?;
         let (selection, serving) = if volume.is_empty() {
-            (self.request_for_scope(state), BTreeSet::from_iter(nodes.iter().copied()))
+            (self.volumes_in_scope(state), BTreeSet::from_iter(nodes.iter().copied()))
         } else {
             let key = resource_id("volumes", &volume)?;
             let id = self.look_up(state, |state| resolve_in(state, &self.scope, key)).await?;
-            (
-                DescribeIoRequest { all_volumes: false, volumes: vec![id.to_string()] },
-                serving_nodes(state, id),
-            )
+            (RecentPeriod { all_volumes: false, volumes: vec![id.to_string()] }, serving_nodes(state, id))
         };
-        let calls = Vec::from_iter(nodes.iter().map(|node| self.fetch_io(&observation, *node, &selection)));
+        let calls =
+            Vec::from_iter(nodes.iter().map(|node| self.fetch_recent(&observation, *node, &selection)));
         let responses = join_all(calls).await;
         let parts = nodes.iter().zip(responses).map(|(node, response)| NodeIo {
             name: state.node_name(*node),
@@ -211,12 +164,14 @@ impl StatisticsService for Api {
     ) -> Result<Response<ListNodeLoadsResponse>, Status> {
         let observation = self.observation().await?;
         let nodes = nodes_by_name(&observation.state);
-        let calls = Vec::from_iter(nodes.iter().map(|node| self.fetch_load(&observation, *node)));
+        let no_volumes = RecentPeriod::default();
+        let calls =
+            Vec::from_iter(nodes.iter().map(|node| self.fetch_recent(&observation, *node, &no_volumes)));
         let loads = join_all(calls).await;
         let mut response = ListNodeLoadsResponse::default();
         for (id, load) in nodes.iter().zip(loads) {
             let node = observation.state.node_name(*id);
-            match load {
+            match load.map(|load| load.current.as_ref().map(node_load).unwrap_or_default()) {
                 Some(load) => response.nodes.push(NodeLoad { node, links: links(&observation, *id), ..load }),
                 None => response.unreachable_nodes.push(node),
             }

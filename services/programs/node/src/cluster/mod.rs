@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, AgentHandle, LatencyLimits, NodeInfo, ReservationClient};
-use ashlar_api::{AddressRequest, Api, RequestMetrics};
+use ashlar_api::{AddressRequest, Api, RequestMetrics, Sampler};
 use ashlar_control::raft::StorageFailure;
 use ashlar_control::report::AddressReport;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
@@ -49,9 +49,9 @@ use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::volume_opener::VolumeOpener;
-use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
+use ashlar_reactor::{CoresHandle, Instant};
 use ashlar_store::qos::NetworkThrottle;
 use ashlar_target::Target;
 use ashlar_target::target::ChangeError;
@@ -140,7 +140,7 @@ pub(crate) struct Cluster {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) handle: AgentHandle,
     pub(crate) transfers: TransferStatus,
-    pub(crate) network: NetworkThrottle,
+    pub(crate) sampler: Arc<Sampler>,
     agent: Rc<Agent<NodeEnvironment>>,
 }
 
@@ -234,10 +234,12 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
 }
 
 impl Cluster {
-    /// Starts all services. The control plane member runs only if the node has joined a cluster.
+    /// Starts all services. The control plane member runs only if the node has joined a cluster. For
+    /// `cores_started`, see [`Sampler::start`].
     pub(crate) async fn start(
         config: &Config,
         cores: CoresHandle,
+        cores_started: Instant,
         target: &Target<VolumeOpener>,
         restore: RestoreSettings,
         request_metrics: RequestMetrics,
@@ -287,7 +289,9 @@ impl Cluster {
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
-        let cluster = Self { plane, handle, transfers, network, agent };
+        let sampler =
+            Sampler::start(cores.clone(), cores_started, Box::new(target.clone()), network, handle.clone());
+        let cluster = Self { plane, handle, transfers, sampler, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
@@ -311,7 +315,7 @@ impl Cluster {
             cluster.handle.clone(),
             target.clone(),
             cores,
-            cluster.network.clone(),
+            Arc::clone(&cluster.sampler),
             supervisor,
             address_requests,
         )

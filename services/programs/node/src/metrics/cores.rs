@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use ashlar_api::CoreSample;
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::Histogram;
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
@@ -9,7 +10,7 @@ use ashlar_target::target::{CoreMetrics, Metrics};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counters, gauges};
-use super::{CoreSnapshot, latency};
+use super::latency;
 
 const TIME: Descriptor =
     Descriptor::seconds("core_time", "Data core time by state: busy, spinning or sleeping.");
@@ -30,10 +31,10 @@ const STAGES: Descriptor =
     Descriptor::seconds("stage_latency", "Latency of each stage of host reads and writes, by I/O size.");
 const TASKS: Descriptor = Descriptor::count("core_tasks", "Live tasks on a data core.");
 
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreSnapshot]) -> Result<(), fmt::Error> {
-    let labeled: Vec<(String, &CoreSnapshot)> =
-        cores.iter().enumerate().map(|(core, snapshot)| (core.to_string(), snapshot)).collect();
-    counters(encoder, &TIME, labeled.iter().flat_map(|(core, snapshot)| time(core, snapshot)))?;
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreSample]) -> Result<(), fmt::Error> {
+    let labeled: Vec<(String, &CoreSample)> =
+        cores.iter().enumerate().map(|(core, sample)| (core.to_string(), sample)).collect();
+    counters(encoder, &TIME, labeled.iter().flat_map(|(core, sample)| time(core, sample)))?;
     type Value = fn(&CoreCounters) -> u64;
     let series: [(&Descriptor, Value); 5] = [
         (&ITERATIONS, |counters| counters.iterations),
@@ -46,10 +47,10 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreSnapshot]
         counters(
             encoder,
             name,
-            labeled.iter().map(|(core, snapshot)| (labels(core), value(&snapshot.counters))),
+            labeled.iter().map(|(core, sample)| (labels(core), value(&sample.counters))),
         )?;
     }
-    gauges(encoder, &TASKS, labeled.iter().map(|(core, snapshot)| (labels(core), snapshot.counters.tasks)))
+    gauges(encoder, &TASKS, labeled.iter().map(|(core, sample)| (labels(core), sample.counters.tasks)))
 }
 
 /// Encodes the per-core metrics of the NVMe-oF target.
@@ -91,8 +92,8 @@ fn labels(core: &str) -> Labels<'_, 1> {
 }
 
 /// Returns a core's time in seconds, by state.
-fn time<'a>(core: &'a str, snapshot: &CoreSnapshot) -> [(Labels<'a, 2>, f64); 3] {
-    let CoreSnapshot { counters, busy_ns } = snapshot;
+fn time<'a>(core: &'a str, sample: &CoreSample) -> [(Labels<'a, 2>, f64); 3] {
+    let CoreSample { counters, busy_ns } = sample;
     [("busy", *busy_ns), ("spin", counters.spin_ns), ("sleep", counters.sleep_ns)]
         .map(|(state, ns)| (Labels([("core", core), ("state", state)]), ns as f64 / 1e9))
 }

@@ -1,4 +1,4 @@
-//! Prometheus metrics. Each scrape takes a snapshot of all counters and renders it as OpenMetrics text.
+//! Prometheus metrics. Each scrape renders a sample and the status of the node as OpenMetrics text.
 //!
 //! Data cores update their own counters and never block on a scrape. `docs/reference/metrics.md` documents every
 //! metric, and a test checks that it is complete.
@@ -21,11 +21,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use ashlar_api::RequestCounts;
+use ashlar_api::{RequestCounts, Sample};
 use ashlar_control_server::metrics::MemberMetrics;
-use ashlar_reactor::CoreCounters;
-use ashlar_reactor::stages::Stages;
-use ashlar_target::target::Metrics;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -47,7 +44,7 @@ mod volumes;
 
 pub use exemplars::Exemplar;
 pub use health::HealthMetrics;
-pub use node::{LastReload, NodeCounts, PayloadCounts};
+pub use node::{LastReload, NodeCounts};
 
 use crate::cluster::status::ClusterStatus;
 
@@ -57,13 +54,10 @@ const PREFIX: &str = "ashlar";
 /// Point-in-time values of all metrics.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// Per-core counters, indexed by core.
-    pub cores: Vec<CoreSnapshot>,
-    /// Host I/O latency by stage.
-    pub stages: Stages,
+    /// The counters of the data cores and of host I/O.
+    pub sample: Sample,
     /// Process-level counters.
     pub node: NodeCounts,
-    pub target: Metrics,
     /// The volumes whose primary is this node.
     pub volumes: Vec<VolumeStatus>,
     pub devices: Vec<DeviceStatus>,
@@ -77,14 +71,6 @@ pub struct Snapshot {
     pub calls: RequestCounts,
     /// Slow-write exemplars by volume ID. Cleared if the scraper does not support them.
     pub exemplars: BTreeMap<String, Exemplar>,
-}
-
-/// Counters of one data core.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct CoreSnapshot {
-    pub counters: CoreCounters,
-    /// Time spent neither spinning nor sleeping, in nanoseconds.
-    pub busy_ns: u64,
 }
 
 /// Renders a snapshot in the OpenMetrics text format.
@@ -102,12 +88,12 @@ pub fn render(mut snapshot: Snapshot) -> Result<String, fmt::Error> {
 
 impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        node::encode(&mut encoder, &self.node)?;
-        node::encode_connections(&mut encoder, &self.target)?;
-        cores::encode(&mut encoder, &self.cores)?;
-        cores::encode_target(&mut encoder, &self.target)?;
-        cores::encode_stages(&mut encoder, &self.stages)?;
-        volumes::encode(&mut encoder, &self.volumes, &self.target)?;
+        node::encode(&mut encoder, &self.node, self.sample.payload)?;
+        node::encode_connections(&mut encoder, &self.sample.target)?;
+        cores::encode(&mut encoder, &self.sample.cores)?;
+        cores::encode_target(&mut encoder, &self.sample.target)?;
+        cores::encode_stages(&mut encoder, &self.sample.stages)?;
+        volumes::encode(&mut encoder, &self.volumes, &self.sample.target)?;
         volumes::encode_health(&mut encoder, &self.volumes, self.cluster.as_ref())?;
         if let Some(health) = &self.health {
             health::encode(&mut encoder, health)?;

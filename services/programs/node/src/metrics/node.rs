@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use ashlar_api::RequestCounts;
+use ashlar_api::{PayloadCounts, RequestCounts};
 use ashlar_nvme::Status;
-use ashlar_store::qos::{Direction, NetworkThrottle, TrafficClass};
 use ashlar_target::target::Metrics;
 use ashlar_transfer::TransferCounts;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -62,27 +61,6 @@ pub struct NodeCounts {
     /// Result of the most recent reload.
     pub last_reload: LastReload,
     pub transfers: TransferCounts,
-    pub payload: PayloadCounts,
-}
-
-/// Bytes of volume data that have crossed the network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PayloadCounts {
-    pub hosts_sent: u64,
-    pub hosts_received: u64,
-    pub background_sent: u64,
-    pub background_received: u64,
-}
-
-impl PayloadCounts {
-    pub(crate) fn of(network: &NetworkThrottle) -> Self {
-        Self {
-            hosts_sent: network.total_bytes(Direction::Sent, TrafficClass::Hosts),
-            hosts_received: network.total_bytes(Direction::Received, TrafficClass::Hosts),
-            background_sent: network.total_bytes(Direction::Sent, TrafficClass::Background),
-            background_received: network.total_bytes(Direction::Received, TrafficClass::Background),
-        }
-    }
 }
 
 /// Result of the most recent configuration load.
@@ -103,7 +81,11 @@ pub(super) fn encode_calls(
     latency::encode_one(encoder, &CALL_LATENCY, &counts.latency)
 }
 
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> Result<(), fmt::Error> {
+pub(super) fn encode(
+    encoder: &mut DescriptorEncoder<'_>,
+    node: &NodeCounts,
+    payload: PayloadCounts,
+) -> Result<(), fmt::Error> {
     encoder
         .encode_descriptor("build", "Version of the running binary.", None, MetricType::Info)?
         .encode_info(&Labels([("version", env!("CARGO_PKG_VERSION"))]))?;
@@ -114,10 +96,10 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> 
     gauge(encoder, &VALID, applied)?;
     let labels = |class, direction| Labels([("class", class), ("direction", direction)]);
     let payload = [
-        (labels("hosts", "sent"), node.payload.hosts_sent),
-        (labels("hosts", "received"), node.payload.hosts_received),
-        (labels("background", "sent"), node.payload.background_sent),
-        (labels("background", "received"), node.payload.background_received),
+        (labels("hosts", "sent"), payload.hosts_sent),
+        (labels("hosts", "received"), payload.hosts_received),
+        (labels("background", "sent"), payload.background_sent),
+        (labels("background", "received"), payload.background_received),
     ];
     counters(encoder, &PAYLOAD, payload)?;
     let TransferCounts { processes, crashes, hangs } = node.transfers;

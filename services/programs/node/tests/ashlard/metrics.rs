@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
+use ashlar_api::Sample;
 use ashlar_node::cluster::status::ClusterStatus;
 use ashlar_node::metrics::{Exemplar, Snapshot, render};
 use ashlar_target::target::{Metrics, NamespaceMetrics};
@@ -181,12 +182,13 @@ fn thousand_volumes_stay_within_series_and_size_limits() {
         namespaces.push(NamespaceMetrics { counts, ..namespace(id) });
     }
     let target = Metrics { namespaces, ..Metrics::default() };
+    let sample = Sample { target, ..snapshot().sample };
     let exemplar = Exemplar { trace: u128::MAX, latency: Duration::from_micros(90), ended: UNIX_EPOCH };
     let exemplars = volumes.iter().map(|volume| (volume.id.clone(), exemplar)).collect();
     let snapshots = volumes.iter().map(|volume| (volume.id.clone(), SNAPSHOTS)).collect();
     let cluster = Some(ClusterStatus { snapshots, ..cluster() });
     let text =
-        render(Snapshot { volumes, target, cluster, exemplars, ..snapshot() }).expect("render metrics");
+        render(Snapshot { sample, volumes, cluster, exemplars, ..snapshot() }).expect("render metrics");
     let series = text.lines().filter(|line| line.contains("volume=\"")).count();
     assert!(series <= 60 * VOLUMES as usize, "{series} series");
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_api::RequestCounts;
+use ashlar_api::{CoreSample, PayloadCounts, RequestCounts, Sample};
 use ashlar_auth::dhchap::Failure;
 use ashlar_control::health::{Kind, VolumeHealth};
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
@@ -14,7 +14,7 @@ use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_node::cluster::status::{
     BackupSummary, ClusterStatus, LocalityCount, NodeCount, ProjectSummary, SnapshotSummary,
 };
-use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
+use ashlar_node::metrics::{HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_proto::VolumeClaim;
@@ -231,11 +231,10 @@ pub(crate) fn snapshot() -> Snapshot {
         tasks: 3,
     };
     let latency = Histogram { buckets: [1; BUCKETS], sum_ns: 4_000_000 };
-    Snapshot {
+    let sample = Sample {
         stages: stages(latency),
-        exemplars: BTreeMap::new(),
-        calls: RequestCounts { calls: [(("VolumeService/CreateVolume", "OK"), 3)].into(), latency },
-        cores: vec![CoreSnapshot { counters: core, busy_ns: 500_000_000 }, CoreSnapshot::default()],
+        payload: PayloadCounts { background_sent: 4096, ..PayloadCounts::default() },
+        cores: vec![CoreSample { counters: core, busy_ns: 500_000_000 }, CoreSample::default()],
         target: Metrics {
             // The local volume, and a volume whose primary is another node.
             namespaces: vec![namespace(VOLUME), namespace(Uuid::from_u128(4))],
@@ -247,6 +246,12 @@ pub(crate) fn snapshot() -> Snapshot {
             refused: 5,
             authentication: AuthenticationMetrics { succeeded: 6, failed: [(Failure::WrongKey, 7)].into() },
         },
+        ..Sample::default()
+    };
+    Snapshot {
+        sample,
+        exemplars: BTreeMap::new(),
+        calls: RequestCounts { calls: [(("VolumeService/CreateVolume", "OK"), 3)].into(), latency },
         volumes: vec![volume()],
         devices: vec![device()],
         cluster: Some(cluster()),
@@ -261,7 +266,6 @@ pub(crate) fn snapshot() -> Snapshot {
             reloads_failed: 1,
             last_reload: LastReload::Failed,
             transfers: TransferCounts { processes: 1, crashes: 3, hangs: 2 },
-            payload: PayloadCounts { background_sent: 4096, ..PayloadCounts::default() },
         },
     }
 }

@@ -6,22 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use ashlar_control::ids::VolumeId;
-use ashlar_proto::control::v1::IoInterval;
-use ashlar_proto::v1::VolumeLoad;
+use ashlar_proto::control::v1::{IoCounts, IoSum};
 
-use super::interval;
+use super::rates;
 
-pub(super) const STEP: Duration = Duration::from_secs(10);
+pub(crate) const STEP: Duration = Duration::from_secs(10);
 
 /// How long a step is kept, in seconds.
-pub(super) const RETENTION_S: u64 = 3600;
+pub(crate) const RETENTION_S: u64 = 3600;
 
 /// Maximum number of volumes with entries. Each takes up to 28 KiB. Further ones count only toward the totals.
 const VOLUMES_MAX: usize = 2048;
 
 /// Returns the start of the step that contains a time, in Unix seconds.
-pub(super) fn step_start_s(time_ms: u64) -> u64 {
+pub(crate) fn step_start_s(time_ms: u64) -> u64 {
     let time_s = time_ms / 1000;
     time_s - time_s % STEP.as_secs()
 }
@@ -30,11 +28,12 @@ pub(super) fn step_start_s(time_ms: u64) -> u64 {
 #[derive(Debug)]
 pub(super) enum Selection {
     All,
-    Volumes(BTreeSet<VolumeId>),
+    /// By UUID.
+    Volumes(BTreeSet<String>),
 }
 
 impl Selection {
-    pub(super) fn contains(&self, volume: &VolumeId) -> bool {
+    pub(super) fn contains(&self, volume: &str) -> bool {
         match self {
             Self::All => true,
             Self::Volumes(volumes) => volumes.contains(volume),
@@ -45,8 +44,8 @@ impl Selection {
 #[derive(Debug, Default)]
 struct Step {
     /// The sum of the recorded intervals. Dividing by it keeps rates right if there is one more or less than usual.
-    measured: Duration,
-    total: VolumeLoad,
+    measured_ns: u64,
+    total: IoCounts,
     /// A volume with commands has no entry, because of [`VOLUMES_MAX`].
     is_incomplete: bool,
 }
@@ -54,35 +53,35 @@ struct Step {
 #[derive(Debug)]
 struct Entry {
     start_s: u64,
-    load: VolumeLoad,
+    load: IoCounts,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// The steps that were measured, by start.
     steps: BTreeMap<u64, Step>,
-    /// Oldest first, and never empty.
-    volumes: BTreeMap<VolumeId, VecDeque<Entry>>,
+    /// By UUID. The entries are oldest first, and never empty.
+    volumes: BTreeMap<String, VecDeque<Entry>>,
 }
 
 impl History {
-    /// Records the commands of the volumes that were not idle in the time `elapsed` before `now_ms`.
-    pub(super) fn record(&mut self, now_ms: u64, elapsed: Duration, loads: &BTreeMap<VolumeId, VolumeLoad>) {
+    /// Records the commands of the volumes that were not idle in the `elapsed_ns` before `now_ms`.
+    pub(super) fn record(&mut self, now_ms: u64, elapsed_ns: u64, loads: &BTreeMap<&str, IoCounts>) {
         let start_s = step_start_s(now_ms);
         if self.steps.keys().next_back() != Some(&start_s) {
             self.expire(start_s);
         }
         let step = self.steps.entry(start_s).or_default();
-        step.measured += elapsed;
+        step.measured_ns += elapsed_ns;
         for (volume, load) in loads {
-            interval::add(&mut step.total, load);
-            if self.volumes.len() >= VOLUMES_MAX && !self.volumes.contains_key(volume) {
+            rates::add(&mut step.total, load);
+            if self.volumes.len() >= VOLUMES_MAX && !self.volumes.contains_key(*volume) {
                 step.is_incomplete = true;
                 continue;
             }
-            let entries = self.volumes.entry(*volume).or_default();
+            let entries = self.volumes.entry((*volume).to_owned()).or_default();
             match entries.back_mut() {
-                Some(latest) if latest.start_s == start_s => interval::add(&mut latest.load, load),
+                Some(latest) if latest.start_s == start_s => rates::add(&mut latest.load, load),
                 _ => entries.push_back(Entry { start_s, load: *load }),
             }
         }
@@ -104,22 +103,22 @@ impl History {
     }
 
     /// Returns the sum of the selected volumes for each step in which it is known, by start.
-    pub(super) fn sums(&self, selection: &Selection) -> BTreeMap<u64, IoInterval> {
+    pub(super) fn sums(&self, selection: &Selection) -> BTreeMap<u64, IoSum> {
         let Selection::Volumes(selected) = selection else {
-            let total = |step: &Step| interval::to_proto(step.measured, step.total);
+            let total = |step: &Step| IoSum { elapsed_ns: step.measured_ns, counts: Some(step.total) };
             return self.steps.iter().map(|(start_s, step)| (*start_s, total(step))).collect();
         };
-        let mut loads = BTreeMap::<u64, VolumeLoad>::new();
+        let mut loads = BTreeMap::<u64, IoCounts>::new();
         let mut entry_counts = BTreeMap::<u64, usize>::new();
         for entry in selected.iter().filter_map(|volume| self.volumes.get(volume)).flatten() {
-            interval::add(loads.entry(entry.start_s).or_default(), &entry.load);
+            rates::add(loads.entry(entry.start_s).or_default(), &entry.load);
             *entry_counts.entry(entry.start_s).or_default() += 1;
         }
         let mut sums = BTreeMap::new();
         for (start_s, step) in &self.steps {
             if !step.is_incomplete || entry_counts.get(start_s) == Some(&selected.len()) {
                 let load = loads.get(start_s).copied().unwrap_or_default();
-                sums.insert(*start_s, interval::to_proto(step.measured, load));
+                sums.insert(*start_s, IoSum { elapsed_ns: step.measured_ns, counts: Some(load) });
             }
         }
         sums
@@ -130,19 +129,18 @@ impl History {
 mod tests {
     use std::ops::Range;
 
-    use uuid::Uuid;
-
     use super::*;
 
-    fn id(number: u128) -> VolumeId {
-        VolumeId(Uuid::from_u128(number))
+    fn id(number: u128) -> String {
+        format!("volume-{number}")
     }
 
     /// Records one read for each of `volumes`.
     fn record(history: &mut History, now_s: u64, volumes: Range<u128>) {
-        let load = VolumeLoad { reads: 1, ..VolumeLoad::default() };
-        let loads = volumes.map(|number| (id(number), load)).collect();
-        history.record(now_s * 1000, Duration::from_secs(2), &loads);
+        let load = IoCounts { reads: 1, ..IoCounts::default() };
+        let ids = Vec::from_iter(volumes.map(id));
+        let loads = ids.iter().map(|id| (id.as_str(), load)).collect();
+        history.record(now_s * 1000, 2_000_000_000, &loads);
     }
 
     fn only(number: u128) -> Selection {
@@ -151,7 +149,7 @@ mod tests {
 
     fn reads(history: &History, selection: &Selection) -> Vec<(u64, u64)> {
         let sums = history.sums(selection).into_iter();
-        sums.map(|(start_s, sum)| (start_s, sum.load.unwrap_or_default().reads)).collect()
+        sums.map(|(start_s, sum)| (start_s, sum.counts.unwrap_or_default().reads)).collect()
     }
 
     #[test]
