@@ -133,7 +133,6 @@ pub const METHODS: &[Method] = &[
     ("SnapshotService/ListSnapshots", Project, &[Admin, Viewer, CsiController]),
     ("SnapshotService/SetSnapshotSchedule", Project, &[Admin]),
     ("StatisticsService/GetIoStatistics", Project, &[Admin, Viewer]),
-    ("StatisticsService/ListNodeLoads", Cluster, &[Admin, Viewer]),
     ("TrashService/ListTrash", Project, &[Admin, Viewer]),
     ("TrashService/PurgeVolume", Project, &[Admin]),
     ("TrashService/UndeleteVolume", Project, &[Admin]),

@@ -9,10 +9,7 @@ use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{format_bytes, format_ns, format_rate, parse_duration};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::statistics_service_client::StatisticsServiceClient;
-use ashlar_proto::v1::{
-    GetIoStatisticsRequest, GetIoStatisticsResponse, IoRates, ListNodeLoadsRequest, ListNodeLoadsResponse,
-    Volume,
-};
+use ashlar_proto::v1::{GetIoStatisticsRequest, GetIoStatisticsResponse, IoRates, Volume};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_json::json;
@@ -115,9 +112,9 @@ async fn fetch_rows(channel: Channel, resource: GroupBy) -> Result<Vec<Row>, Sta
             Ok(volumes.into_iter().map(|volume| volume_row(volume, &statistics)).collect())
         }
         GroupBy::Nodes => {
-            let loads =
-                StatisticsServiceClient::new(channel).list_node_loads(ListNodeLoadsRequest {}).await?;
-            Ok(node_rows(loads.into_inner()))
+            let request = GetIoStatisticsRequest { include_nodes: true, ..GetIoStatisticsRequest::default() };
+            let statistics = StatisticsServiceClient::new(channel).get_io_statistics(request).await?;
+            Ok(node_rows(statistics.into_inner()))
         }
     }
 }
@@ -130,13 +127,14 @@ fn volume_row(volume: Volume, statistics: &GetIoStatisticsResponse) -> Row {
     Row { name: volume.display_name, node: Some(volume.primary_node), load: rates.map(Load::from) }
 }
 
-fn node_rows(loads: ListNodeLoadsResponse) -> Vec<Row> {
-    let responding = loads.nodes.into_iter().map(|node| Row {
+fn node_rows(statistics: GetIoStatisticsResponse) -> Vec<Row> {
+    let responding = statistics.nodes.into_iter().map(|node| Row {
         name: node.node,
         node: None,
         load: node.io.map(Load::from),
     });
-    let unreachable = loads.unreachable_nodes.into_iter().map(|name| Row { name, node: None, load: None });
+    let unreachable =
+        statistics.unreachable_nodes.into_iter().map(|name| Row { name, node: None, load: None });
     responding.chain(unreachable).collect()
 }
 

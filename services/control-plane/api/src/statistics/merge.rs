@@ -91,6 +91,7 @@ pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
         step: STEP.try_into().ok(),
         unreachable_nodes: unreachable.map(|node| node.name.clone()).collect(),
         volumes: current_volumes(nodes).into_iter().map(|(uid, sum)| (uid.to_owned(), sum.rates())).collect(),
+        nodes: Vec::new(),
     }
 }
 

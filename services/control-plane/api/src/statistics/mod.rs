@@ -17,10 +17,7 @@ use ashlar_proto::control::v1::describe_load_request::Period;
 use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::statistics_service_server::StatisticsService;
-use ashlar_proto::v1::{
-    GetIoStatisticsRequest, GetIoStatisticsResponse, LinkLoad, ListNodeLoadsRequest, ListNodeLoadsResponse,
-    NodeLoad,
-};
+use ashlar_proto::v1::{GetIoStatisticsRequest, GetIoStatisticsResponse, LinkLoad, NodeLoad};
 use ashlar_workflows::lookup::{find_node, resolve_in, resource_id};
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
@@ -135,7 +132,10 @@ impl StatisticsService for Api {
         &self,
         request: Request<GetIoStatisticsRequest>,
     ) -> Result<Response<GetIoStatisticsResponse>, Status> {
-        let GetIoStatisticsRequest { volume, node } = request.into_inner();
+        let GetIoStatisticsRequest { volume, node, include_nodes } = request.into_inner();
+        if include_nodes {
+            self.scope.check_unlimited("read the load of nodes")?;
+        }
         let observation = self.observation().await?;
         let state = &observation.state;
         let nodes = self.selected_nodes(state, &node).await?;
@@ -149,33 +149,17 @@ impl StatisticsService for Api {
         let calls =
             Vec::from_iter(nodes.iter().map(|node| self.fetch_recent(&observation, *node, &selection)));
         let responses = join_all(calls).await;
-        let parts = nodes.iter().zip(responses).map(|(node, response)| NodeIo {
-            name: state.node_name(*node),
-            may_have_served: serving.contains(node),
-            down_since_s: down_since_s(&observation, *node),
-            response,
-        });
-        Ok(Response::new(merge(&Vec::from_iter(parts), now_ms())))
-    }
-
-    async fn list_node_loads(
-        &self,
-        _: Request<ListNodeLoadsRequest>,
-    ) -> Result<Response<ListNodeLoadsResponse>, Status> {
-        let observation = self.observation().await?;
-        let nodes = nodes_by_name(&observation.state);
-        let no_volumes = RecentPeriod::default();
-        let calls =
-            Vec::from_iter(nodes.iter().map(|node| self.fetch_recent(&observation, *node, &no_volumes)));
-        let loads = join_all(calls).await;
-        let mut response = ListNodeLoadsResponse::default();
-        for (id, load) in nodes.iter().zip(loads) {
-            let node = observation.state.node_name(*id);
-            match load.map(|load| load.current.as_ref().map(node_load).unwrap_or_default()) {
-                Some(load) => response.nodes.push(NodeLoad { node, links: links(&observation, *id), ..load }),
-                None => response.unreachable_nodes.push(node),
+        let mut parts = Vec::new();
+        let mut loads = Vec::new();
+        for (node, response) in nodes.into_iter().zip(responses) {
+            let name = state.node_name(node);
+            if include_nodes && let Some(response) = &response {
+                let load = response.current.as_ref().map(node_load).unwrap_or_default();
+                loads.push(NodeLoad { node: name.clone(), links: links(&observation, node), ..load });
             }
+            let down_since_s = down_since_s(&observation, node);
+            parts.push(NodeIo { name, may_have_served: serving.contains(&node), down_since_s, response });
         }
-        Ok(Response::new(response))
+        Ok(Response::new(GetIoStatisticsResponse { nodes: loads, ..merge(&parts, now_ms()) }))
     }
 }

@@ -458,6 +458,9 @@ impl Query for Latency {
 pub(crate) enum Subject {
     Cluster,
     Volume(String),
+    /// Like `Cluster`, with the load of each node.
+    Nodes,
+    /// Includes the load of the node.
     Node(String),
 }
 
@@ -476,24 +479,13 @@ impl Query for IoStatistics {
         match self.subject {
             Subject::Cluster => {}
             Subject::Volume(uid) => request.volume = format!("volumes/{uid}"),
-            Subject::Node(uid) => request.node = format!("nodes/{uid}"),
+            Subject::Nodes => request.include_nodes = true,
+            Subject::Node(uid) => {
+                request.node = format!("nodes/{uid}");
+                request.include_nodes = true;
+            }
         }
         let response = StatisticsServiceClient::new(channel).get_io_statistics(request).await?.into_inner();
-        Ok(Basis::Observation.of(response))
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct NodeLoads;
-
-impl Query for NodeLoads {
-    type Output = v1::ListNodeLoadsResponse;
-
-    const PACE: Pace = LIVE;
-
-    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request = v1::ListNodeLoadsRequest {};
-        let response = StatisticsServiceClient::new(channel).list_node_loads(request).await?.into_inner();
         Ok(Basis::Observation.of(response))
     }
 }

@@ -8,7 +8,7 @@ use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::statistics_service_client::StatisticsServiceClient;
 use ashlar_proto::v1::{
     GetIoStatisticsRequest, GetIoStatisticsResponse, GetPolicyRequest, IoRates, ListEventsRequest,
-    ListNodeLoadsRequest, ListNodeLoadsResponse, ListNodesRequest, ListOperationsRequest, NodeLoad,
+    ListNodesRequest, ListOperationsRequest, NodeLoad,
 };
 
 use crate::cluster::Member;
@@ -19,18 +19,12 @@ use crate::volumes::temp_dir;
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 fn statistics(member: &Member, volume: &str) -> GetIoStatisticsResponse {
-    let request = GetIoStatisticsRequest { volume: volume.to_owned(), node: String::new() };
+    let request =
+        GetIoStatisticsRequest { volume: volume.to_owned(), node: String::new(), include_nodes: true };
     let response = api(&member.dir, async |channel| {
         StatisticsServiceClient::new(channel).get_io_statistics(request).await
     });
     response.expect("get statistics").into_inner()
-}
-
-fn loads(member: &Member) -> ListNodeLoadsResponse {
-    let response = api(&member.dir, async |channel| {
-        StatisticsServiceClient::new(channel).list_node_loads(ListNodeLoadsRequest {}).await
-    });
-    response.expect("list loads").into_inner()
 }
 
 fn has_writes(rates: &IoRates) -> bool {
@@ -58,7 +52,7 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
     };
     eventually(
         "all nodes report their cores and links",
-        || loads(&members[other]),
+        || statistics(&members[other], ""),
         |seen| seen.nodes.len() == 3 && seen.nodes.iter().all(is_complete),
     );
 
@@ -74,7 +68,7 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
     members[(primary + 2) % 3].kill();
     let survivor = &members[other];
     assert_eq!(statistics(survivor, "volumes/db").unreachable_nodes.len(), 2);
-    assert_eq!(loads(survivor).nodes.len(), 1);
+    assert_eq!(statistics(survivor, "").nodes.len(), 1);
     let listed = api(&survivor.dir, async |channel| {
         let request = ListNodesRequest { allow_stale: true };
         let nodes = NodeServiceClient::new(channel.clone()).list_nodes(request).await?.into_inner();

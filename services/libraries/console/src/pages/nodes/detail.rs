@@ -36,15 +36,14 @@ pub(super) async fn show(cx: Context, Path(uid): Path<String>) -> Response {
 }
 
 async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Page {
-    let (cluster, loads, io, operations, devices, disks) = tokio::join!(
+    let (cluster, io, operations, devices, disks) = tokio::join!(
         cx.read(query::Cluster),
-        cx.read(query::NodeLoads),
         cx.read(query::IoStatistics { subject: Subject::Node(node.uid.clone()) }),
         cx.read(query::Operations),
         cx.read(query::Devices),
         cx.read(query::Disks),
     );
-    let load = load::current(node, &loads);
+    let load = load::current(node, &io);
     let operations = operations.value().into_iter().flatten();
     let operations =
         Vec::from_iter(operations.filter(|operation| operation.node == node.display_name).cloned());

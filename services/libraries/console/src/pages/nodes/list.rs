@@ -1,13 +1,14 @@
 //! `/nodes`: a card for each node, then all devices and the blank disks.
 
 use ashlar_client::describe::node::State;
-use ashlar_proto::v1::{Cluster, ListNodeLoadsResponse, Node};
+use ashlar_proto::v1::{Cluster, GetIoStatisticsResponse, Node};
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, html};
 
 use super::devices::{self, Scope};
 use super::{load, summary};
+use crate::cluster::query::Subject;
 use crate::cluster::{Freshness, Reading, query};
 use crate::context::Context;
 use crate::view::{ButtonStyle, Page, Section, action_link, command, empty_state, reading, url};
@@ -19,7 +20,7 @@ pub(super) async fn show(cx: Context) -> Response {
     let (nodes, cluster, loads, devices, disks) = tokio::join!(
         cx.read(query::Nodes),
         cx.read(query::Cluster),
-        cx.read(query::NodeLoads),
+        cx.read(query::IoStatistics { subject: Subject::Nodes }),
         cx.read(query::Devices),
         cx.read(query::Disks),
     );
@@ -59,7 +60,7 @@ fn node_card(
     node: &Node,
     freshness: Freshness,
     cluster: &Reading<Cluster>,
-    loads: &Reading<ListNodeLoadsResponse>,
+    loads: &Reading<GetIoStatisticsResponse>,
 ) -> Markup {
     html! {
         article.card.node-card id={ "node-" (node.uid) } {

@@ -1,7 +1,7 @@
 //! A node's current load: its I/O, its cores and its links to other nodes.
 
 use ashlar_client::units::{format_bytes, format_rate};
-use ashlar_proto::v1::{CoreLoad, LinkLoad, ListNodeLoadsResponse, Node, NodeLoad};
+use ashlar_proto::v1::{CoreLoad, GetIoStatisticsResponse, LinkLoad, Node, NodeLoad};
 use maud::{Markup, html};
 
 use super::summary::unknown;
@@ -12,7 +12,7 @@ use crate::view::{Tone, badge, table};
 const SATURATED_PERCENT: u8 = 85;
 
 /// Returns what the node has just reported. An earlier report says nothing about its load now.
-pub(super) fn current<'a>(node: &Node, loads: &'a Reading<ListNodeLoadsResponse>) -> Option<&'a NodeLoad> {
+pub(super) fn current<'a>(node: &Node, loads: &'a Reading<GetIoStatisticsResponse>) -> Option<&'a NodeLoad> {
     match loads {
         Reading::Fresh(loads) if !node.unreachable => {
             loads.nodes.iter().find(|load| load.node == node.display_name)
@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn load_is_unknown_unless_it_is_current() {
         let load = NodeLoad { node: "a".to_owned(), ..NodeLoad::default() };
-        let value = Arc::new(ListNodeLoadsResponse { nodes: vec![load], ..ListNodeLoadsResponse::default() });
+        let value =
+            Arc::new(GetIoStatisticsResponse { nodes: vec![load], ..GetIoStatisticsResponse::default() });
         let fresh = Reading::Fresh(Arc::clone(&value));
         let stale = Reading::Stale { value, as_of: UNIX_EPOCH, reason: "timed out".to_owned() };
         let node = Node { display_name: "a".to_owned(), ..Node::default() };
