@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::volume::current_rates;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -120,10 +121,7 @@ async fn fetch_rows(channel: Channel, resource: GroupBy) -> Result<Vec<Row>, Sta
 }
 
 fn volume_row(volume: Volume, statistics: &GetIoStatisticsResponse) -> Row {
-    // The statistics omit idle volumes, but also those that were not measured.
-    let is_measured =
-        statistics.current.is_some() && !statistics.unreachable_nodes.contains(&volume.primary_node);
-    let rates = statistics.volumes.get(&volume.uid).copied().or_else(|| is_measured.then(IoRates::default));
+    let rates = current_rates(&volume, statistics);
     Row { name: volume.display_name, node: Some(volume.primary_node), load: rates.map(Load::from) }
 }
 
@@ -189,7 +187,7 @@ mod tests {
         };
         let statistics = GetIoStatisticsResponse {
             current: Some(rates),
-            unreachable_nodes: vec!["b".to_owned()],
+            unmeasured_nodes: vec!["b".to_owned()],
             volumes: [("web".to_owned(), rates)].into(),
             ..GetIoStatisticsResponse::default()
         };

@@ -85,6 +85,8 @@ pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
         }
     }
     let unreachable = nodes.iter().filter(|node| node.response.is_none());
+    let unmeasured =
+        nodes.iter().filter(|node| node.response.as_ref().is_none_or(|response| response.current.is_none()));
     GetIoStatisticsResponse {
         current: sum(nodes, now_ms / 1000, current_sum),
         samples,
@@ -92,6 +94,7 @@ pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
         unreachable_nodes: unreachable.map(|node| node.name.clone()).collect(),
         volumes: current_volumes(nodes).into_iter().map(|(uid, sum)| (uid.to_owned(), sum.rates())).collect(),
         nodes: Vec::new(),
+        unmeasured_nodes: unmeasured.map(|node| node.name.clone()).collect(),
     }
 }
 
@@ -183,6 +186,15 @@ mod tests {
 
         let unrelated = NodeIo { may_have_served: false, ..silent() };
         assert_eq!(read_iops(&[survivor(), unrelated]).len(), 4);
+    }
+
+    #[test]
+    fn node_that_has_just_started_is_unmeasured_but_not_unreachable() {
+        let response = Some(DescribeLoadResponse::default());
+        let started = NodeIo { name: "started".to_owned(), response, ..silent() };
+        let merged = merge(&[serving(2, IoKind::Read, 30, 0), started, silent()], NOW_MS);
+        assert_eq!(merged.unreachable_nodes, ["silent"]);
+        assert_eq!(merged.unmeasured_nodes, ["started", "silent"]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The settings and states of a volume, its replicas and its snapshots.
 
 use ashlar_proto::v1::{
-    IoLimits, Locality, LocalityState, PopulationType, Replica, RequiredSecurity, Snapshot, SnapshotState,
-    TrashSettings, Volume,
+    GetIoStatisticsResponse, IoLimits, IoRates, Locality, LocalityState, PopulationType, Replica,
+    RequiredSecurity, Snapshot, SnapshotState, TrashSettings, Volume,
 };
 use ashlar_proto::volume_claim;
 
@@ -26,6 +26,14 @@ pub fn activity(volume: &Volume) -> Option<&'static str> {
         PopulationType::Restore | PopulationType::Unspecified => "restoring",
         PopulationType::Standby => "standby",
     })
+}
+
+/// Returns a volume's current rates, or `None` if they are unknown. `statistics` must select the volume.
+pub fn current_rates(volume: &Volume, statistics: &GetIoStatisticsResponse) -> Option<IoRates> {
+    // The statistics omit idle volumes, but also those that were not measured.
+    let is_measured =
+        statistics.current.is_some() && !statistics.unmeasured_nodes.contains(&volume.primary_node);
+    statistics.volumes.get(&volume.uid).copied().or_else(|| is_measured.then(IoRates::default))
 }
 
 pub fn write_cache(volume: &Volume) -> &'static str {

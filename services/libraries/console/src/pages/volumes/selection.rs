@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use ashlar_client::describe::volume::claim;
+use ashlar_client::describe::volume::{claim, current_rates};
 use ashlar_client::display::health_name;
 use ashlar_proto::v1::{GetIoStatisticsResponse, Volume, VolumeHealth};
 
@@ -53,12 +53,8 @@ impl<'a> Row<'a> {
 }
 
 fn iops(volume: &Volume, statistics: &GetIoStatisticsResponse) -> Option<f64> {
-    let is_measured = statistics.current.is_some()
-        && is_observed(volume)
-        && !statistics.unreachable_nodes.contains(&volume.primary_node);
-    // The response omits idle volumes.
-    let rates = statistics.volumes.get(&volume.uid);
-    is_measured.then(|| rates.map_or(0.0, |rates| rates.read_iops + rates.write_iops))
+    let rates = current_rates(volume, statistics)?;
+    is_observed(volume).then_some(rates.read_iops + rates.write_iops)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -162,7 +162,7 @@ fn idle_volume_has_zero_iops_only_if_its_primary_was_measured() {
     let statistics = GetIoStatisticsResponse {
         current: Some(rates),
         volumes: [("uid-busy".to_owned(), rates)].into(),
-        unreachable_nodes: vec!["c".to_owned()],
+        unmeasured_nodes: vec!["c".to_owned()],
         ..GetIoStatisticsResponse::default()
     };
     let volumes = [volume("busy"), volume("idle"), Volume { primary_node: "c".to_owned(), ..volume("lost") }];
