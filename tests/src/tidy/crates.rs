@@ -15,6 +15,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-features", &[]),
     ("ashlar-cipher", &[]),
     ("ashlar-tls", &[]),
+    ("ashlar-http", &[]),
     ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
@@ -119,6 +120,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-cipher",
             "ashlar-data-path",
             "ashlar-config",
+            "ashlar-http",
             "ashlar-api",
             "ashlar-auth",
             "ashlar-nvme",
@@ -138,7 +140,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-client", &["ashlar-proto", "ashlar-telemetry"]),
-    ("ashlar-console", &["ashlar-client", "ashlar-proto"]),
+    ("ashlar-console", &["ashlar-client", "ashlar-http", "ashlar-proto"]),
     (
         "ashlar-host-tools",
         &[

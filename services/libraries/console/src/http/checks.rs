@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use maud::html;
 use ring::digest::{SHA256, digest};
 
-use super::connections::REQUEST_TIMEOUT;
+use super::limits::LIMITS;
 use super::origin::{self, PublicUrl};
 use crate::context::{Context, User};
 use crate::login::Logins;
@@ -60,7 +60,7 @@ pub(super) async fn check_request(State(site): State<Arc<Site>>, request: Reques
         (StatusCode::FORBIDDEN, text).into_response()
     } else {
         let text = "The request timed out. Check whether the change was applied before you try again.\n";
-        let outcome = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+        let outcome = tokio::time::timeout(LIMITS.request_timeout, next.run(request)).await;
         outcome.unwrap_or_else(|_| (StatusCode::GATEWAY_TIMEOUT, text).into_response())
     };
     tracing::debug!(%method, path, status = response.status().as_u16(), "served request");

@@ -1,7 +1,7 @@
 //! The HTTP server, and the checks that each request passes before it reaches a page.
 
 mod checks;
-mod connections;
+mod limits;
 mod origin;
 mod routes;
 mod server;

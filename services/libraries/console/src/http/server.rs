@@ -6,13 +6,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use ashlar_http::TlsSource;
 use ashlar_proto::v1::CredentialRole;
 use tokio::net::TcpListener;
 
 use super::checks::Site;
+use super::limits::LIMITS;
 use super::origin::{PublicUrl, UrlError};
+use super::routes;
 use super::tls::{Certificate, TlsError, TlsFiles};
-use super::{connections, routes};
 use crate::cluster::{CallerError, Cluster, Identity, Mode};
 use crate::login::{self, Logins};
 
@@ -192,8 +194,9 @@ impl Console {
                 _ => pending().await,
             }
         };
+        let tls = self.certificate.as_ref().map(|certificate| certificate as &dyn TlsSource);
         tokio::select! {
-            _ = connections::serve(&self.listener, self.certificate.as_ref(), self.router()) => {}
+            _ = ashlar_http::serve(&self.listener, tls, self.router(), LIMITS) => {}
             _ = self.cluster.maintain() => {}
             _ = renewals => {}
             () = stop => {}

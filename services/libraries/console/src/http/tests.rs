@@ -16,8 +16,9 @@ use tonic::Status;
 use tower::ServiceExt as _;
 
 use super::checks::BODY_BYTES_MAX;
+use super::limits::LIMITS;
 use super::tls::Certificate;
-use super::{Access, Config, Console, StartError, Tls, connections};
+use super::{Access, Config, Console, StartError, Tls};
 use crate::assets;
 
 const PROXY: &str = "https://console.example";
@@ -238,7 +239,7 @@ async fn plain_request_to_the_tls_port_gets_an_explanation_and_no_page() {
         stream.read_to_string(&mut response).await.map(|_| response)
     };
     let response = tokio::select! {
-        never = connections::serve(&listener, Some(&certificate), router) => match never {},
+        never = ashlar_http::serve(&listener, Some(&certificate), router, LIMITS) => match never {},
         response = client => response.expect("send request"),
     };
     assert!(response.starts_with("HTTP/1.0 400") && response.contains("https://"), "{response}");

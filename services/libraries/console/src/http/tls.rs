@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_http::TlsSource;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DnType, KeyPair};
 use ring::digest::{SHA256, digest};
@@ -77,6 +78,12 @@ pub(super) struct Certificate {
     current: Mutex<Loaded>,
 }
 
+impl TlsSource for Certificate {
+    fn acceptor(&self) -> TlsAcceptor {
+        self.current.lock().acceptor.clone()
+    }
+}
+
 impl Certificate {
     pub(super) fn from_files(files: &TlsFiles) -> Result<Self, TlsError> {
         Ok(Self { current: Mutex::new(Loaded::read(files)?) })
@@ -90,10 +97,6 @@ impl Certificate {
         let chain = vec![params.self_signed(&key)?.der().clone()];
         let loaded = Loaded::new(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;
         Ok(Self { current: Mutex::new(loaded) })
-    }
-
-    pub(super) fn acceptor(&self) -> TlsAcceptor {
-        self.current.lock().acceptor.clone()
     }
 
     /// Returns the SHA-256 hash of the leaf certificate, in hexadecimal with colons.

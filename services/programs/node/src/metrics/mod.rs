@@ -6,7 +6,6 @@
 //! | module | contents |
 //! |---|---|
 //! | `cluster` | `ashlar_cluster_…` |
-//! | `connections` | HTTP connection limits and timeouts |
 //! | `control` | `ashlar_control_…` |
 //! | `cores` | `ashlar_core_…`, `ashlar_stage_…` |
 //! | `devices` | `ashlar_device_…` |
@@ -30,7 +29,6 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 
 mod cluster;
-mod connections;
 mod control;
 mod cores;
 mod devices;

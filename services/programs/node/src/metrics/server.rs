@@ -4,7 +4,9 @@ use std::error::Error;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use ashlar_http::{KeepAlive, Limits};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -14,10 +16,20 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tokio::net::TcpListener;
 
-use super::{Snapshot, connections, render};
+use super::{Snapshot, render};
 
 /// Media type of OpenMetrics 1.0 text.
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+const LIMITS: Limits = Limits {
+    // Far more than scrapers and health checks need.
+    connections_max: 64,
+    // Allows for several retransmissions on a local network.
+    header_timeout: Duration::from_secs(5),
+    // Exceeds typical scrape timeouts.
+    request_timeout: Duration::from_secs(30),
+    keep_alive: KeepAlive::Off,
+};
 
 /// Provides metrics and health status to the server.
 pub trait Source: Send + Sync + 'static {
@@ -44,7 +56,7 @@ pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>) {
         .route("/metrics", get(metrics::<S>))
         .route("/healthz", get(health::<S>))
         .with_state(source);
-    connections::serve(listener, router).await;
+    ashlar_http::serve(&listener, None, router, LIMITS).await;
 }
 
 /// Returns whether the client accepts OpenMetrics. Other parsers reject exemplars.
