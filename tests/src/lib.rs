@@ -13,6 +13,7 @@ pub mod minio;
 pub mod namespaces;
 pub mod node;
 pub mod nvmet;
+pub mod obsolete_device;
 pub mod ports;
 pub mod relay;
 pub mod replicas;

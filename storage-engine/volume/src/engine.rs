@@ -13,7 +13,7 @@ use crate::data_core::DataCore;
 use crate::devices::{Devices, Discovery, Pools, Prober};
 use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
-use crate::hotplug::{Attacher, DevicePoller, Recovery, Upgrade};
+use crate::hotplug::{Attacher, DevicePoller, Recovery};
 use crate::lanes::{Lanes, PositionRecorder};
 use crate::layers::Layers;
 use crate::moves::{MoveTracker, Mover};
@@ -190,19 +190,6 @@ impl<P: Platform> Engine<P> {
     /// Cancels all background tasks. The data cores are shut down separately.
     pub fn stop(&self) {
         self.stopped.cancel();
-    }
-
-    /// Converts and attaches the devices of version 0.4, from now on. Call this once the cluster can no longer go back
-    /// to that version. A device that is refused counts as failed. Idempotent.
-    ///
-    /// # Errors
-    /// Fails if the node state cannot be written, or the node is shutting down.
-    pub async fn finalize_upgrade(&self) -> Result<(), EngineError> {
-        self.attacher.finalize_upgrade().await
-    }
-
-    pub fn upgrade(&self) -> &Upgrade<P> {
-        self.attacher.upgrade()
     }
 
     pub fn platform(&self) -> &P {

@@ -105,12 +105,12 @@ pub enum DeviceError {
     /// The device has grown, but its layout could not be extended.
     #[error(transparent)]
     Grow(#[from] GrowError),
-    /// The device is from version 0.4 and could not be converted.
-    #[error(transparent)]
-    Conversion(#[from] ashlar_store::device::ConversionError),
     /// The superblock could not be written.
     #[error("failed to write superblock: {0}")]
     Restore(#[from] ashlar_io::DiskError),
+    /// The device has no node state to restore or import.
+    #[error("device {0} has never belonged to a node")]
+    Unowned(DeviceId),
     /// The device belongs to the node with the second ID.
     #[error(
         "device {0} belongs to node {1}; to use it here with its data, run `ashlar device import`; to restore that \
@@ -141,11 +141,6 @@ pub enum DeviceError {
         /// The pool in the request.
         requested: String,
     },
-    /// The device is held by [`crate::Upgrade`].
-    #[error(
-        "device {0} is from version 0.4, and stays closed until this node is in a cluster whose upgrade is finalized"
-    )]
-    Held(DeviceId),
     /// The device's lanes could not be opened.
     #[error("device {0} cannot be used: {1}")]
     Unusable(DeviceId, String),
@@ -179,11 +174,9 @@ pub enum RecoverError {
          another node has newer records, volumes and snapshots may then return old or wrong data"
     )]
     Outdated(NodeId),
-    /// A device that the operator named cannot be used for the restore.
-    #[error(
-        "cannot restore from {}: the device is unreadable, was formatted by Ashlar 0.2 or earlier, or has \
-         never belonged to a node", .0.display())]
-    Unusable(PathBuf),
+    /// A device that the operator named cannot be opened.
+    #[error("cannot restore from {}: {}", .0.display(), .1)]
+    Unusable(PathBuf, #[source] DeviceError),
     /// The backup lists these missing devices.
     #[error(
         "no node state found, and its on-device backup lists missing devices that may have newer data: {}. Attach \

@@ -14,7 +14,6 @@
 //! | | [`Rebuilds`] | giving up on missing devices | `backup`, `placement`, `devices` |
 //! | `hotplug` | `DevicePoller` | noticing failed and new devices | `Attacher`, `status`, and what these use |
 //! | | `Attacher`, `Recovery` | attaching and detaching | `moves`, `layers`, `lanes`, `placement`, `devices` |
-//! | | [`Upgrade`] | converting the devices of version 0.4 | |
 //! | [`status`] | [`status::StatusReporter`] | volume and device status | `moves`, `devices` |
 //! | `moves` | [`Mover`], [`MoveTracker`] | moving shards between lanes | `backup`, `layers`, `placement` |
 //! | `replicas` | [`Replicas`] | opening and freeing local replicas | `lanes`, `placement` |
@@ -67,7 +66,6 @@ pub use devices::{Devices, PROBE_OPERATION_TIMEOUT, Pools, ProbeResult, Prober};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use exports::{DataRange, Gates, Transfer, Transfers};
-pub use hotplug::Upgrade;
 pub use lanes::{JournalPositions, Lanes};
 pub use layers::Layers;
 pub use moves::{MovePolicy, MoveProgress, MoveReason, MoveTracker, Mover};

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Bug, CoreId, DriveInfo, Instant};
-use ashlar_store::format::Superblock;
+use ashlar_store::format::{BadSuperblock, Superblock};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -85,8 +85,8 @@ pub trait Platform: Clone + 'static {
     /// Returns the paths of all block devices, which are searched for missing devices.
     fn block_devices(&self) -> Vec<PathBuf>;
 
-    /// Reads the superblock at `path` without locking the device. Returns `None` if there is no valid one.
-    fn peek_superblock(&self, path: &Path) -> impl Future<Output = Option<Superblock>>;
+    /// Reads the superblock at `path` without locking the device. A device that is absent or hangs is unreadable.
+    fn peek_superblock(&self, path: &Path) -> impl Future<Output = Result<Superblock, BadSuperblock>>;
 
     /// Locks a device exclusively. Fails with [`io::ErrorKind::ResourceBusy`] while it is locked, including by this
     /// process or by I/O that is still in flight (PROTOCOL S18).

@@ -142,7 +142,6 @@ async fn format<W: OpenDevice>(disk: &W::Disk, lanes: u32) -> Result<(), String>
     let options = FormatOptions {
         // A new ID invalidates metadata left by an earlier run.
         device: DeviceId(Uuid::new_v4()),
-        cluster: None,
         node: NodeId(Uuid::from_u128(7)),
         pool: PoolId(Uuid::from_u128(8)),
         lanes,

@@ -48,14 +48,12 @@ pub(crate) fn superblock() -> Superblock {
     Superblock {
         generation: 1,
         device: DeviceId(Uuid::from_u128(77)),
-        cluster: None,
         node: NodeId(Uuid::from_u128(2)),
         pool: PoolId(Uuid::from_u128(3)),
         layout: Layout::check(geometry).expect("geometry is valid"),
         formatted_at: 0,
         non_atomic_writes: false,
         layers: false,
-        write_log: true,
         label: Label::default(),
     }
 }

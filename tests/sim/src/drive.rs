@@ -77,14 +77,12 @@ impl Drive {
             let superblock = Superblock {
                 generation,
                 device: id,
-                cluster: None,
                 node: NodeId(Uuid::nil()),
                 pool: PoolId(Uuid::nil()),
                 layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
                 layers: false,
-                write_log: true,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| layout.superblocks()[copy]) {

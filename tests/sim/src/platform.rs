@@ -13,7 +13,7 @@ use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimLink};
-use ashlar_store::format::Superblock;
+use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
 use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
@@ -246,9 +246,9 @@ impl Platform for SimPlatform {
         self.node.drives.borrow().iter().map(|drive| drive.path.clone()).collect()
     }
 
-    async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {
-        let (_, drive) = self.find(path)?;
-        drive.superblock()
+    async fn peek_superblock(&self, path: &Path) -> Result<Superblock, BadSuperblock> {
+        let superblock = self.find(path).and_then(|(_, drive)| drive.superblock());
+        superblock.ok_or(BadBlock::Unreadable.into())
     }
 
     async fn lock_device(&self, path: &Path) -> io::Result<LockedDrive> {

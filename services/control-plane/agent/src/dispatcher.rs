@@ -168,9 +168,6 @@ impl<E: Environment> Dispatcher<E> {
     async fn process(&mut self, versioned: VersionedState) -> Result<(), AgentError> {
         let state = Rc::new(versioned.state.clone());
         let node = self.node.id();
-        if state.feature_level.allows_io() {
-            self.node.engine().finalize_upgrade().await?;
-        }
         let inputs = RegistrationInputs {
             feature_level: state.feature_level,
             member: self.node.env().identity().map(|identity| identity.id),

@@ -192,9 +192,9 @@ pub enum RebuildBlocker {
 /// The reason why devices were not imported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImportError {
-    /// The device at this path cannot be read.
-    #[error("cannot import {}: it is in use, is unreadable, or has never belonged to a node", .0.display())]
-    Unreadable(PathBuf),
+    /// The device at this path cannot be read, for the given reason.
+    #[error("cannot import {}: {}", .0.display(), .1)]
+    Unreadable(PathBuf, String),
     /// No device of the pool has a valid state backup.
     #[error(
         "cannot import {}: its copy of the node's metadata is missing or damaged; name all devices of its pool, return \

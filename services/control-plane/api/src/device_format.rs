@@ -150,6 +150,9 @@ pub(crate) async fn prepare_device(
                 };
                 return cores.run_on(CoreId(0), check).await?;
             }
+            None if found.iter().any(|found| found.signature == Signature::AshlarObsolete) => {
+                return Err(OpenError::Obsolete.into());
+            }
             None => {
                 // If there are signatures, formatting refuses the device and names them.
                 if found.is_empty() && !blocking(path, is_blank).await?? {
@@ -180,7 +183,6 @@ pub async fn format_unowned(
 ) -> Result<Superblock, PrepareError> {
     let options = FormatOptions {
         device: DeviceId(Uuid::new_v4()),
-        cluster: None,
         node: NodeId(Uuid::nil()),
         pool: PoolId(Uuid::nil()),
         lanes: lanes.unwrap_or(LANES),

@@ -5,8 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use crate::fixture::{ashlar, fail, succeed};
-use ashlar_io::BLOCK_BYTES;
-use ashlar_store::format::{Slot, Superblock};
+use ashlar_tests::obsolete_device::make_obsolete;
 use serde_json::Value;
 
 /// Creates a temporary directory on a file system that supports direct I/O.
@@ -118,42 +117,20 @@ fn check_reports_corrupt_superblock() {
 }
 
 #[test]
-fn salvage_warns_about_a_device_that_version_0_4_did_not_close() {
-    const UNCLEAN: &str = "version 0.4 did not close the device cleanly";
+fn device_of_an_earlier_version_is_refused_untouched() {
     let directory = directory();
     let path = formatted(directory.path());
+    make_obsolete(&path);
+    let modified = || fs::metadata(&path).and_then(|file| file.modified()).expect("read modification time");
+    let before = modified();
     let image = directory.path().join("image");
-    // The device has no volume, so the warnings precede an error.
-    let salvage = || {
-        let mut command = ashlar();
-        command.args(["device", "salvage", "--volume", "db", "--image"]).arg(&image).arg(&path);
-        let output = command.output().expect("run ashlar");
-        let error = String::from_utf8(output.stderr).expect("valid UTF-8 string");
-        assert_eq!(output.status.code(), Some(3), "{error}");
-        error
-    };
-    let file = File::options().read(true).write(true).open(&path).expect("open");
-    let write = |address: u64, block: &[u8]| {
-        file.write_all_at(block, address * BLOCK_BYTES as u64).expect("write block");
-    };
-    let mut block = vec![0; BLOCK_BYTES];
-    file.read_exact_at(&mut block, 0).expect("read superblock");
-    let current = Superblock::decode(&block, 0).expect("decode superblock");
-    let old = Superblock { write_log: false, ..current };
-    for address in old.layout.superblocks() {
-        block.fill(0);
-        old.encode(&mut block, address);
-        write(address, &block);
+    let salvage = ["salvage", "--volume", "db", "--image", image.to_str().expect("path is UTF-8")];
+    for arguments in [&["inspect"][..], &["check"], &salvage] {
+        let error = fail(ashlar().arg("device").args(arguments).arg(&path), 5);
+        assert!(error.contains(&path.display().to_string()), "{error}");
+        assert!(error.contains("0.5 or earlier") && error.contains("`ashlar backup recover`"), "{error}");
     }
-    let error = salvage();
-    assert!(!error.contains(UNCLEAN), "{error}");
-
-    // Without a root, nothing shows that the lane was closed.
-    for slot in Slot::BOTH {
-        write(old.layout.root(0, slot).first, &[0x55; BLOCK_BYTES]);
-    }
-    let error = salvage();
-    assert!(error.contains(UNCLEAN) && error.contains("may be listed as uncertain"), "{error}");
+    assert_eq!(modified(), before);
 }
 
 #[test]

@@ -198,14 +198,12 @@ impl Node {
         let superblock = Superblock {
             generation: 1,
             device: device_id(device),
-            cluster: None,
             node: NodeId(Uuid::nil()),
             pool: PoolId(Uuid::nil()),
             layout: self.cluster.devices[device].1,
             formatted_at: 0,
             non_atomic_writes: false,
             layers: true,
-            write_log: true,
             label: Default::default(),
         };
         Ok(self.lane(device).ok_or("device is not open")?.allow_layers(&superblock)?)

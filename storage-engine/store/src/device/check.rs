@@ -10,7 +10,6 @@ use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use super::catalog;
-use super::conversion::{ConversionError, check_conversion};
 use super::data_check::{DataCheck, DataReport};
 use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
@@ -202,11 +201,6 @@ pub async fn check<W: World>(
         counts: Counts::default(),
     };
     check.check_superblocks(&device);
-    match check_conversion(world, disk, &device.superblock).await {
-        Ok(()) => {}
-        Err(ConversionError::Disk(error)) => return Err(error.into()),
-        Err(unclean) => check.add_finding(Severity::Warning, Component::Device, None, unclean.to_string()),
-    }
     check.check_catalog().await?;
     let headers = lane_view::slab_headers(&check.blocks, &check.superblock).await?;
     let mut lanes = Vec::new();

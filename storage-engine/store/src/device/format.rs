@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 
 use ashlar_io::{BLOCK_BYTES, DiskError, NodeId, PoolId, Tearing, World};
-use uuid::Uuid;
 
 use super::block_io::BlockIo;
 use super::signature::{self, SignatureMatch};
@@ -42,8 +41,6 @@ pub enum TornBlocks {
 pub struct FormatOptions {
     /// A new id, never used before.
     pub device: DeviceId,
-    /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
-    pub cluster: Option<Uuid>,
     pub node: NodeId,
     pub pool: PoolId,
     /// Number of lanes, 1 to 16 (design §6).
@@ -119,14 +116,12 @@ pub async fn format<W: World>(
     let mut superblock = Superblock {
         generation: 1,
         device: options.device,
-        cluster: options.cluster,
         node: options.node,
         pool: options.pool,
         layout,
         formatted_at: options.formatted_at,
         non_atomic_writes: may_tear || options.torn == TornBlocks::Assume,
         layers: false,
-        write_log: true,
         label: options.label.clone(),
     };
     for area in layout.fixed_areas() {

@@ -269,7 +269,6 @@ impl Replay<'_> {
                         extent: *extent_id,
                         shard: subject.shard,
                         last: subject.version,
-                        open: false,
                         needs_comparison: false,
                         page_crc: None,
                         map: None,
@@ -315,7 +314,7 @@ impl Replay<'_> {
             }
             // Slab ownership comes from the header, which is written before the record. The other kinds change no
             // state.
-            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Obsolete { .. } | Record::Updated { .. } => {}
+            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Updated { .. } => {}
             Record::Damaged { .. } | Record::Repaired(_) => {}
         }
     }

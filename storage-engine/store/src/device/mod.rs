@@ -6,7 +6,6 @@
 //! | [`mod@format`] | formats a disk |
 //! | [`open`] | finds the newest valid superblock |
 //! | [`grow`] | extends a device after its disk was enlarged |
-//! | [`conversion`] | checks and converts a device of version 0.4 |
 //! | [`catalog`] | reads and writes replication metadata |
 //! | [`mod@inspect`] | reports device contents for diagnostics |
 //! | [`mod@check`] | verifies all metadata and checksums |
@@ -15,7 +14,6 @@
 mod block_io;
 pub mod catalog;
 pub mod check;
-pub mod conversion;
 mod data_check;
 pub mod format;
 pub mod grow;
@@ -29,7 +27,6 @@ pub mod signature;
 
 pub use catalog::{Catalog, CatalogError, extend_catalog, read_catalog, write_catalog};
 pub use check::{CheckReport, Component, Depth, Finding, Severity, check};
-pub use conversion::{ConversionError, check_conversion, convert};
 pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, enable_layers, grow, restore};
 pub use inspect::{DeviceReport, history, inspect};

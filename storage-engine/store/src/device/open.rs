@@ -3,14 +3,12 @@
 //! The front copies record the location of the back copies. The last two blocks of the disk are always read as well,
 //! because both front copies may be corrupt and because growing writes the new back copies first (PROTOCOL S4). The
 //! highest generation wins.
-//!
-//! Versions 0.3 and 0.4 write the same superblock, so the roots tell whether the contents are too old.
 
 use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use super::signature::{self, SignatureMatch};
-use crate::format::{BadBlock, BadSuperblock, DeviceId, RootHeader, Slot, Superblock};
+use crate::format::{BadBlock, BadSuperblock, DeviceId, Superblock};
 
 /// State of one superblock copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,10 +64,11 @@ pub enum OpenError {
     /// The format version or a required feature is unsupported.
     #[error("{0}; use a newer version of Ashlar to open this device")]
     UnsupportedFormat(BadSuperblock),
-    /// The contents predate version 0.4.
+    /// The format version is too old.
     #[error(
-        "the device was written by a version of Ashlar before 0.4 and was left unchanged; use that version to \
-         copy its volumes to a new cluster, or erase it with `ashlar device format --force`"
+        "the device was formatted by Ashlar 0.5 or earlier and was left unchanged; back up its volumes with that \
+         version and restore them in a new cluster with `ashlar backup recover`, or erase it with \
+         `ashlar device format --force`"
     )]
     Obsolete,
     /// The disk is smaller than the formatted size.
@@ -135,7 +134,8 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
         }
     }
     for (_, copy) in &copies {
-        if let Err(BadSuperblock::Version { found: 1 }) = copy {
+        // Beside a valid front copy, it was left by a previous format.
+        if front.is_none() && *copy == Err(BadSuperblock::Obsolete) {
             return Err(OpenError::Obsolete);
         }
         if let Err(newer @ (BadSuperblock::Version { .. } | BadSuperblock::Features { .. })) = copy {
@@ -154,11 +154,6 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     if expected > count {
         return Err(OpenError::Shrunk { expected, found: count });
     }
-    for lane in 0..superblock.layout.lanes() {
-        if has_obsolete_root(&blocks, &superblock, lane).await {
-            return Err(OpenError::Obsolete);
-        }
-    }
     let state = |address| {
         let state = match copies.iter().find(|(copy_address, _)| *copy_address == address) {
             Some((_, Ok(copy))) if copy.device == superblock.device => Ok(copy.generation),
@@ -171,24 +166,6 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     };
     let copies = superblock.layout.superblocks().map(state);
     Ok(OpenDevice { copies, grown_by: count - expected, superblock })
-}
-
-/// Returns whether the newest root of a lane predates version 0.4. Recovery would take it for a corrupt one and replace
-/// it. Roots that are really corrupt or unreadable are left to recovery.
-async fn has_obsolete_root<W: World>(blocks: &BlockIo<'_, W>, superblock: &Superblock, lane: u32) -> bool {
-    let layout = &superblock.layout;
-    let mut headers = Vec::new();
-    for slot in Slot::BOTH {
-        if let Ok(block) = blocks.read_one(layout.root(lane, slot).first).await
-            && let Ok(header) = RootHeader::decode(&block, layout, superblock.device, lane, slot)
-        {
-            headers.push(header);
-        }
-    }
-    let Some(newest) = headers.iter().max_by_key(|header| header.generation) else { return false };
-    let area = layout.root(lane, Slot::of(newest.generation));
-    let Ok(body) = blocks.read(area.first + 1, newest.body_blocks()).await else { return false };
-    newest.decode_body(&body, layout) == Err(BadBlock::Obsolete)
 }
 
 /// Reads one copy. An unreadable copy is treated as corrupt, and the I/O error is saved in case no copy is valid.

@@ -20,9 +20,9 @@ const MIB: u64 = 1024 * KIB;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Signature {
     Ashlar(DeviceId),
-    /// An Ashlar superblock that is corrupt or has an unsupported version.
+    /// An Ashlar superblock that is corrupt or has a newer version.
     AshlarUnreadable,
-    /// An Ashlar device with format version 1.
+    /// An Ashlar device whose format version is too old.
     AshlarObsolete,
     /// GUID partition table.
     Gpt,
@@ -76,7 +76,7 @@ impl fmt::Display for Signature {
             Signature::Ashlar(device) => return write!(f, "Ashlar device {device}"),
             Signature::Md(version) => return write!(f, "md RAID member (metadata {version})"),
             Signature::AshlarUnreadable => "unreadable Ashlar superblock",
-            Signature::AshlarObsolete => "device of a version of Ashlar before 0.4",
+            Signature::AshlarObsolete => "device of Ashlar 0.5 or earlier",
             Signature::Gpt => "GUID partition table",
             Signature::Mbr => "DOS partition table",
             Signature::Ext2 => "ext2 file system",
@@ -268,7 +268,7 @@ impl Probe {
                 let superblock = Superblock::decode(self.bytes(offset, BLOCK_BYTES), block);
                 let signature = match superblock {
                     Ok(superblock) => Signature::Ashlar(superblock.device),
-                    Err(BadSuperblock::Version { found: 1 }) => Signature::AshlarObsolete,
+                    Err(BadSuperblock::Obsolete) => Signature::AshlarObsolete,
                     Err(_) => Signature::AshlarUnreadable,
                 };
                 self.add(signature, offset);

@@ -125,9 +125,6 @@ pub enum BadBlock {
         /// Address in the header.
         found: u64,
     },
-    /// The block is intact, but predates the oldest supported format.
-    #[error("written by a version of Ashlar before 0.4")]
-    Obsolete,
     /// The CRC matches, but a field is invalid.
     #[error("invalid {field}: {value}")]
     Field {

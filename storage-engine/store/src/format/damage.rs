@@ -117,8 +117,6 @@ impl ShardDamage {
         let version = self.version.unwrap_or(Version::ZERO);
         put(out, [flags, self.top.map_or(0, |top| top.0), version.epoch.0]);
         out.extend([version.sequence, self.since].into_iter().flat_map(u64::to_le_bytes));
-        // The reserved list is empty.
-        put(out, [0]);
         put(out, [self.extents.len() as u32]);
         for (index, repairs) in &self.extents {
             put(out, [index.0, repairs.len() as u32]);
@@ -151,7 +149,6 @@ impl ShardDamage {
             Some(Repair { delta, words })
         };
         let index = |input: &mut Input<'_>| input.u32().map(ExtentIndex).filter(|index| !index.is_pack());
-        let _reserved: Vec<u32> = input.list(Input::u32)?;
         Some(Self {
             since,
             version: (flags & FLAG_VERSION != 0).then_some(version),

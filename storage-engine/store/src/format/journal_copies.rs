@@ -54,8 +54,7 @@ impl ShardMask {
             | Record::Damaged { .. } => *self = Self::ALL,
             // Without these, a block at worst fails its checksum, a watermark is too low or a repair is repeated. Slab
             // ownership is also in the slab headers.
-            Record::Obsolete { .. }
-            | Record::Resolved { .. }
+            Record::Resolved { .. }
             | Record::Committed { .. }
             | Record::Empty { .. }
             | Record::Repaired { .. }

@@ -16,12 +16,9 @@ use super::layout::{Area, Layout, Slab, Slot};
 use super::shard::{ShardSlot, ShardStage};
 use crate::ids::{SegmentId, ShardId, ShardIndex, Version};
 
-/// Shard flag that only version 0.4 sets. It is ignored.
-const FLAG_OBSOLETE: u32 = 1 << 0;
-
 /// Shard flags: the stages of a move, which exclude each other (PROTOCOL V4).
-const FLAG_INCOMING: u32 = 1 << 1;
-const FLAG_RETIRED: u32 = 1 << 2;
+const FLAG_INCOMING: u32 = 1 << 0;
+const FLAG_RETIRED: u32 = 1 << 1;
 
 /// Checkpointed state of a lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,7 +91,7 @@ impl ShardEntry {
 
     /// Returns the stage, or `None` if `flags` is invalid.
     pub(super) fn decode_flags(flags: u32) -> Option<ShardStage> {
-        match flags & !FLAG_OBSOLETE {
+        match flags {
             0 => Some(ShardStage::Live),
             FLAG_INCOMING => Some(ShardStage::Incoming),
             FLAG_RETIRED => Some(ShardStage::Retired),
@@ -186,7 +183,7 @@ struct RawPageRef {
 #[repr(C)]
 struct RawVersion {
     epoch: U32,
-    /// One of the shard's extent counts plus one. Versions before 0.4 wrote 0.
+    /// One of the shard's extent counts.
     count: U32,
     sequence: U64,
 }
@@ -213,8 +210,7 @@ const _: () = assert!(
 
 impl RawVersion {
     fn new(version: Version, count: u32) -> Self {
-        let count = count.wrapping_add(1).into();
-        Self { epoch: version.epoch.0.into(), count, sequence: version.sequence.into() }
+        Self { epoch: version.epoch.0.into(), count: count.into(), sequence: version.sequence.into() }
     }
 
     fn get(&self) -> Version {
@@ -432,7 +428,7 @@ impl RootHeader {
     /// Verifies and decodes the body.
     ///
     /// # Errors
-    /// Fails if the body is truncated, has a CRC mismatch, contains an invalid entry or predates version 0.4.
+    /// Fails if the body is truncated, has a CRC mismatch or contains an invalid entry.
     pub fn decode_body(&self, body: &[u8], layout: &Layout) -> Result<Root, BadBlock> {
         let verified = |offset: u32, length: u32, stored| {
             let bytes = body.get(offset as usize..).and_then(|rest| rest.get(..length as usize));
@@ -496,8 +492,7 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
 
 fn extent_counts(bytes: &[u8]) -> Result<ExtentCounts, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
-    let count = |raw: &RawVersion| raw.count.get().checked_sub(1).ok_or(BadBlock::Obsolete);
-    Ok(ExtentCounts { homes: count(&raw.committed)?, packs: count(&raw.base)? })
+    Ok(ExtentCounts { homes: raw.committed.count.get(), packs: raw.base.count.get() })
 }
 
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {

@@ -10,8 +10,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES};
 use super::layout::{AreaArray, Geometry, Layout, LayoutError};
 
-/// The version of the format that this code writes.
-pub const FORMAT_VERSION: u32 = 2;
+/// The only version of the format that this code reads and writes.
+pub const FORMAT_VERSION: u32 = 3;
 /// Maximum label length in bytes.
 pub const LABEL_BYTES: usize = 64;
 
@@ -20,8 +20,6 @@ const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
 /// Incompatible feature: the lanes may contain packs and layer records (SNAPSHOTS L12).
 const FEATURE_LAYERS: u32 = 1 << 0;
-/// Incompatible feature: the lanes may contain XXH3 checksums and logged writes (PROTOCOL S7, S2).
-const FEATURE_WRITE_LOG: u32 = 1 << 1;
 
 /// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -52,8 +50,6 @@ pub struct Superblock {
     /// Incremented on each update.
     pub generation: u64,
     pub device: DeviceId,
-    /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
-    pub cluster: Option<Uuid>,
     pub node: NodeId,
     pub pool: PoolId,
     /// Device layout.
@@ -64,8 +60,6 @@ pub struct Superblock {
     pub non_atomic_writes: bool,
     /// Whether the device may store snapshots and clones. Set by [`crate::device::enable_layers`], and never cleared.
     pub layers: bool,
-    /// False on a device of version 0.4, whose lanes must stay closed until [`crate::device::convert`] has set this.
-    pub write_log: bool,
     /// Human-readable label.
     pub label: Label,
 }
@@ -76,7 +70,10 @@ pub enum BadSuperblock {
     /// The block failed verification.
     #[error(transparent)]
     Block(#[from] BadBlock),
-    /// The format version is unsupported.
+    /// The format version is lower than [`FORMAT_VERSION`].
+    #[error("formatted by Ashlar 0.5 or earlier")]
+    Obsolete,
+    /// The format version is higher.
     #[error("unsupported format version {found} (this build supports version {FORMAT_VERSION})")]
     Version {
         /// Version stored on the device.
@@ -101,7 +98,6 @@ pub enum BadSuperblock {
 struct Raw {
     version: U32,
     incompatible: U32,
-    cluster: [u8; 16],
     node: [u8; 16],
     pool: [u8; 16],
     device_blocks: U64,
@@ -117,7 +113,7 @@ struct Raw {
     label: [u8; LABEL_BYTES],
 }
 
-const _: () = assert!(HEADER_BYTES + size_of::<Raw>() == 256, "the label ends at byte 256");
+const _: () = assert!(HEADER_BYTES + size_of::<Raw>() == 240, "the label ends at byte 240");
 
 impl Superblock {
     /// Returns the indices of the front and back copies that store this generation (see [`Layout::superblocks`]). The
@@ -138,11 +134,9 @@ impl Superblock {
         let mut label = [0; LABEL_BYTES];
         label[..self.label.0.len()].copy_from_slice(self.label.0.as_bytes());
         let layers = if self.layers { FEATURE_LAYERS } else { 0 };
-        let write_log = if self.write_log { FEATURE_WRITE_LOG } else { 0 };
         let raw = Raw {
             version: FORMAT_VERSION.into(),
-            incompatible: (layers | write_log).into(),
-            cluster: self.cluster.unwrap_or_default().into_bytes(),
+            incompatible: layers.into(),
             node: self.node.0.into_bytes(),
             pool: self.pool.0.into_bytes(),
             device_blocks: device_blocks.into(),
@@ -175,10 +169,12 @@ impl Superblock {
         let (device, header) = block::open_any_device(block, BlockKind::Superblock, address)?;
         let raw: &Raw = block::fields(block, HEADER_BYTES)?;
         // Check the version first: other versions may define the remaining fields differently.
-        if raw.version.get() != FORMAT_VERSION {
-            return Err(BadSuperblock::Version { found: raw.version.get() });
+        match raw.version.get() {
+            ..FORMAT_VERSION => return Err(BadSuperblock::Obsolete),
+            FORMAT_VERSION => {}
+            found => return Err(BadSuperblock::Version { found }),
         }
-        let unknown = raw.incompatible.get() & !(FEATURE_LAYERS | FEATURE_WRITE_LOG);
+        let unknown = raw.incompatible.get() & !FEATURE_LAYERS;
         if unknown != 0 {
             return Err(BadSuperblock::Features { bits: unknown });
         }
@@ -199,18 +195,15 @@ impl Superblock {
         }
         let used = LABEL_BYTES - raw.label.iter().rev().take_while(|byte| **byte == 0).count();
         let label = std::str::from_utf8(&raw.label[..used]).map_err(|_| BadSuperblock::Label)?;
-        let cluster = Uuid::from_bytes(raw.cluster);
         Ok(Self {
             generation: header.generation,
             device,
-            cluster: (!cluster.is_nil()).then_some(cluster),
             node: NodeId(Uuid::from_bytes(raw.node)),
             pool: PoolId(Uuid::from_bytes(raw.pool)),
             layout,
             formatted_at: raw.formatted_at.get(),
             non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,
             layers: raw.incompatible.get() & FEATURE_LAYERS != 0,
-            write_log: raw.incompatible.get() & FEATURE_WRITE_LOG != 0,
             label: Label::new(label).ok_or(BadSuperblock::Label)?,
         })
     }

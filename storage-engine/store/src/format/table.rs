@@ -20,12 +20,11 @@ const ENTRIES_OFFSET: usize = 64;
 const STATE_FREE: u8 = 0;
 const STATE_ALLOCATED: u8 = 1;
 
-const FLAG_OPEN: u8 = 1 << 0;
 const FLAG_NEEDS_COMPARISON: u8 = 1 << 1;
 const FLAG_CHECKSUMS: u8 = 1 << 2;
 const FLAG_MAP: u8 = 1 << 3;
 const FLAG_MAP_ODD: u8 = 1 << 4;
-const FLAGS: u8 = FLAG_OPEN | FLAG_NEEDS_COMPARISON | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
+const FLAGS: u8 = FLAG_NEEDS_COMPARISON | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
 
 /// Table entry for one physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,8 +45,6 @@ pub struct Allocation {
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// Set only by version 0.4, in which a crash could leave the data of an open extent without its record.
-    pub open: bool,
     /// Whether version 0.4 has left the extent unverified after such a crash, so that the replicas may differ.
     pub needs_comparison: bool,
     /// CRC of the checksum page at [`Entry::page_generation`], or `None` if this allocation has no page yet.
@@ -103,8 +100,7 @@ impl From<&Entry> for RawEntry {
             raw.epoch = allocation.last.epoch.0.into();
             raw.sequence = allocation.last.sequence.into();
             raw.state = STATE_ALLOCATED;
-            raw.flags = if allocation.open { FLAG_OPEN } else { 0 }
-                | if allocation.needs_comparison { FLAG_NEEDS_COMPARISON } else { 0 }
+            raw.flags = if allocation.needs_comparison { FLAG_NEEDS_COMPARISON } else { 0 }
                 | if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
             raw.page_crc = allocation.page_crc.unwrap_or(0).into();
             if let Some(map) = allocation.map {
@@ -138,7 +134,6 @@ impl RawEntry {
                     extent: ExtentId { segment, index: ExtentIndex(self.index.get()) },
                     shard: ShardSlot(self.shard.get()),
                     last: Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() },
-                    open: self.flags & FLAG_OPEN != 0,
                     needs_comparison: self.flags & FLAG_NEEDS_COMPARISON != 0,
                     page_crc,
                     map: (self.flags & FLAG_MAP != 0).then_some(MapRef { slot, crc: self.map_crc.get() }),

@@ -174,7 +174,6 @@ impl Fixture {
             extent: id(index),
             shard: SHARD,
             last: version(3),
-            open: false,
             needs_comparison: false,
             page_crc: Some(page.crc),
         };

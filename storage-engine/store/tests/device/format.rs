@@ -16,7 +16,6 @@ pub(crate) const BLOCKS: u64 = 1 << 18;
 pub(crate) fn options(id: u128) -> FormatOptions {
     FormatOptions {
         device: DeviceId(Uuid::from_u128(id)),
-        cluster: None,
         node: NodeId(Uuid::from_u128(1)),
         pool: PoolId(Uuid::from_u128(2)),
         lanes: 4,

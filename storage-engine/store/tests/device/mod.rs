@@ -2,7 +2,6 @@
 
 mod catalog;
 mod check;
-mod conversion;
 mod crashed_lanes;
 mod disk;
 mod fixture;

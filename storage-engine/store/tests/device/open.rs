@@ -3,12 +3,10 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::{self, OpenDevice, OpenError};
-use ashlar_store::format::block::{self, BlockKind, BlockLocation};
-use ashlar_store::format::{BadSuperblock, DeviceId, Slot, Superblock};
+use ashlar_store::format::{BadSuperblock, DeviceId, Superblock};
 use uuid::Uuid;
 
 use crate::device::disk::{TestDisk, blank_disk, run, world};
-use crate::device::fixture::{Fixture, LANE};
 use crate::device::format::{BLOCKS, format, formatted, overwriting};
 
 fn open(disk: &SimDisk) -> Result<OpenDevice, OpenError> {
@@ -125,43 +123,43 @@ fn unsupported_format_is_rejected_despite_valid_older_copies() {
     let (disk, superblock) = formatted();
     let newer = Superblock { generation: superblock.generation + 1, ..superblock.clone() };
     let address = superblock.layout.superblocks()[newer.copies()[0]];
-    put(&disk, &newer, address, |block| block[40] = 1);
-    let obsolete = open(&disk).expect_err("obsolete version").to_string();
-    assert!(obsolete.contains("before 0.4"), "{obsolete}");
-    let options = device::FormatOptions { existing: device::ExistingData::Refuse, ..overwriting(2) };
-    let refusal = format(&disk, &options).expect_err("device is not empty").to_string();
-    assert!(refusal.contains("before 0.4"), "{refusal}");
-    put(&disk, &newer, address, |block| block[40] = 3);
+    put(&disk, &newer, address, |block| block[40] = 4);
     let error = open(&disk).expect_err("unknown version");
-    assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Version { found: 3 })), "{error:?}");
+    assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Version { found: 4 })), "{error:?}");
     put(&disk, &newer, address, |block| block[44] = 4);
     let error = open(&disk).expect_err("feature bit is unsupported");
     assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Features { bits: 4 })), "{error:?}");
 }
 
 #[test]
-fn device_with_a_root_of_version_0_3_is_refused_untouched() {
-    let Fixture { disk, superblock, .. } = Fixture::new();
-    open(&disk).expect("open current device");
-
-    // Version 0.3 left both extent counts of a shard entry zero. The fixture's only entry ends the body.
-    let address = superblock.layout.root(LANE, Slot::Even).first;
-    let mut header = disk.block(address).to_vec();
-    let body_bytes = u32::from_le_bytes(header[72..76].try_into().expect("four bytes")) as usize;
-    let mut body = disk.block(address + 1)[..body_bytes].to_vec();
-    for count in [body_bytes - 28, body_bytes - 12] {
-        body[count..count + 4].fill(0);
+fn device_of_an_earlier_version_is_refused_untouched() {
+    for version in [1, 2] {
+        let (disk, superblock) = formatted();
+        for address in superblock.layout.superblocks() {
+            put(&disk, &superblock, address, |block| block[40] = version);
+        }
+        // The back copies suffice, also once the front copies are corrupt.
+        for address in [0, 1, 2] {
+            let before = disk.device().fingerprint();
+            let error = open(&disk).expect_err("version is obsolete");
+            assert!(matches!(error, OpenError::Obsolete), "{error:?}");
+            assert!(error.to_string().contains("`ashlar backup recover`"), "{error}");
+            let options = device::FormatOptions { existing: device::ExistingData::Refuse, ..overwriting(2) };
+            let refusal = format(&disk, &options).expect_err("device is not empty").to_string();
+            assert!(refusal.contains("device of Ashlar 0.5 or earlier"), "{refusal}");
+            assert_eq!(disk.device().fingerprint(), before);
+            corrupt(&disk, address);
+        }
+        format(&disk, &overwriting(2)).expect("overwrite device");
+        open(&disk).expect("open new device");
     }
-    header[76..80].copy_from_slice(&crc32c::crc32c(&body).to_le_bytes());
-    block::seal(&mut header, BlockKind::Root, BlockLocation { device: superblock.device, address }, 2);
-    disk.poke(address * BLOCK_BYTES as u64, &header);
-    disk.poke((address + 1) * BLOCK_BYTES as u64, &body);
+}
 
-    let before = disk.device().fingerprint();
-    let error = open(&disk).expect_err("root is obsolete");
-    assert!(matches!(error, OpenError::Obsolete), "{error:?}");
-    assert!(error.to_string().contains("copy its volumes to a new cluster"), "{error}");
-    assert_eq!(disk.device().fingerprint(), before);
+#[test]
+fn obsolete_back_copy_of_a_previous_format_is_ignored() {
+    let (disk, superblock) = formatted();
+    put(&disk, &superblock, superblock.layout.superblocks()[3], |block| block[40] = 2);
+    assert!(open(&disk).expect("open device").needs_restoring());
 }
 
 #[test]

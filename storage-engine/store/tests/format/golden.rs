@@ -46,24 +46,14 @@ fn from_text(text: &str) -> Vec<u8> {
 
 /// Checks that `bytes` equal the golden file `name`, and returns the contents of that file.
 pub(crate) fn check(name: &str, bytes: &[u8]) -> Vec<u8> {
+    let path = path(name);
     if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
-        fs::write(path(name), to_text(bytes)).expect("write golden file");
+        fs::write(&path, to_text(bytes)).expect("write golden file");
     }
-    let text = read(name);
+    let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     // Compare as text so that a failure shows the offset.
     assert_eq!(to_text(bytes), text, "encoding of {name} changed");
     from_text(&text)
-}
-
-fn read(name: &str) -> String {
-    let path = path(name);
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
-
-/// One of its shards has the flag of single-replica mode, which is no longer written.
-#[test]
-fn root_of_version_0_4_decodes() {
-    assert_eq!(samples::open_root(&from_text(&read("root-0.4"))), Decoded::Same);
 }
 
 #[test]

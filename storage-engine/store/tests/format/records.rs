@@ -144,12 +144,6 @@ fn golden_data_records_round_trip() {
 }
 
 #[test]
-fn staged_record_of_version_0_4_is_skipped() {
-    let bytes = [14, 0, 20, 0, 70, 0, 0, 0, 3, 0, 1, 0, 9, 9, 0, 0, 0, 0, 0, 0];
-    assert!(matches!(Record::decode(&bytes, &samples::layout()), Ok((Record::Obsolete { .. }, 20))));
-}
-
-#[test]
 fn logged_copy_must_lie_on_the_device() {
     let layout = samples::layout();
     for address in [layout.device_blocks() - 2, u64::MAX] {

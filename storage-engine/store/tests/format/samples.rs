@@ -53,11 +53,6 @@ fn compare<T: PartialEq, E>(opened: Result<T, E>, expected: &T) -> Decoded {
 pub(crate) fn all() -> Vec<Sample> {
     vec![
         Sample { name: "superblock", bytes: superblock_bytes(), open: open_superblock },
-        Sample {
-            name: "superblock-features",
-            bytes: featured_superblock_bytes(),
-            open: open_featured_superblock,
-        },
         Sample { name: "catalog", bytes: catalog_bytes(), open: open_catalog },
         Sample { name: "root", bytes: root_bytes(), open: open_root },
         Sample { name: "slab-header", bytes: slab_header_bytes(), open: open_slab_header },
@@ -71,14 +66,12 @@ fn superblock() -> Superblock {
     Superblock {
         generation: 3,
         device: DEVICE,
-        cluster: Some(Uuid::from_u128(0x21)),
         node: NodeId(Uuid::from_u128(0x22)),
         pool: PoolId(Uuid::from_u128(0x23)),
         layout: layout(),
         formatted_at: 1_800_000_000,
         non_atomic_writes: true,
         layers: false,
-        write_log: false,
         label: Label::new("rack 4, bay 2 – größer").expect("valid label"),
     }
 }
@@ -91,21 +84,6 @@ fn superblock_bytes() -> Vec<u8> {
 
 fn open_superblock(bytes: &[u8]) -> Decoded {
     compare(Superblock::decode(bytes, 1), &superblock())
-}
-
-/// Has every incompatible feature.
-fn featured_superblock() -> Superblock {
-    Superblock { layers: true, write_log: true, ..superblock() }
-}
-
-fn featured_superblock_bytes() -> Vec<u8> {
-    let mut bytes = block();
-    featured_superblock().encode(&mut bytes, 1);
-    bytes
-}
-
-fn open_featured_superblock(bytes: &[u8]) -> Decoded {
-    compare(Superblock::decode(bytes, 1), &featured_superblock())
 }
 
 const CATALOG: &[u8] = b"what replication keeps about its replicas";
@@ -157,7 +135,7 @@ fn root_bytes() -> Vec<u8> {
     [image.first, image.body].concat()
 }
 
-pub(crate) fn open_root(bytes: &[u8]) -> Decoded {
+fn open_root(bytes: &[u8]) -> Decoded {
     let (first, body) = bytes.split_at(4096.min(bytes.len()));
     let layout = layout();
     let opened = RootHeader::decode(first, &layout, DEVICE, LANE, Slot::Odd)
@@ -195,7 +173,6 @@ fn entries() -> Vec<Entry> {
         extent: ExtentId { segment: SEGMENT, index: ExtentIndex(index) },
         shard: ShardSlot(index % 32),
         last: Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0000 + u64::from(index) },
-        open: index.is_multiple_of(2),
         needs_comparison: index.is_multiple_of(3),
         page_crc: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
     };
@@ -264,7 +241,7 @@ pub(crate) fn data_records(log_address: Option<u64>) -> [Record<'static>; 2] {
     ]
 }
 
-/// Returns the records of a journal block that version 0.4 has written.
+/// Returns the records of the sample journal block.
 pub(crate) fn records() -> Vec<Record<'static>> {
     let extent = PhysicalExtent(70);
     let shard = ShardSlot(3);
@@ -283,9 +260,6 @@ pub(crate) fn records() -> Vec<Record<'static>> {
             extent_id: ExtentId { segment: SEGMENT, index: ExtentIndex(8000) },
         },
         Record::Free { subject: subject(Origin::Copy, true) },
-        Record::Obsolete { kind: 5, body: &[70, 0, 0, 0] },
-        Record::Obsolete { kind: 6, body: &[70, 0, 0, 0] },
-        Record::Obsolete { kind: 7, body: &[70, 0, 0, 0] },
         Record::Resolved { extent, block: 1023, checksum: CHECKSUMS[0] },
         Record::Committed { shard, version },
         Record::Shard(shard_entry(3)),

@@ -54,7 +54,7 @@ impl<P: Platform> DeviceAdmin<P> {
     async fn check_pool(&self, path: &Path, requested: &str) -> Result<(), EngineError> {
         let superblock = match self.devices.device_at(path).and_then(|id| self.devices.get(id)) {
             Some(attached) => Some(attached.superblock),
-            None => self.platform.peek_superblock(path).await,
+            None => self.platform.peek_superblock(path).await.ok(),
         };
         let Some(superblock) = superblock else { return Ok(()) };
         let state = self.metadata.state()?;
@@ -114,9 +114,6 @@ impl<P: Platform> DeviceAdmin<P> {
         self.attacher.attach_devices(vec![device]).await?;
         if self.devices.is_attached(id) {
             return Ok(id);
-        }
-        if self.attacher.upgrade().holds_devices() {
-            return Err(DeviceError::Held(id).into());
         }
         self.metadata.update(move |state| state.added_devices.remove(&path)).await?;
         let fault = self.devices.fault(id);

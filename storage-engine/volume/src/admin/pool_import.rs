@@ -10,14 +10,13 @@ use ashlar_store::SegmentId;
 use ashlar_store::device::{open, restore};
 use ashlar_store::format::Superblock;
 
-use crate::backup::{DeviceBackup, read_all};
+use crate::backup::{DeviceBackup, read_device};
 use crate::data_core::CorePlatform as _;
 use crate::devices::{BUSY_TIMEOUT, Devices, Pools, lock};
 use crate::error::{DeviceError, EngineError};
 use crate::hotplug::Attacher;
 use crate::placement::Placement;
 use crate::platform::Platform;
-use crate::settings::EngineSettings;
 use crate::state::{DeviceState, MetadataStore, Presence, ReplicaState, State};
 
 /// The records of a pool, to be merged into the node state.
@@ -90,9 +89,12 @@ impl<P: Platform> PoolImports<P> {
         Self { node, platform, metadata, pools, devices, placement, attacher }
     }
 
-    /// Reads a device without changing it. Returns `None` if it is in use or unreadable, or has no owner.
-    pub async fn read_backup(&self, path: &Path) -> Option<DeviceBackup> {
-        read_all(&self.platform, &EngineSettings::default(), &[&path.to_owned()]).await.pop()
+    /// Reads a device without changing it.
+    ///
+    /// # Errors
+    /// Fails if the device is in use, cannot be opened, or has no owner.
+    pub async fn read_backup(&self, path: &Path) -> Result<DeviceBackup, DeviceError> {
+        read_device(&self.platform, path, self.platform.now() + BUSY_TIMEOUT).await
     }
 
     /// Makes this node the owner of a device, after which no other node attaches it.

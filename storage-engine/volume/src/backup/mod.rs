@@ -16,5 +16,5 @@ mod restore;
 mod writer;
 
 pub use restore::DeviceBackup;
-pub(crate) use restore::{load_state, read_all};
+pub(crate) use restore::{load_state, read_device};
 pub use writer::{BackupCoverage, Backups};

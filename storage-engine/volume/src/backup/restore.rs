@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use ashlar_io::{CoreId, DeviceId, NodeId, PoolId};
+use ashlar_io::{CoreId, DeviceId, Instant, NodeId, PoolId};
 use ashlar_store::device::{open, read_catalog};
 
 use crate::data_core::CorePlatform as _;
 use crate::devices::{BUSY_TIMEOUT, lock};
-use crate::error::{EngineError, RecoverError};
+use crate::error::{DeviceError, EngineError, RecoverError};
 use crate::platform::Platform;
 use crate::settings::{EngineSettings, MissingDevices};
 use crate::state;
@@ -80,7 +80,7 @@ pub(crate) async fn load_state<P: Platform>(
 }
 
 /// Reads the backups on the configured devices and on `added`. Discovery later reports unreadable devices.
-pub(crate) async fn read_all<P: Platform>(
+async fn read_all<P: Platform>(
     platform: &P,
     settings: &EngineSettings,
     added: &[&PathBuf],
@@ -89,30 +89,40 @@ pub(crate) async fn read_all<P: Platform>(
     let mut found = Vec::new();
     let deadline = platform.now() + BUSY_TIMEOUT;
     for path in configured.chain(added.iter().copied()).collect::<BTreeSet<_>>() {
-        let Ok(device) = lock(platform, path, deadline).await else { continue };
-        let path = path.clone();
-        let read = platform.run_on(CoreId::FIRST, move |core| async move {
-            let disk = core.platform.open_disk(&device).ok()?;
-            let superblock = open(core.world(), &disk).await.ok()?.superblock;
-            let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
-            let (outdated_by, backup) = split_mark(catalog.as_ref().map_or(&[], |catalog| &catalog.bytes));
-            let state = decode(backup).map(|state| State { is_restored: true, ..state });
-            Some(DeviceBackup {
-                path,
-                device: superblock.device,
-                node: superblock.node,
-                pool: superblock.pool,
-                state,
-                outdated_by,
-            })
-        });
-        if let Ok(Some(backup)) = read.await
-            && !backup.node.0.is_nil()
-        {
+        if let Ok(backup) = read_device(platform, path, deadline).await {
             found.push(backup);
         }
     }
     found
+}
+
+/// Reads the owner and the backup of a device without changing it. Waits until `deadline` while the device is locked.
+pub(crate) async fn read_device<P: Platform>(
+    platform: &P,
+    path: &Path,
+    deadline: Instant,
+) -> Result<DeviceBackup, DeviceError> {
+    let device = lock(platform, path, deadline).await?;
+    let path = path.to_owned();
+    let read = platform.run_on(CoreId::FIRST, move |core| async move {
+        let disk = core.platform.open_disk(&device)?;
+        let superblock = open(core.world(), &disk).await?.superblock;
+        if superblock.node.0.is_nil() {
+            return Err(DeviceError::Unowned(superblock.device));
+        }
+        let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
+        let (outdated_by, backup) = split_mark(catalog.as_ref().map_or(&[], |catalog| &catalog.bytes));
+        let state = decode(backup).map(|state| State { is_restored: true, ..state });
+        Ok(DeviceBackup {
+            path,
+            device: superblock.device,
+            node: superblock.node,
+            pool: superblock.pool,
+            state,
+            outdated_by,
+        })
+    });
+    read.await?
 }
 
 /// Returns the newest backup if it is newer than `current`. That happens if the state directory was rolled back or its
@@ -155,8 +165,12 @@ async fn recover<P: Platform>(
 ) -> Result<Option<State>, RecoverError> {
     let named = Vec::from_iter(&settings.restore.devices);
     let mut found = read_all(platform, settings, &named).await;
-    if let Some(path) = named.into_iter().find(|path| found.iter().all(|backup| backup.path != **path)) {
-        return Err(RecoverError::Unusable(path.clone()));
+    for path in named {
+        if found.iter().all(|backup| backup.path != *path) {
+            // Once more, to report why it fails.
+            let backup = read_device(platform, path, platform.now()).await;
+            found.push(backup.map_err(|error| RecoverError::Unusable(path.clone(), error))?);
+        }
     }
     let Some(node) = found.first().map(|backup| backup.node) else { return Ok(None) };
     if let Some(other) = found.iter().find(|backup| backup.node != node) {

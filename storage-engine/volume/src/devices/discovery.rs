@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, PoolId, World};
 use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
-use ashlar_store::format::Superblock;
+use ashlar_store::format::{BadSuperblock, Superblock};
 
 use super::pools::{ClaimRules, Pools};
 use super::registry::{Device, Devices};
@@ -48,6 +48,15 @@ fn log_skipped(state: &State, path: &Path, error: &DeviceError) {
         ),
         (DeviceError::Removed(_), _) => tracing::info!(path = %path.display(), %error, "skipping device"),
         _ => tracing::error!(path = %path.display(), %error, "skipping device"),
+    }
+}
+
+/// Logs `error` unless `logged` has it as the latest error of `path`.
+fn log_skipped_once(logged: &mut BTreeMap<PathBuf, String>, state: &State, path: &Path, error: &DeviceError) {
+    let message = error.to_string();
+    if logged.get(path) != Some(&message) {
+        log_skipped(state, path, error);
+        logged.insert(path.to_owned(), message);
     }
 }
 
@@ -141,10 +150,14 @@ impl<P: Platform> Discovery<P> {
         drop(reserved);
         let mut candidates = Vec::new();
         for path in paths.keys() {
-            if let Some(superblock) = self.platform.peek_superblock(path).await
-                && (superblock.node.0.is_nil() || superblock.node == rules.state.node)
-            {
-                candidates.push((path.clone(), superblock.device));
+            match self.platform.peek_superblock(path).await {
+                Ok(superblock) if superblock.node.0.is_nil() || superblock.node == rules.state.node => {
+                    candidates.push((path.clone(), superblock.device));
+                }
+                Err(BadSuperblock::Obsolete) => {
+                    log_skipped_once(logged, &rules.state, path, &OpenError::Obsolete.into());
+                }
+                _ => {}
             }
         }
         if scope == ScanScope::AllBlockDevices {
@@ -164,11 +177,7 @@ impl<P: Platform> Discovery<P> {
                     logged.remove(&path);
                     found.push(device);
                 }
-                Err(error) if logged.get(&path) == Some(&error.to_string()) => {}
-                Err(error) => {
-                    log_skipped(&rules.state, &path, &error);
-                    logged.insert(path, error.to_string());
-                }
+                Err(error) => log_skipped_once(logged, &rules.state, &path, &error),
             }
         }
         Ok(without_duplicates(found))
@@ -185,7 +194,7 @@ impl<P: Platform> Discovery<P> {
         let paths = if missing.is_empty() { Vec::new() } else { self.platform.block_devices() };
         let mut found = Vec::new();
         for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
-            if let Some(superblock) = self.platform.peek_superblock(&path).await
+            if let Ok(superblock) = self.platform.peek_superblock(&path).await
                 && superblock.node == state.node
                 && missing.contains(&superblock.device)
             {

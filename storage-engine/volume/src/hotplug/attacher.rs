@@ -8,7 +8,6 @@ use ashlar_io::DeviceId;
 use ashlar_store::format::Root;
 
 use super::recovery::Recovery;
-use super::upgrade::Upgrade;
 use crate::devices::{ClaimRules, Device, Devices, Pools};
 use crate::error::EngineError;
 use crate::ids::{LaneId, LaneIndex};
@@ -31,7 +30,6 @@ pub(crate) struct Attacher<P: Platform> {
     placement: Rc<Placement>,
     lanes: Rc<Lanes<P>>,
     recovery: Recovery<P>,
-    upgrade: Upgrade<P>,
 }
 
 impl<P: Platform> Attacher<P> {
@@ -44,24 +42,7 @@ impl<P: Platform> Attacher<P> {
         lanes: Rc<Lanes<P>>,
         recovery: Recovery<P>,
     ) -> Self {
-        let upgrade = Upgrade::new(platform.clone());
-        Self { platform, metadata, pools, devices, placement, lanes, recovery, upgrade }
-    }
-
-    pub(crate) fn upgrade(&self) -> &Upgrade<P> {
-        &self.upgrade
-    }
-
-    /// Implements [`crate::Engine::finalize_upgrade`].
-    pub(crate) async fn finalize_upgrade(&self) -> Result<(), EngineError> {
-        let held = self.upgrade.finalize();
-        if held.is_empty() {
-            return Ok(());
-        }
-        let attached = self.attach_now(held).await;
-        // After a failure, the next poll finds the devices again.
-        self.upgrade.release();
-        attached
+        Self { platform, metadata, pools, devices, placement, lanes, recovery }
     }
 
     pub(crate) async fn detach_device(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
@@ -76,16 +57,8 @@ impl<P: Platform> Attacher<P> {
         self.lanes.update_budgets(&mut map).await
     }
 
-    /// Opens the lanes of `devices`, and persists which devices are present and missing, unless [`Upgrade`] holds them.
-    pub(crate) async fn attach_devices(&self, devices: Vec<Device<P>>) -> Result<(), EngineError> {
-        if self.upgrade.must_hold(&devices) {
-            self.upgrade.hold(devices).await;
-            return Ok(());
-        }
-        self.attach_now(devices).await
-    }
-
-    async fn attach_now(&self, mut devices: Vec<Device<P>>) -> Result<(), EngineError> {
+    /// Opens the lanes of `devices`, and persists which devices are present and missing.
+    pub(crate) async fn attach_devices(&self, mut devices: Vec<Device<P>>) -> Result<(), EngineError> {
         // Only hotplug can release a lock holder that is blocked on a hung device, so a poll must not wait for the
         // lock.
         let mut map = match self.placement.try_lock() {
@@ -124,18 +97,6 @@ impl<P: Platform> Attacher<P> {
         Ok(())
     }
 
-    /// Converts the devices of version 0.4, and leaves out those that are refused.
-    async fn convert_devices(&self, devices: Vec<Device<P>>) -> Vec<Device<P>> {
-        let mut usable = Vec::new();
-        for mut device in devices {
-            match self.upgrade.convert(&mut device).await {
-                Ok(()) => usable.push(device),
-                Err(error) => self.record_fault(&device, &error.to_string()),
-            }
-        }
-        usable
-    }
-
     /// A later poll tries to attach the device again, because the cause may be transient.
     fn record_fault(&self, device: &Device<P>, reason: &str) {
         tracing::error!(device = %device.id(), path = %device.path.display(), reason, "failed to open device");
@@ -148,10 +109,9 @@ impl<P: Platform> Attacher<P> {
     /// Recovers all lanes of `devices` in parallel, and attaches the devices that are usable.
     async fn recover_devices(
         &self,
-        devices: Vec<Device<P>>,
+        mut devices: Vec<Device<P>>,
         map: &mut PlacementMap,
     ) -> Result<(), EngineError> {
-        let mut devices = self.convert_devices(devices).await;
         // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
         devices.sort_by_key(Device::pool);
         let opened = self.lanes.open(&devices).await;

@@ -8,14 +8,11 @@
 //! | `poller` | the task that checks the attached devices and looks for others |
 //! | `attacher` | attaching and detaching a device |
 //! | `recovery` | reconciling the contents of a newly opened device with the node state |
-//! | `upgrade` | holding and converting the devices of version 0.4 |
 
 mod attacher;
 mod poller;
 mod recovery;
-mod upgrade;
 
 pub(crate) use attacher::Attacher;
 pub(crate) use poller::DevicePoller;
 pub(crate) use recovery::Recovery;
-pub use upgrade::Upgrade;

@@ -186,7 +186,7 @@ impl<P: Platform> DevicePoller<P> {
     async fn attach_found(&mut self, scope: ScanScope) -> Result<(), EngineError> {
         let now = self.platform.now();
         let skip = self.backoff.iter().filter(|(_, backoff)| now.since(backoff.since) < backoff.delay);
-        let skip = skip.map(|(id, _)| *id).chain(self.attacher.upgrade().held_ids()).collect();
+        let skip = skip.map(|(id, _)| *id).collect();
         let found = self.discovery.rescan(scope, &skip, &mut self.logged).await?;
         let ids = Vec::from_iter(found.iter().map(Device::id));
         self.attacher.attach_devices(found).await?;

@@ -38,7 +38,6 @@ mod snapshots;
 mod steps;
 mod two_networks;
 mod unwritten;
-mod upgrade;
 
 use std::time::Duration;
 
@@ -177,8 +176,6 @@ scripts! {
     cores::forwarded_write_outlives_connection: ONE_LANE,
     cores::forwarded_write_outlives_primary: ONE_LANE,
     // Enough lanes to hold the shards of all segments, should they be created.
-    upgrade::drives_are_converted_after_finalization: DURABLE_PAIR,
-    upgrade::late_drive_is_converted: DURABLE_PAIR,
     unwritten::cost_is_independent_of_size: Setup { cores: Some(2), lanes: Some(8), ..SPARSE },
     unwritten::first_write_without_quorum: SPARSE,
     unwritten::first_write_with_unreachable_replica: SPARSE,

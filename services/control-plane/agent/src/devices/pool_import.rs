@@ -71,9 +71,8 @@ impl<E: Environment> PoolImporter<E> {
                 ids.push(id);
                 continue;
             }
-            let Some(found) = self.node.engine().pool_imports().read_backup(path).await else {
-                return Err(ImportError::Unreadable(path.clone()).into());
-            };
+            let found = self.node.engine().pool_imports().read_backup(path).await;
+            let found = found.map_err(|error| ImportError::Unreadable(path.clone(), error.to_string()))?;
             if ids.contains(&found.device) || self.node.engine().devices().is_attached(found.device) {
                 return Err(ImportError::Stale(found.path).into());
             }

@@ -179,8 +179,7 @@ impl<E: Environment> Registration<E> {
         if !is_current {
             commands.push(Command::RegisterNode { node, name, instance, member, addresses, topology });
         }
-        // Devices that wait for their conversion are not missing.
-        if state.feature_level.allows_io() && !self.node.engine().upgrade().holds_devices() {
+        if state.feature_level.allows_io() {
             commands.extend(self.plan_storage(state)?);
         }
         Ok(commands)

@@ -73,7 +73,7 @@ impl<E: Environment> LocalNode<E> {
     pub(crate) async fn check_upgraded(&self) -> Result<(), AgentError> {
         let is_old_cluster =
             self.env.read_local().await.is_ok_and(|versioned| !versioned.state.feature_level.allows_io());
-        if is_old_cluster || self.engine.upgrade().holds_devices() {
+        if is_old_cluster {
             return Err(AgentError::UpgradePending);
         }
         Ok(())

@@ -115,12 +115,6 @@ impl<E: Environment> Reporter<E> {
     }
 
     async fn collect(&self) -> Result<(), AgentError> {
-        let upgrade = self.node.engine().upgrade();
-        // Devices that wait for their conversion are not missing.
-        if upgrade.holds_devices() {
-            self.update(|report| report.summary.upgrade_blockers = upgrade.blockers());
-            return Ok(());
-        }
         let devices = self.node.engine().reporter().device_statuses().await?;
         let black_holes = self.node.env().black_holes();
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();

@@ -94,7 +94,6 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
     }
     let options = FormatOptions {
         device: DeviceId(Uuid::new_v4()),
-        cluster: None,
         // Assigned by the first node that uses the device.
         node: NodeId(Uuid::nil()),
         pool: PoolId(Uuid::nil()),

@@ -10,9 +10,7 @@ use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_host_tools::DataCores;
 use ashlar_reactor::world::{AnyDevice, FileDevice, ReactorWorld};
-use ashlar_store::device::{
-    ConversionError, Defect, DefectRange, OpenError, Salvage, check_conversion, open, read_catalog,
-};
+use ashlar_store::device::{Defect, DefectRange, OpenError, Salvage, open, read_catalog};
 use clap::Args;
 use serde::Serialize;
 
@@ -145,22 +143,6 @@ fn describe_open_error(action: &str, error: &OpenError) -> Failure {
     Failure::new(Exit::Failed, action, reason).hint(remedy)
 }
 
-/// Explains what it means for a salvage that a device of version 0.4 may need that version's crash recovery.
-fn describe_conversion_error(error: &ConversionError) -> String {
-    let cause = match error {
-        ConversionError::Unclean { lane, evidence } => {
-            format!("version 0.4 did not close the device cleanly (lane {lane} {evidence})")
-        }
-        ConversionError::Disk(error) => {
-            format!("failed to check that version 0.4 closed the device cleanly: {error}")
-        }
-    };
-    format!(
-        "{cause}; intact blocks that were written just before a crash may be listed as uncertain; \
-         `ashlar device salvage` of version 0.4 is more exact"
-    )
-}
-
 fn unlock(args: &SalvageArgs, wrapped: &Wrapped, block_size: u32) -> Outcome<BlockCipher> {
     let action = format!("decrypting volume {} with {}", args.volume, args.keyring.display());
     let hint = format!("pass --keyring with a file that has master key {}", wrapped.master_key);
@@ -187,9 +169,6 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
         let catalog_bytes = catalog.map(|catalog| catalog.bytes).unwrap_or_default();
         if let Err(cause) = backups.add(&superblock, &catalog_bytes) {
             warnings.push(format!("{path}: {cause}"));
-        }
-        if let Err(error) = check_conversion(&ReactorWorld, &disk, &superblock).await {
-            warnings.push(format!("{path}: {}", describe_conversion_error(&error)));
         }
         for (lane, error) in salvage.add_device(disk, &superblock).await {
             warnings.push(format!("{path}: failed to open lane {lane}: {error}"));

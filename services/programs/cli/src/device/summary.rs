@@ -28,7 +28,7 @@ pub(super) struct DeviceSummary {
 }
 
 impl DeviceSummary {
-    /// Describes a device that a node may have used. Nodes record their cluster in the catalog, not in the superblock.
+    /// Describes a device that a node may have used. Nodes record their cluster in the catalog.
     pub(super) async fn read(disk: &AnyDisk, superblock: &Superblock) -> Self {
         let catalog = read_catalog(&ReactorWorld, disk, superblock).await;
         let cluster = catalog.ok().and_then(|catalog| cluster_of(&catalog.bytes));

@@ -11,7 +11,7 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
 use ashlar_reactor::{CoresHandle, shortage};
 use ashlar_store::device::{ExistingData, OpenError, TornBlocks};
-use ashlar_store::format::{BadSuperblock, Superblock};
+use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
 
 use crate::config::{DeviceSource, Name};
@@ -90,13 +90,17 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
         Ok(_) if is_on_volume(path) => {
             Some(format!("device {} is an attached Ashlar volume", path.display()))
         }
-        Ok(file) if is_obsolete(&file) => Some(format!("device {}: {}", path.display(), OpenError::Obsolete)),
-        Ok(_) if front_superblock(path).is_none() => Some(format!(
-            "device {} is not formatted for Ashlar or is corrupt; if disks were renamed, use /dev/disk/by-id; \
-             otherwise see `ashlar device format` and `ashlar device check`",
-            path.display()
-        )),
-        Ok(_) => None,
+        Ok(_) => match front_superblock(path) {
+            Ok(_) => None,
+            Err(BadSuperblock::Obsolete) => {
+                Some(format!("device {}: {}", path.display(), OpenError::Obsolete))
+            }
+            Err(_) => Some(format!(
+                "device {} is not formatted for Ashlar or is corrupt; if disks were renamed, use /dev/disk/by-id; \
+                 otherwise see `ashlar device format` and `ashlar device check`",
+                path.display()
+            )),
+        },
     };
     let mut problems: Vec<String> = paths.clone().filter_map(problem).collect();
     let mut seen: BTreeMap<(u64, u64), &PathBuf> = BTreeMap::new();
@@ -112,21 +116,19 @@ pub fn check_devices(sources: &BTreeMap<Name, Vec<DeviceSource>>) -> Vec<String>
     problems
 }
 
-fn is_obsolete(mut file: &fs::File) -> bool {
-    let mut block = [0; BLOCK_BYTES];
-    file.read_exact(&mut block).is_ok()
-        && Superblock::decode(&block, 0) == Err(BadSuperblock::Version { found: 1 })
-}
-
 /// Reads the first valid superblock copy at the start of a device, without locking it.
-pub(super) fn front_superblock(path: &Path) -> Option<Superblock> {
+pub(super) fn front_superblock(path: &Path) -> Result<Superblock, BadSuperblock> {
     if is_on_volume(path) {
-        return None;
+        return Err(BadBlock::Unreadable.into());
     }
     let mut bytes = vec![0; 2 * BLOCK_BYTES];
     fs::File::open(path)
         .and_then(|mut file| file.read_exact(&mut bytes))
         .inspect_err(shortage::record)
-        .ok()?;
-    (0..2).find_map(|copy| Superblock::decode(&bytes[copy * BLOCK_BYTES..][..BLOCK_BYTES], copy as u64).ok())
+        .map_err(|_| BadBlock::Unreadable)?;
+    let (first, second) = bytes.split_at(BLOCK_BYTES);
+    match Superblock::decode(first, 0) {
+        Err(BadSuperblock::Obsolete) => Err(BadSuperblock::Obsolete),
+        decoded => decoded.or_else(|_| Superblock::decode(second, 1)),
+    }
 }

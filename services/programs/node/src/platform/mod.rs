@@ -20,7 +20,7 @@ use ashlar_data_path::reactor_core::{self, ReactorCore, current_core};
 use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
-use ashlar_store::format::Superblock;
+use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
 use ashlar_volume::data_core::{DataCore, NetworkThrottle};
 use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
@@ -137,14 +137,15 @@ impl Platform for NodePlatform {
         entries.flatten().map(|entry| Path::new("/dev").join(entry.file_name())).collect()
     }
 
-    async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {
-        self.probes.run(path, PEEK_TIMEOUT, devices::front_superblock).await.ok()?
+    async fn peek_superblock(&self, path: &Path) -> Result<Superblock, BadSuperblock> {
+        let peeked = self.probes.run(path, PEEK_TIMEOUT, devices::front_superblock).await;
+        peeked.map_err(|_| BadBlock::Unreadable)?
     }
 
     async fn lock_device(&self, path: &Path) -> io::Result<AnyDevice> {
         let lock = |path: &Path| {
             // A device that hangs must do so here, because the reads that follow have no timeout.
-            devices::front_superblock(path);
+            let _ = devices::front_superblock(path);
             devices::lock(path)
         };
         match self.memory_devices.get(path) {

@@ -105,7 +105,7 @@ fn remove(member: &Member, device: &Device) -> Result<(), Status> {
     api(&member.dir, async |channel| DeviceServiceClient::new(channel).remove_device(request).await.map(drop))
 }
 
-fn add(member: &Member, path: &Path, pool: &str) -> Result<Device, Status> {
+pub(crate) fn add(member: &Member, path: &Path, pool: &str) -> Result<Device, Status> {
     let request =
         AddDeviceRequest { path: path.display().to_string(), pool: pool.to_owned(), ..Default::default() };
     api(&member.dir, async |channel| {

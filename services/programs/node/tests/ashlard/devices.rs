@@ -9,9 +9,10 @@ use ashlar_nvme::ids::{HostId, Lba};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy, Unavailable};
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
-use ashlar_proto::v1::{Device, EventType, RemoveDeviceRequest};
+use ashlar_proto::v1::{Device, EventType, ImportDevicesRequest, RemoveDeviceRequest};
 use ashlar_reactor::IoBuf;
 use ashlar_tests::command::{TIMEOUT, wait_until};
+use ashlar_tests::obsolete_device::make_obsolete;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -142,6 +143,38 @@ fn volume_becomes_available_when_its_device_appears() {
     node.wait_for(Healthy);
     node.check(1);
     node.stop();
+}
+
+#[test]
+fn device_of_an_earlier_version_is_refused_untouched() {
+    const REFUSAL: &str = "formatted by Ashlar 0.5 or earlier";
+    let mut node = SingleNode::with_files(1);
+    node.stop();
+    node.unplug(0);
+    let path = node.aside(0);
+    make_obsolete(&path);
+    let modified = || fs::metadata(&path).and_then(|file| file.modified()).expect("read modification time");
+    let before = modified();
+    node.restart(Unavailable);
+
+    node.plug_in(0);
+    while !node.daemon().log_line("skipping device").to_string().contains(REFUSAL) {}
+    node.stop();
+    node.restart(Unavailable);
+    let line = node.daemon().log_line_ever("skipping device").to_string();
+    assert!(line.contains(REFUSAL) && line.contains("device-0"), "{line}");
+    node.unplug(0);
+
+    let added = cluster_devices::add(&node.member, &path, "other").expect_err("add device");
+    let request = ImportDevicesRequest { paths: vec![path.display().to_string()], ..Default::default() };
+    let imported = api(&node.member.dir, async |channel| {
+        DeviceServiceClient::new(channel).import_devices(request).await
+    });
+    for status in [added, imported.expect_err("import device")] {
+        assert!(status.message().contains(REFUSAL) && status.message().contains("device-0"), "{status}");
+    }
+    node.stop();
+    assert_eq!(modified(), before);
 }
 
 #[test]

@@ -120,7 +120,6 @@ pub(crate) fn sized_device(directory: &Path, name: &str, bytes: u64) -> PathBuf 
     on_core(move || async move {
         let options = FormatOptions {
             device: DeviceId(Uuid::new_v4()),
-            cluster: None,
             node: NodeId(Uuid::nil()),
             pool: PoolId(Uuid::nil()),
             lanes: 4,

@@ -95,7 +95,6 @@ impl<'a> Body<'a, '_> {
             kind::PLACED | kind::UPDATED => self.tagged()?,
             kind::DAMAGED => Record::Damaged { shard: self.exact::<RawShardId>()?.get() },
             kind::REPAIRED => Record::Repaired(self.exact::<RawRepaired>()?.get().ok_or(BadRecord::Tag)?),
-            kind if kind::OBSOLETE.contains(&kind) => Record::Obsolete { kind, body: self.bytes },
             kind => return Err(BadRecord::Kind(kind)),
         })
     }

@@ -163,12 +163,6 @@ pub enum Record<'a> {
     Damaged { shard: ShardId },
     /// Uncertain blocks were rewritten, and the change is durable (PROTOCOL S22).
     Repaired(Repaired),
-    /// A record that only version 0.4 writes. After a clean stop it has no effect that the tables lack.
-    Obsolete {
-        /// The on-disk value of its kind.
-        kind: u8,
-        body: &'a [u8],
-    },
 }
 
 /// Reason a journal record is invalid.
@@ -330,8 +324,6 @@ mod kind {
     pub(super) const UPDATED: u8 = 18;
     pub(super) const DAMAGED: u8 = 19;
     pub(super) const REPAIRED: u8 = 20;
-    /// Open, close, suspect and staged.
-    pub(super) const OBSOLETE: [u8; 4] = [5, 6, 7, 14];
 }
 
 /// Size of a write record in bytes, excluding checksums and a log address.
@@ -378,7 +370,6 @@ impl<'a> Record<'a> {
                 Record::Updated { checksums, .. } => {
                     size_of::<RawBlocks>() + size_of::<RawTag>() + checksums.encoded_bytes()
                 }
-                Record::Obsolete { body, .. } => body.len(),
             }
     }
 
@@ -460,7 +451,6 @@ impl<'a> Record<'a> {
                 };
                 out.copy_from_slice(raw.as_bytes());
             }
-            Record::Obsolete { body, .. } => out.copy_from_slice(body),
         }
     }
 
@@ -483,7 +473,6 @@ impl<'a> Record<'a> {
             Record::Updated { .. } => kind::UPDATED,
             Record::Damaged { .. } => kind::DAMAGED,
             Record::Repaired(_) => kind::REPAIRED,
-            Record::Obsolete { kind, .. } => *kind,
         }
     }
 

@@ -200,7 +200,6 @@ impl Replay {
                     UncommittedKind::Empty,
                 );
             }
-            Record::Obsolete { .. } => {}
             Record::Resolved { extent, block, checksum } => {
                 let resolved =
                     PendingRecord::Resolved { extent: *extent, block: (*block).into(), checksum: *checksum };

@@ -85,7 +85,6 @@ impl ExtentInfo {
                 extent: self.id,
                 shard: self.shard,
                 last: self.last,
-                open: false,
                 needs_comparison: self.needs_comparison,
                 page_crc: self.page_crc,
                 map: self.map,

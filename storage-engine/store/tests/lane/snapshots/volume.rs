@@ -56,14 +56,12 @@ impl Fixture {
             let superblock = Superblock {
                 generation,
                 device: DEVICE,
-                cluster: None,
                 node: NodeId(Uuid::nil()),
                 pool: PoolId(Uuid::nil()),
                 layout: self.layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
                 layers: false,
-                write_log: true,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| self.layout.superblocks()[copy]) {
