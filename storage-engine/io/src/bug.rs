@@ -277,8 +277,6 @@ bugs! {
     NeverMoveShards = "V5",
     /// A write fails although a shard move is about to free space.
     FailWriteBeforeMove = "V5",
-    /// A device that is added after a node's first snapshot does not allow layers.
-    NewDeviceWithoutLayers = "F1",
     /// The shards of a clone are placed without regard to its ancestors.
     PlaceCloneInAnyLane = "F2",
     /// The ancestors of an in-sync clone give up a missing device and are recreated.
@@ -355,8 +353,6 @@ bugs! {
     ReclaimWithoutLock = "L10",
     /// Reclamation gives a corrupt block a new checksum.
     ReclaimCorruptBlock = "L11",
-    /// Layer records are written to a device that older versions can still open.
-    LayersWithoutFeature = "L12",
     /// A clone reads from a deleted snapshot whose blocks have been reused.
     ReadDeletedAncestor = "L13",
     /// The index of a shard is evicted while an update needs it.

@@ -334,9 +334,6 @@ pub enum PeerError {
         layer: Layer,
         extent: ExtentIndex,
     },
-    /// The replica's device does not allow layers (SNAPSHOTS L12). The request had no effect.
-    #[error("snapshots are not enabled on the replica's device")]
-    LayersDisabled,
     /// The replica's lane does not have the shard of an ancestor.
     #[error("the replica lacks the data that it inherits from volume {volume}; rebuild that volume first")]
     MissingAncestor {

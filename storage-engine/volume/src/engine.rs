@@ -15,7 +15,6 @@ use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
 use crate::hotplug::{Attacher, DevicePoller, Recovery};
 use crate::lanes::{Lanes, PositionRecorder};
-use crate::layers::Layers;
 use crate::moves::{MoveTracker, Mover};
 use crate::placement::{Placement, SharedSpace};
 use crate::platform::{CoreStopped, Platform};
@@ -38,7 +37,6 @@ pub struct Engine<P: Platform> {
     placement: Rc<Placement>,
     shared_space: SharedSpace<P>,
     lanes: Rc<Lanes<P>>,
-    layers: Rc<Layers<P>>,
     backups: Rc<Backups<P>>,
     replicas: Replicas<P>,
     scrubber: Rc<Scrubber<P>>,
@@ -78,14 +76,12 @@ impl<P: Platform> Engine<P> {
         let placement = Rc::new(Placement::default());
         let positions = Rc::new(PositionRecorder::load(platform.clone(), metadata.clone()).await);
         let lanes = Rc::new(Lanes::new(platform.clone(), positions.clone(), settings.index_bytes));
-        let layers = Rc::new(Layers::new(platform.clone(), devices.clone(), placement.clone()));
         let backups = Rc::new(Backups::new(platform.clone(), metadata.clone(), devices.clone()));
         let move_tracker = Rc::new(MoveTracker::default());
         let mover = Rc::new(Mover::new(
             platform.clone(),
             metadata.clone(),
             placement.clone(),
-            layers.clone(),
             backups.clone(),
             move_tracker.clone(),
         ));
@@ -95,7 +91,7 @@ impl<P: Platform> Engine<P> {
             devices.clone(),
             move_tracker.clone(),
         ));
-        let recovery = Recovery::new(platform.clone(), metadata.clone(), layers.clone(), mover.clone());
+        let recovery = Recovery::new(platform.clone(), metadata.clone(), mover.clone());
         let attacher = Rc::new(Attacher::new(
             platform.clone(),
             metadata.clone(),
@@ -156,7 +152,6 @@ impl<P: Platform> Engine<P> {
             devices,
             placement,
             lanes,
-            layers,
             backups,
             move_tracker,
             mover,
@@ -252,10 +247,6 @@ impl<P: Platform> Engine<P> {
 
     pub fn lanes(&self) -> &Lanes<P> {
         &self.lanes
-    }
-
-    pub fn layers(&self) -> &Layers<P> {
-        &self.layers
     }
 
     pub fn backups(&self) -> &Backups<P> {

@@ -13,14 +13,13 @@
 //! | | [`PoolImports`] | moving a pool between nodes | `hotplug`, `backup`, `placement`, `devices` |
 //! | | [`Rebuilds`] | giving up on missing devices | `backup`, `placement`, `devices` |
 //! | `hotplug` | `DevicePoller` | noticing failed and new devices | `Attacher`, `status`, and what these use |
-//! | | `Attacher`, `Recovery` | attaching and detaching | `moves`, `layers`, `lanes`, `placement`, `devices` |
+//! | | `Attacher`, `Recovery` | attaching and detaching | `moves`, `lanes`, `placement`, `devices` |
 //! | [`status`] | [`status::StatusReporter`] | volume and device status | `moves`, `devices` |
-//! | `moves` | [`Mover`], [`MoveTracker`] | moving shards between lanes | `backup`, `layers`, `placement` |
+//! | `moves` | [`Mover`], [`MoveTracker`] | moving shards between lanes | `backup`, `placement` |
 //! | `replicas` | [`Replicas`] | opening and freeing local replicas | `lanes`, `placement` |
 //! | `scrubber` | [`Scrubber`] | scheduling and resuming scrubs | |
 //! | `exports` | [`Gates`], [`Transfers`] | limits, keys and data of exported volumes | |
 //! | `backup` | [`Backups`] | backups of the node state on the devices | `devices` |
-//! | `layers` | [`Layers`] | enabling snapshots in the on-disk format | `lanes`, `placement`, `devices` |
 //! | `lanes` | [`Lanes`], `PositionRecorder` | running lanes on the data cores | `placement`, `devices` |
 //! | `placement` | [`SharedSpace`], [`Placement`] | the lane and the quota of each shard | |
 //! | `devices` | [`Prober`], `Discovery`, [`Devices`], [`Pools`] | finding and recording devices | |
@@ -46,7 +45,6 @@ mod exports;
 mod hotplug;
 mod ids;
 mod lanes;
-mod layers;
 mod moves;
 mod placement;
 mod platform;
@@ -67,7 +65,6 @@ pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use exports::{DataRange, Gates, Transfer, Transfers};
 pub use lanes::{JournalPositions, Lanes};
-pub use layers::Layers;
 pub use moves::{MovePolicy, MoveProgress, MoveReason, MoveTracker, Mover};
 pub use placement::{Clones, Placement, SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
 pub use platform::{CoreStopped, DeviceOf, Platform};

@@ -53,7 +53,6 @@ pub(crate) fn superblock() -> Superblock {
         layout: Layout::check(geometry).expect("geometry is valid"),
         formatted_at: 0,
         non_atomic_writes: false,
-        layers: false,
         label: Label::default(),
     }
 }

@@ -82,7 +82,6 @@ impl Drive {
                 layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
-                layers: false,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| layout.superblocks()[copy]) {

@@ -199,7 +199,6 @@ fn peer_error(error: LaneError) -> PeerError {
         LaneError::InheritedMismatch { extent, layer, .. } => {
             PeerError::InheritedMismatch { volume: extent.segment.volume, layer, extent: extent.index }
         }
-        LaneError::LayersDisabled { .. } => PeerError::LayersDisabled,
         LaneError::Stopped(cause) => PeerError::Stopped { cause },
         other => PeerError::Stopped { cause: other.to_string() },
     }

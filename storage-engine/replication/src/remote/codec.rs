@@ -127,7 +127,6 @@ impl_codec!(enum PeerError {
     7 => Detached,
     8 => Fenced { epoch },
     9 => InheritedMismatch { volume, layer, extent },
-    10 => LayersDisabled,
     11 => MissingAncestor { volume },
 });
 

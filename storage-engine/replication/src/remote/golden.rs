@@ -181,7 +181,6 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
             "inherited-mismatch",
             failed(PeerError::InheritedMismatch { volume, layer, extent: ExtentIndex(7) }),
         ),
-        ("layers-disabled", failed(PeerError::LayersDisabled)),
         ("missing-ancestor", failed(PeerError::MissingAncestor { volume })),
         ("inventory", Response::Inventory { inventory: Box::new(inventory) }),
         ("reclaim-paused", Response::Reclaimed { step: ReclaimStep::Paused { blocks: 9 } }),

@@ -6,9 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{
-    BLOCK_BYTES, Buffer, CoreId, Instance, NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId, World,
-};
+use ashlar_io::{BLOCK_BYTES, Buffer, CoreId, Instance, NodeId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{
     Identity, NodePeer, RemotePeer, ReplicaServer, ServerNode, Session, ShardLocation, TakeoverLedger,
     TakeoverRecord,
@@ -20,7 +18,6 @@ use ashlar_replication::{
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::network::{Network, SimDial};
 use ashlar_sim::{ProcessSettings, SimWorld};
-use ashlar_store::format::Superblock;
 use ashlar_store::lane::{self, BufferSource, Head, Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
@@ -162,7 +159,6 @@ impl Node {
     pub(crate) async fn open_all(&self, devices: &[usize]) -> Outcome {
         for &device in devices {
             self.open_device(device).await?;
-            self.allow_layers(device)?;
         }
         for volume in self.cluster.volumes() {
             self.open_volume(volume).await?;
@@ -192,21 +188,6 @@ impl Node {
         let lane = Lane::open(self.world.clone(), disk, location, slabs, LaneConfig::default()).await?;
         self.lanes.borrow_mut()[index] = Some(lane);
         Ok(())
-    }
-
-    pub(crate) fn allow_layers(&self, device: usize) -> Outcome {
-        let superblock = Superblock {
-            generation: 1,
-            device: device_id(device),
-            node: NodeId(Uuid::nil()),
-            pool: PoolId(Uuid::nil()),
-            layout: self.cluster.devices[device].1,
-            formatted_at: 0,
-            non_atomic_writes: false,
-            layers: true,
-            label: Default::default(),
-        };
-        Ok(self.lane(device).ok_or("device is not open")?.allow_layers(&superblock)?)
     }
 
     /// Returns the lane of a device that is open and has not failed.

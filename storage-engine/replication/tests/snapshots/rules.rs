@@ -103,7 +103,6 @@ fn clone_discards_extent_that_its_damaged_source_cannot_list() {
                 device.corrupt(block);
             }
             node.open_device(index).await?;
-            node.allow_layers(index)?;
         }
         let clone = node.add_clone(0, ashlar_store::Layer::BASE);
         node.open_volume(clone).await?;

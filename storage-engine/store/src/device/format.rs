@@ -121,7 +121,6 @@ pub async fn format<W: World>(
         layout,
         formatted_at: options.formatted_at,
         non_atomic_writes: may_tear || options.torn == TornBlocks::Assume,
-        layers: false,
         label: options.label.clone(),
     };
     for area in layout.fixed_areas() {

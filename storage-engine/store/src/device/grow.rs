@@ -84,16 +84,3 @@ pub async fn restore<W: World>(
     }
     Ok(superblock)
 }
-
-/// Sets the incompatible feature for snapshots and clones in all superblock copies (SNAPSHOTS L12). Versions without
-/// that feature reject the device from then on. The lanes may be open, and `superblock` must be the current one.
-///
-/// # Errors
-/// Fails on an I/O error. The feature may then be set in some copies.
-pub async fn enable_layers<W: World>(
-    world: &W,
-    disk: &W::Disk,
-    superblock: &Superblock,
-) -> Result<Superblock, DiskError> {
-    restore(world, disk, &Superblock { layers: true, ..superblock.clone() }).await
-}

@@ -18,8 +18,8 @@ pub const LABEL_BYTES: usize = 64;
 /// Superblock flag: the device may tear blocks (PROTOCOL S2).
 const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
-/// Incompatible feature: the lanes may contain packs and layer records (SNAPSHOTS L12).
-const FEATURE_LAYERS: u32 = 1 << 0;
+/// The incompatible features that this code understands. None is defined.
+const KNOWN_FEATURES: u32 = 0;
 
 /// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -58,8 +58,6 @@ pub struct Superblock {
     pub formatted_at: u64,
     /// Whether the device may tear blocks, so that every overwrite must be logged (PROTOCOL S2).
     pub non_atomic_writes: bool,
-    /// Whether the device may store snapshots and clones. Set by [`crate::device::enable_layers`], and never cleared.
-    pub layers: bool,
     /// Human-readable label.
     pub label: Label,
 }
@@ -133,10 +131,9 @@ impl Superblock {
         let areas = |areas: AreaArray| [areas.first.into(), areas.blocks.into()];
         let mut label = [0; LABEL_BYTES];
         label[..self.label.0.len()].copy_from_slice(self.label.0.as_bytes());
-        let layers = if self.layers { FEATURE_LAYERS } else { 0 };
         let raw = Raw {
             version: FORMAT_VERSION.into(),
-            incompatible: layers.into(),
+            incompatible: U32::ZERO,
             node: self.node.0.into_bytes(),
             pool: self.pool.0.into_bytes(),
             device_blocks: device_blocks.into(),
@@ -174,7 +171,7 @@ impl Superblock {
             FORMAT_VERSION => {}
             found => return Err(BadSuperblock::Version { found }),
         }
-        let unknown = raw.incompatible.get() & !FEATURE_LAYERS;
+        let unknown = raw.incompatible.get() & !KNOWN_FEATURES;
         if unknown != 0 {
             return Err(BadSuperblock::Features { bits: unknown });
         }
@@ -203,7 +200,6 @@ impl Superblock {
             layout,
             formatted_at: raw.formatted_at.get(),
             non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,
-            layers: raw.incompatible.get() & FEATURE_LAYERS != 0,
             label: Label::new(label).ok_or(BadSuperblock::Label)?,
         })
     }

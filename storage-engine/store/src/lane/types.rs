@@ -90,9 +90,6 @@ pub enum LaneError {
         /// Indices of the blocks in the extent.
         blocks: Vec<u32>,
     },
-    /// [`super::Lane::allow_layers`] has not succeeded. The change was not applied.
-    #[error("failed to store snapshot data: the feature is not enabled on device {device}")]
-    LayersDisabled { device: DeviceId },
     /// The lane does not have a shard that the request names (PROTOCOL R4).
     #[error("failed to access snapshot data: the lane has no shard of segment {segment}")]
     MissingShard {

@@ -71,7 +71,6 @@ fn superblock() -> Superblock {
         layout: layout(),
         formatted_at: 1_800_000_000,
         non_atomic_writes: true,
-        layers: false,
         label: Label::new("rack 4, bay 2 – größer").expect("valid label"),
     }
 }

@@ -12,7 +12,6 @@ use ashlar_store::lane::ShardStage;
 use crate::data_core::Deletion;
 use crate::error::EngineError;
 use crate::lanes::{free_on_device, stop_lanes};
-use crate::layers::Layers;
 use crate::moves::{Mover, recover_moves};
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
@@ -26,18 +25,12 @@ const FREE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Recovery<P: Platform> {
     platform: P,
     metadata: MetadataStore,
-    layers: Rc<Layers<P>>,
     mover: Rc<Mover<P>>,
 }
 
 impl<P: Platform> Recovery<P> {
-    pub(crate) fn new(
-        platform: P,
-        metadata: MetadataStore,
-        layers: Rc<Layers<P>>,
-        mover: Rc<Mover<P>>,
-    ) -> Self {
-        Self { platform, metadata, layers, mover }
+    pub(crate) fn new(platform: P, metadata: MetadataStore, mover: Rc<Mover<P>>) -> Self {
+        Self { platform, metadata, mover }
     }
 
     /// Runs for each device, as soon as its shards are in `map`.
@@ -58,7 +51,6 @@ impl<P: Platform> Recovery<P> {
 
     /// Runs once all devices that were found together are in `map`.
     pub(super) async fn finish(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
-        self.layers.propagate_layers(map).await?;
         recover_moves(&self.platform, &*self.metadata.state()?, map).await?;
         Ok(())
     }

@@ -10,7 +10,6 @@ use ashlar_store::lane::BadSectors;
 use super::policy::{Candidate, CurrentPolicy, MoveReason, PlannedMove};
 use crate::data_core::{ShardMove, ShardSize};
 use crate::error::MoveError;
-use crate::layers::Layers;
 use crate::placement::{PlacementMap, shard_sizes};
 use crate::platform::Platform;
 use crate::state::{MetadataStore, ReplicaState, State};
@@ -30,18 +29,12 @@ pub(super) fn complete_replica<'a>(
 pub(super) struct Families<P: Platform> {
     platform: P,
     metadata: MetadataStore,
-    layers: Rc<Layers<P>>,
     policy: Rc<CurrentPolicy>,
 }
 
 impl<P: Platform> Families<P> {
-    pub(super) fn new(
-        platform: P,
-        metadata: MetadataStore,
-        layers: Rc<Layers<P>>,
-        policy: Rc<CurrentPolicy>,
-    ) -> Self {
-        Self { platform, metadata, layers, policy }
+    pub(super) fn new(platform: P, metadata: MetadataStore, policy: Rc<CurrentPolicy>) -> Self {
+        Self { platform, metadata, policy }
     }
 
     /// Returns the families of a pool that can move, each as its root with the size of all members.
@@ -65,8 +58,7 @@ impl<P: Platform> Families<P> {
                 pinned.insert((id, lane));
             }
             // A state that was restored from the devices may lack the record of a clone until that is opened.
-            if self.layers.is_enabled()
-                && state.replica_in(member.segment, pool).is_none()
+            if state.replica_in(member.segment, pool).is_none()
                 && !state.deleted.contains_key(&member.segment.volume)
             {
                 unrecorded.insert((lane, member.segment.index, member.index));
@@ -88,8 +80,8 @@ impl<P: Platform> Families<P> {
         Candidate { id, lane, .. }: Candidate,
         pool: PoolId,
     ) -> Vec<(usize, ShardId)> {
-        let may_have_clones = self.layers.is_enabled() && !self.platform.bug(Bug::MoveLeavesClones);
-        let mut members = if may_have_clones { state.family(id, pool) } else { vec![(0, id)] };
+        let mut members =
+            if self.platform.bug(Bug::MoveLeavesClones) { vec![(0, id)] } else { state.family(id, pool) };
         members.retain(|(_, member)| map.lane_in(*member, pool) == Some(lane));
         members
     }

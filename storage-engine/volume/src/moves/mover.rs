@@ -18,7 +18,6 @@ use super::tracker::{MoveProgress, MoveTracker};
 use crate::backup::Backups;
 use crate::error::MoveError;
 use crate::ids::LaneId;
-use crate::layers::Layers;
 use crate::placement::{Placement, PlacementMap, measure_space};
 use crate::platform::Platform;
 use crate::space::EXTENT_BYTES;
@@ -109,12 +108,11 @@ impl<P: Platform> Mover<P> {
         platform: P,
         metadata: MetadataStore,
         placement: Rc<Placement>,
-        layers: Rc<Layers<P>>,
         backups: Rc<Backups<P>>,
         tracker: Rc<MoveTracker>,
     ) -> Self {
         let policy = Rc::new(CurrentPolicy::default());
-        let families = Rc::new(Families::new(platform.clone(), metadata.clone(), layers, policy.clone()));
+        let families = Rc::new(Families::new(platform.clone(), metadata.clone(), policy.clone()));
         let executor = MoveExecutor::new(
             platform.clone(),
             metadata.clone(),

@@ -1,4 +1,4 @@
-//! Shard moves and drive failures on nodes that store clones (SNAPSHOTS F1–F7).
+//! Shard moves and drive failures on nodes that store clones (SNAPSHOTS F2–F7).
 
 use std::rc::Rc;
 
@@ -7,7 +7,6 @@ use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::ShardStage;
-use ashlar_volume::Platform;
 use futures_util::future::join_all;
 
 use super::import::{import, move_drives};
@@ -98,14 +97,6 @@ async fn request_removal(h: &Harness, node: usize, drive: &Drive) {
     let id = drive.id;
     let _ = on_agent(h, node, async move |agent| agent.remove_device(id).await).await;
     h.sleep_ms(1_000).await;
-}
-
-/// Returns whether a node's first drive has the feature bit.
-async fn has_layers(h: &Harness, node: usize) -> bool {
-    let path = format!("n{node}/d0");
-    let superblock =
-        on_agent(h, node, async move |agent| agent.engine().platform().peek_superblock(path.as_ref()).await);
-    superblock.await.expect("read superblock").layers
 }
 
 /// A clone reads its inherited blocks before and after a move to a drive that is newer than the snapshot.
@@ -205,12 +196,10 @@ pub(super) async fn family_waits_for_its_drive(h: &Harness) {
 /// A node that has never seen a snapshot imports a family with a hidden root.
 pub(super) async fn family_is_imported(h: &Harness) {
     let [from, to] = h.roles().await;
-    h.ensure(!has_layers(h, from).await, "a plain volume changed the format (F1)").await;
     let family = create_family(h).await;
     h.select(family[ROOT]);
     h.delete_volume().await;
     import(h, to, &move_drives(h, from, to).await).await;
-    h.ensure(has_layers(h, to).await, "only the imported drives allow layers (F1)").await;
     verify_all(h, &family[ROOT + 1..]).await;
     h.overwrite().await;
 }

@@ -35,11 +35,10 @@ impl<E: Environment> HistoryStore<E> {
         Self { node: Rc::clone(node), volumes: Rc::clone(volumes), persisted: RefCell::default() }
     }
 
-    /// Allows layers on this node, and persists a volume's record in the state directory and on the devices.
+    /// Persists a volume's record in the state directory and on the devices.
     /// Aborts a pending snapshot if the backup does not fit (SNAPSHOTS F8).
     pub(super) async fn persist(&self, current: &VersionedState, id: VolumeId) -> Result<(), AgentError> {
         enter_cluster(&self.node, current.state.cluster).await?;
-        self.node.engine().layers().enable_layers().await?;
         if self.node.bug(Bug::AgentSkipsHistoryRecord) {
             return Ok(());
         }

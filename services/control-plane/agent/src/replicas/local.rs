@@ -123,9 +123,6 @@ impl<E: Environment> LocalReplicas<E> {
         let state = versioned.state;
         let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
         enter_cluster(&self.node, state.cluster).await?;
-        if !volume.history.is_plain() {
-            self.node.engine().layers().enable_layers().await?;
-        }
         let assignment = self.assignment(&state, id, volume)?;
         Ok(self.node.engine().replicas().open_replicas(id, assignment).await?)
     }

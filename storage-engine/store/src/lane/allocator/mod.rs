@@ -160,9 +160,6 @@ impl<W: World> Allocator<W> {
 
     /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
     pub(super) async fn allocate(&self, change: Change) -> Result<Option<WritableExtent>, LaneError> {
-        if change.extent.is_pack() {
-            self.index.check_layers_allowed()?;
-        }
         let mut failed_attempts = 0;
         while failed_attempts < SLAB_CLAIM_ATTEMPTS {
             self.reserve_next(change.extent).await?;
@@ -342,9 +339,6 @@ impl<W: World> Allocator<W> {
 
     /// Returns the extent of `change`. If it has to be allocated, waits until that record is written.
     pub(super) async fn ensure_allocated(&self, change: Change) -> Result<PhysicalExtent, LaneError> {
-        if change.extent.is_pack() {
-            self.index.check_layers_allowed()?;
-        }
         if let Some(extent) = self.tables.borrow().find(change.extent) {
             return Ok(extent);
         }

@@ -3,7 +3,6 @@
 use ashlar_io::World;
 
 use super::Lane;
-use crate::format::Superblock;
 use crate::format::shard::ShardSlot;
 use crate::ids::{Blocks, Delta, ExtentIndex, Layer, ShardId};
 use crate::lane::checksum_cache::PageChecksums;
@@ -31,15 +30,6 @@ impl<W: World> Lane<W> {
     /// Fails if the shard does not exist or the lane has stopped.
     pub fn scrub_maps(&self, shard: ShardId) -> impl Future<Output = Result<u64, LaneError>> {
         self.0.metadata.index.scrub_maps(shard)
-    }
-
-    /// Allows changes to layers until the lane closes. `superblock` must come from [`crate::device::enable_layers`] or
-    /// from the device (SNAPSHOTS L12).
-    ///
-    /// # Errors
-    /// Fails if the superblock lacks the feature or belongs to another device.
-    pub fn allow_layers(&self, superblock: &Superblock) -> Result<(), LaneError> {
-        self.0.metadata.index.allow_layers(superblock)
     }
 
     /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes.

@@ -46,7 +46,6 @@ use super::tables::Tables;
 use super::tables::io_guard::IoGuard;
 use super::tasks::POLL_INTERVAL;
 use super::types::LaneError;
-use crate::format::Superblock;
 use crate::format::shard::ShardSlot;
 use crate::ids::{ExtentId, Layer, ShardId};
 
@@ -134,8 +133,6 @@ pub(super) struct LayerIndex<W: World> {
     journal: Rc<Journal<W>>,
     tables: Rc<RefCell<Tables>>,
     damage: Rc<DamageTracker<W>>,
-    /// Whether the device has the feature for layers (SNAPSHOTS L12).
-    is_allowed: Cell<bool>,
     index: RefCell<Index>,
     loading: Loading,
     /// The shard of each write that is waiting to append its record, and may yet allocate an extent.
@@ -149,7 +146,6 @@ impl<W: World> LayerIndex<W> {
             journal: Rc::clone(&base.journal),
             tables: Rc::clone(&base.tables),
             damage: Rc::clone(damage),
-            is_allowed: Cell::new(false),
             index: RefCell::default(),
             loading: Loading { limit_bytes: Cell::new(limit_bytes), ..Loading::default() },
             preparing: RefCell::default(),
@@ -363,22 +359,6 @@ impl<W: World> LayerIndex<W> {
     #[inline]
     pub(super) fn lacks_room(&self) -> bool {
         self.loading.lacks_room.get()
-    }
-
-    /// Implements [`crate::lane::Lane::allow_layers`].
-    pub(super) fn allow_layers(&self, superblock: &Superblock) -> Result<(), LaneError> {
-        if superblock.layers && superblock.device == self.device.site.device {
-            self.is_allowed.set(true);
-            return Ok(());
-        }
-        Err(LaneError::LayersDisabled { device: self.device.site.device })
-    }
-
-    pub(super) fn check_layers_allowed(&self) -> Result<(), LaneError> {
-        if self.is_allowed.get() || self.device.world.bug(Bug::LayersWithoutFeature) {
-            return Ok(());
-        }
-        Err(LaneError::LayersDisabled { device: self.device.site.device })
     }
 
     /// Returns the slot of a shard. A missing shard is never treated as empty (PROTOCOL R4).

@@ -125,7 +125,6 @@ impl<W: World> Layers<W> {
         retention: &Retention,
         mut pace: impl AsyncFnMut(u64),
     ) -> Result<Reclaimed, LaneError> {
-        self.index.check_layers_allowed()?;
         self.journal.wait_for_recovery_result().await?;
         let mut reclaimer = Reclaimer {
             layers: self,

@@ -196,7 +196,6 @@ impl<W: World> Layers<W> {
     /// Validates an update, and returns its shard and logical extent.
     #[inline]
     fn check_update(&self, change: Change) -> Result<(ShardId, ExtentId), LaneError> {
-        self.index.check_layers_allowed()?;
         let segment = change.extent.segment;
         let shard = self.tables.borrow().shards.get(&change.shard).map(|state| state.id);
         let Some(shard) = shard.filter(|shard| shard.segment == segment) else {

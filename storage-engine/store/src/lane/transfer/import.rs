@@ -19,7 +19,7 @@ use crate::lane::exports::TransferError;
 use crate::lane::journal::SpaceClass;
 use crate::lane::layers::placement::Mark;
 use crate::lane::shard_guard::ShardGuard;
-use crate::lane::tables::shards::{Uncommitted, UncommittedKind, carried};
+use crate::lane::tables::shards::{Uncommitted, carried};
 use crate::lane::tasks::POLL_INTERVAL;
 use crate::lane::types::{Change, DataOf, ExtentReport, LaneError, Write};
 
@@ -159,9 +159,6 @@ impl<W: World> Transfers<W> {
         let known: BTreeSet<_> = self.shards.uncommitted(slot).iter().map(|record| record.version).collect();
         for mut record in records.into_iter().filter(|record| !known.contains(&record.subject.version)) {
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            if matches!(record.kind, UncommittedKind::Layered { .. }) {
-                self.index.check_layers_allowed()?;
-            }
             // If the extent has been freed since, any other has the same effect: the record counts as superseded.
             let extent = self.tables.borrow().find(change(id, slot, record.subject.index).extent);
             record.subject =

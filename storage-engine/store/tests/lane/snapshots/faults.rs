@@ -7,7 +7,7 @@ use ashlar_io::World;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
-use ashlar_store::format::{PackMap, PhysicalExtent, Slot, Superblock};
+use ashlar_store::format::{PackMap, PhysicalExtent, Slot};
 use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, Version};
 use futures_util::future::{join_all, poll_immediate};
@@ -400,17 +400,5 @@ fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
         assert!(poll_immediate(&mut reading).await.is_none(), "the clone's own block needs a device read");
         repair(blocks(1, 1)).await;
         assert_eq!(reading.await, Ok(vec![1, 2]));
-    });
-}
-
-#[test]
-fn feature_is_set_in_every_superblock_copy() {
-    run(async |fixture: Fixture| {
-        fixture.layered_lane().await;
-        for address in fixture.layout.superblocks() {
-            let copy =
-                Superblock::decode(fixture.device.peek(address).bytes().expect("copy exists"), address);
-            assert!(copy.expect("decode superblock").layers);
-        }
     });
 }

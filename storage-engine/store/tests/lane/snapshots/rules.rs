@@ -9,31 +9,7 @@ use ashlar_store::{Delta, ExtentIndex};
 use super::replica::copy_shard;
 use super::volume::Volume;
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
-
-#[test]
-fn layers_need_the_device_feature() {
-    async fn write(fixture: &Fixture) -> Result<(), LaneError> {
-        let lane = fixture.open().await;
-        let mut volume = Volume::new(0);
-        assert!(lane.allow_layers(&fixture.add_superblocks()).is_err());
-        volume.snapshot();
-        volume.write(fixture, &lane, 0, blocks(0, 1), 1).await
-    }
-    run(async |fixture: Fixture| {
-        assert!(matches!(write(&fixture).await, Err(LaneError::LayersDisabled { .. })))
-    });
-}
-
-#[test]
-fn plain_write_allocates_no_pack_without_the_feature() {
-    run(async |fixture: Fixture| {
-        let lane = fixture.open().await;
-        let shard = fixture.shard(&lane).await;
-        let written = fixture.write(&lane, shard, extent(ExtentIndex::FIRST_PACK.0), blocks(0, 1), 1).await;
-        assert!(matches!(written, Err(LaneError::LayersDisabled { .. })), "{written:?}");
-    });
-}
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, run, run_in};
 
 #[test]
 fn cell_is_reused_only_after_its_release_is_flushed() {

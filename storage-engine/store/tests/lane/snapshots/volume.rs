@@ -1,4 +1,4 @@
-//! A device with the layers feature, and one shard of a volume on it. Each block holds a number, or 0 for zeroes.
+//! A formatted device, and one shard of a volume on it. Each block holds a number, or 0 for zeroes.
 
 use std::collections::BTreeSet;
 
@@ -48,11 +48,11 @@ pub(super) fn decode(block: &[u8]) -> u64 {
 }
 
 impl Fixture {
-    /// Adds a catalog and superblocks without the layers feature.
-    pub(crate) fn add_superblocks(&self) -> Superblock {
+    /// Adds a catalog and superblocks, which the offline tools need.
+    pub(crate) fn add_superblocks(&self) {
         let catalog = CatalogImage::new(&self.layout, DEVICE, 1, &[]).expect("encode empty catalog");
         self.device.poke(catalog.slot.first, Content::new(catalog.first));
-        let [_, newest] = [1, 2].map(|generation| {
+        for generation in [1, 2] {
             let superblock = Superblock {
                 generation,
                 device: DEVICE,
@@ -61,7 +61,6 @@ impl Fixture {
                 layout: self.layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
-                layers: false,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| self.layout.superblocks()[copy]) {
@@ -69,30 +68,18 @@ impl Fixture {
                 superblock.encode(&mut block, address);
                 self.device.poke(address, Content::new(block));
             }
-            superblock
-        });
-        newest
+        }
     }
 
-    /// Opens all lanes with layers allowed, and enables the feature the first time.
+    /// Opens all lanes, and adds the superblocks the first time.
     pub(super) async fn open_layered(&self, config: LaneConfig) -> Outcome<Vec<SimLane>> {
         if self.device.peek(0) == Content::ZERO {
             self.add_superblocks();
         }
-        let lanes = self.try_open(&Vec::from_iter(0..self.layout.lanes()), config).await?;
-        let world = self.world();
-        let disk = lanes[0].disk();
-        let mut superblock = device::open(&world, disk).await?.superblock;
-        if !superblock.layers {
-            superblock = device::enable_layers(&world, disk, &superblock).await?;
-        }
-        for lane in &lanes {
-            lane.allow_layers(&superblock)?;
-        }
-        Ok(lanes)
+        Ok(self.try_open(&Vec::from_iter(0..self.layout.lanes()), config).await?)
     }
 
-    /// Opens lane 0 with layers allowed.
+    /// Like [`Self::open_layered`], but returns only lane 0.
     pub(super) async fn layered_lane(&self) -> SimLane {
         self.open_layered(LaneConfig::default()).await.expect("open lanes").remove(0)
     }
