@@ -1,8 +1,7 @@
 //! Per-block checksums: XXH3, seeded with the block's logical address (PROTOCOL S4, S7).
 //!
 //! Recovery and healing take equal checksums for equal data, which rules out a CRC. A block that embeds its own
-//! CRC-32C, such as the superblock of ext4, has the same CRC-32C in every version. Version 0.4 did store that CRC. Its
-//! blocks are still verified by it, and get the new checksum when they are next written.
+//! CRC-32C, such as the superblock of ext4, has the same CRC-32C in every version.
 
 use ashlar_io::BLOCK_BYTES;
 use twox_hash::XxHash3_64;
@@ -37,44 +36,6 @@ impl Checksum {
     /// Returns whether the block must be read from the device, as opposed to reading as zeroes.
     pub const fn has_data(self) -> bool {
         self.0 > Self::ZERO.0
-    }
-}
-
-/// The data of a block, for comparison with several stored checksums. The CRC of version 0.4 is computed only after a
-/// mismatch.
-#[derive(Clone, Copy)]
-pub struct Contents<'a> {
-    checksummer: Checksummer,
-    block: u32,
-    bytes: &'a [u8],
-    checksum: Checksum,
-}
-
-impl Contents<'_> {
-    /// Returns the value that a write of this data stores.
-    pub fn checksum(self) -> Checksum {
-        self.checksum
-    }
-
-    /// Computes the value that version 0.4 stored. Different versions of a block may share it.
-    pub fn legacy_checksum(self) -> Checksum {
-        self.checksummer.legacy_checksum(self.block, self.bytes)
-    }
-
-    /// Returns whether the data passes verification against `stored`.
-    pub fn matches(self, stored: Checksum) -> bool {
-        stored == self.checksum || stored.has_data() && stored == self.legacy_checksum()
-    }
-
-    /// Returns whether `stored` marks exactly this data as withheld. See [`Checksum::withheld`].
-    pub fn is_withheld_by(self, stored: Checksum) -> bool {
-        stored == self.checksum.withheld() || stored.has_data() && stored == self.legacy_checksum().withheld()
-    }
-
-    /// Like [`Self::matches`], but also accepts a checksum that marks exactly this data as withheld.
-    pub(crate) fn is_described_by(self, stored: Checksum) -> bool {
-        let is_stored = |checksum: Checksum| stored == checksum || stored == checksum.withheld();
-        is_stored(self.checksum) || stored.has_data() && is_stored(self.legacy_checksum())
     }
 }
 
@@ -113,17 +74,7 @@ impl Checksummer {
     /// Returns whether `bytes` are the data of block number `block`, which has the checksum `stored`.
     #[inline]
     pub fn verify(&self, block: u32, bytes: &[u8], stored: Checksum) -> bool {
-        self.checksum(block, bytes) == stored || self.legacy_checksum(block, bytes) == stored
-    }
-
-    /// Hashes `bytes` as block number `block` of the extent.
-    pub fn contents(self, block: u32, bytes: &[u8]) -> Contents<'_> {
-        Contents { checksummer: self, block, bytes, checksum: self.checksum(block, bytes) }
-    }
-
-    fn legacy_checksum(&self, block: u32, bytes: &[u8]) -> Checksum {
-        let crc = crc32c::crc32c(&self.address(block));
-        Checksum::from_hash(crc32c::crc32c_append(crc, bytes))
+        self.checksum(block, bytes) == stored
     }
 
     #[inline]
@@ -155,40 +106,29 @@ mod tests {
         block
     }
 
-    /// The expected values come from the reference implementations of both algorithms.
+    /// The expected value comes from the reference implementation of XXH3.
     #[test]
     fn checksums_match_the_format_reference() {
         let block = Vec::from_iter((0..BLOCK_BYTES).map(|offset| (offset % 251) as u8));
         assert_eq!(CHECKSUMMER.checksum(7, &block), Checksum(0xb9f3_9aec));
-        assert_eq!(CHECKSUMMER.legacy_checksum(7, &block), Checksum(0x1811_a84c));
     }
 
     #[test]
-    fn block_passes_with_either_checksum_at_its_own_address_only() {
+    fn block_passes_at_its_own_address_only() {
         let block = [1; BLOCK_BYTES];
-        let contents = CHECKSUMMER.contents(7, &block);
-        for stored in [contents.checksum(), contents.legacy_checksum()] {
-            assert!(CHECKSUMMER.verify(7, &block, stored));
-            assert!(!CHECKSUMMER.verify(7, &[2; BLOCK_BYTES], stored));
-            assert!(!CHECKSUMMER.verify(8, &block, stored));
-            assert!(!CHECKSUMMER.for_extent(ExtentIndex(5)).verify(7, &block, stored));
-            assert!(!CHECKSUMMER.verify(7, &block, stored.withheld()));
-
-            assert!(contents.is_withheld_by(stored.withheld()));
-            assert!(!contents.is_withheld_by(stored));
-            assert!(contents.matches(stored));
-            assert!(contents.is_described_by(stored));
-            assert!(!contents.matches(stored.withheld()));
-            assert!(contents.is_described_by(stored.withheld()));
-            assert!(!CHECKSUMMER.contents(8, &block).is_described_by(stored));
-        }
+        let stored = CHECKSUMMER.checksum(7, &block);
+        assert!(CHECKSUMMER.verify(7, &block, stored));
+        assert!(!CHECKSUMMER.verify(7, &[2; BLOCK_BYTES], stored));
+        assert!(!CHECKSUMMER.verify(8, &block, stored));
+        assert!(!CHECKSUMMER.for_extent(ExtentIndex(5)).verify(7, &block, stored));
+        assert!(!CHECKSUMMER.verify(7, &block, stored.withheld()));
     }
 
     #[test]
     fn versions_that_embed_their_crc_have_different_checksums() {
         let old = with_embedded_crc(1);
         let new = with_embedded_crc(2);
-        assert_eq!(CHECKSUMMER.legacy_checksum(7, &old), CHECKSUMMER.legacy_checksum(7, &new));
+        assert_eq!(crc32c::crc32c(&old), crc32c::crc32c(&new));
         assert!(!CHECKSUMMER.verify(7, &old, CHECKSUMMER.checksum(7, &new)));
     }
 

@@ -117,7 +117,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 continue;
             };
             for replica in valid.iter().filter(|replica| !agrees(majority, replica.block(block))) {
-                let write = || self.write_of(single, |_| (&majority.bytes, majority.contents().checksum()));
+                let write = || self.write_of(single, |_| (&majority.bytes, majority.stored));
                 let kind = content.update(single).unwrap_or_else(write);
                 self.apply_to_one(&lock, &replica.member, extent, kind).await?;
                 self.group.counters.repaired.add(1);

@@ -13,7 +13,7 @@
 //! Bytes that match no checksum are never accepted, not even if several replicas have them: a resync copies the bytes
 //! of a lost block, and devices can fail in the same way.
 
-use ashlar_store::checksum::{Checksum, Checksummer, Contents};
+use ashlar_store::checksum::{Checksum, Checksummer};
 
 use super::content::Content;
 use crate::standing::Standing;
@@ -45,8 +45,8 @@ pub(super) struct StoredBlock {
 
 impl StoredBlock {
     /// Hashes the bytes on the device.
-    pub(super) fn contents(&self) -> Contents<'_> {
-        self.checksummer.contents(self.index, &self.bytes)
+    fn actual_checksum(&self) -> Checksum {
+        self.checksummer.checksum(self.index, &self.bytes)
     }
 }
 
@@ -69,8 +69,8 @@ pub(super) fn select<'a>(replicas: &[(Standing, &'a StoredBlock)]) -> Option<(&'
         if matches!(block.state, BlockState::Unreadable | BlockState::Withheld) {
             continue;
         }
-        let contents = block.contents();
-        if current().any(|other| contents.matches(other.stored)) {
+        let actual = block.actual_checksum();
+        if current().any(|other| other.stored == actual) {
             return Some((block, Content::Data));
         }
     }
@@ -92,19 +92,12 @@ mod tests {
 
     const VALID: BlockState = Valid(Content::Data);
 
-    /// Added to a fill byte, stands for its checksum of version 0.4.
-    const LEGACY: u8 = 50;
-
     fn selected(replicas: &[Replica]) -> Option<u8> {
         let segment = SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST };
         let checksummer = Checksummer::new(ExtentId { segment, index: ExtentIndex::FIRST });
-        let checksum = |fill: u8| match fill.checked_sub(LEGACY) {
-            Some(fill) => checksummer.contents(0, &[fill; BLOCK_BYTES]).legacy_checksum(),
-            None => checksummer.checksum(0, &[fill; BLOCK_BYTES]),
-        };
         let blocks = Vec::from_iter(replicas.iter().map(|&(_, state, fill, stored)| StoredBlock {
             state,
-            stored: checksum(stored),
+            stored: checksummer.checksum(0, &[stored; BLOCK_BYTES]),
             bytes: vec![fill; BLOCK_BYTES].into(),
             checksummer,
             index: 0,
@@ -131,13 +124,5 @@ mod tests {
         for (replicas, expected) in cases {
             assert_eq!(selected(replicas), expected, "{replicas:?}");
         }
-    }
-
-    #[test]
-    fn legacy_checksum_confirms_data_too() {
-        let damaged = (InSync, Corrupt, 9, 1 + LEGACY);
-        assert_eq!(selected(&[damaged, (InSync, Corrupt, 1, 3)]), Some(1));
-        assert_eq!(selected(&[damaged, (Unknown, VALID, 1, 1)]), Some(1));
-        assert_eq!(selected(&[damaged, (Unknown, VALID, 2, 2 + LEGACY)]), None);
     }
 }

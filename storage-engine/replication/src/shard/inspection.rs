@@ -103,13 +103,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let checksummer = self.checksummer.for_extent(extent.index);
         let mut blocks = Vec::new();
         for ((block, bytes), stored) in (range.first()..).zip(data.chunks_exact(BLOCK_BYTES)).zip(checksums) {
-            let actual = checksummer.contents(block, bytes);
+            let actual = checksummer.checksum(block, bytes);
             let state = match stored {
                 Checksum::LOST => BlockState::Corrupt,
-                _ if actual.matches(stored) || !stored.has_data() && !bad.contains(&block) => {
+                _ if stored == actual || !stored.has_data() && !bad.contains(&block) => {
                     BlockState::Valid(self.content(extent, stored))
                 }
-                _ if actual.is_withheld_by(stored) => BlockState::Withheld,
+                _ if stored == actual.withheld() => BlockState::Withheld,
                 _ if range.count() > 1 && !bad.contains(&block) => return Ok(None),
                 _ => BlockState::Corrupt,
             };

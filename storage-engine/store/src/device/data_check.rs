@@ -4,7 +4,7 @@ use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
 use super::block_io::BlockIo;
 use super::lane_view::{JournaledBlock, LaneView};
-use crate::checksum::{Checksum, Checksummer, Contents};
+use crate::checksum::{Checksum, Checksummer};
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{PackMap, PhysicalExtent, Superblock};
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
@@ -97,14 +97,14 @@ impl<W: World> DataCheck<'_, W> {
         is_in_doubt || self.landed_checksum(block).has_data()
     }
 
-    fn identify<'b>(&self, block: u32, bytes: &'b [u8]) -> Contents<'b> {
+    fn checksum_of(&self, block: u32, bytes: &[u8]) -> Checksum {
         if self.id.is_pack()
             && let Some(tag) = self.map.get(block)
         {
             let logical = ExtentId { index: tag.index, ..self.id };
-            Checksummer::new(logical).contents(tag.blocks.first(), bytes)
+            Checksummer::new(logical).checksum(tag.blocks.first(), bytes)
         } else {
-            Checksummer::new(self.id).contents(block, bytes)
+            Checksummer::new(self.id).checksum(block, bytes)
         }
     }
 }
@@ -153,10 +153,10 @@ impl<W: World> BlockSource for BlockReader<'_, W> {
         Err(error)
     }
 
-    fn contents(&self) -> Option<Contents<'_>> {
+    fn actual_checksum(&self) -> Option<Checksum> {
         match &self.last_read {
-            LastRead::InPlace(bytes) => Some(self.check.identify(self.block, bytes)),
-            LastRead::Buffer(buffer) => Some(self.check.identify(self.block, buffer)),
+            LastRead::InPlace(bytes) => Some(self.check.checksum_of(self.block, bytes)),
+            LastRead::Buffer(buffer) => Some(self.check.checksum_of(self.block, buffer)),
             LastRead::BadSector => None,
         }
     }

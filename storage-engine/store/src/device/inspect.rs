@@ -166,8 +166,6 @@ pub struct BlockHistory {
     pub events: Vec<BlockEvent>,
     /// Checksum of the data in place. A newer version may be in the write log.
     pub found: Checksum,
-    /// The checksum that version 0.4 would have stored for that data.
-    pub found_legacy: Checksum,
 }
 
 /// A journal record that affects a block.
@@ -265,10 +263,8 @@ pub async fn history<W: World>(
         };
         let address = superblock.layout.extent_block(extent, block);
         let bytes = blocks.read_one(address).await?;
-        let contents = Checksummer::new(id).contents(block, &bytes[..BLOCK_BYTES]);
-        let found = contents.checksum();
-        let found_legacy = contents.legacy_checksum();
-        histories.push(BlockHistory { lane, extent, address, page, events, found, found_legacy });
+        let found = Checksummer::new(id).checksum(block, &bytes[..BLOCK_BYTES]);
+        histories.push(BlockHistory { lane, extent, address, page, events, found });
     }
     Ok(histories)
 }

@@ -274,8 +274,6 @@ struct History {
     device_block: u64,
     checksum_page: String,
     found_checksum: String,
-    /// What version 0.4 would have stored for the data.
-    found_legacy_checksum: String,
     events: Vec<JournalEvent>,
 }
 
@@ -316,7 +314,6 @@ impl History {
             device_block: history.address,
             checksum_page: history.page.map_or_else(|bad| format!("bad: {bad}"), checksum),
             found_checksum: checksum(history.found),
-            found_legacy_checksum: checksum(history.found_legacy),
             events: events.collect(),
         }
     }
@@ -328,7 +325,6 @@ impl History {
         summary.add_row(["device block", &self.device_block.to_string()]);
         summary.add_row(["stored checksum", &self.checksum_page]);
         summary.add_row(["computed checksum", &self.found_checksum]);
-        summary.add_row(["or, if written by 0.4", &self.found_legacy_checksum]);
         let mut events = table(&[
             Column::Number("journal block"),
             Column::Number("record"),

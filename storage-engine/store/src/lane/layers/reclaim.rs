@@ -506,7 +506,7 @@ impl<W: World> Reclaimer<'_, W> {
         Ok(copied)
     }
 
-    /// Copies consecutive blocks of one layer. If any is corrupt, copies none and returns the
+    /// Copies consecutive blocks of one layer with their checksums. If any is corrupt, copies none and returns the
     /// corrupt ones (SNAPSHOTS L11).
     async fn copy_run(&self, change: Change, run: &[(Entry, Location)]) -> Result<Vec<u32>, LaneError> {
         let layers = self.layers;
@@ -514,19 +514,18 @@ impl<W: World> Reclaimer<'_, W> {
         let (Entry { layer, blocks, .. }, _) = run[0];
         let blocks = Location { index, block: blocks.first() }.blocks(run.len());
         let all = || (blocks.first()..blocks.end()).collect();
-        let read = match self.layers.read_delta(self.shard, Delta::single(layer), index, blocks).await {
+        let mut read = match self.layers.read_delta(self.shard, Delta::single(layer), index, blocks).await {
             Err(LaneError::Disk(_)) => return Ok(all()),
             result => result?,
         };
         let Some(buffer) = read.buffer else { return Ok(all()) };
-        if !read.corrupt.is_empty() && !layers.device.world.bug(Bug::ReclaimCorruptBlock) {
+        if layers.device.world.bug(Bug::ReclaimCorruptBlock) {
+            read.checksums = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
+        } else if !read.corrupt.is_empty() {
             return Ok(read.corrupt);
         }
-        // By a checksum of version 0.4, recovery might take an older version that is left in the target for the copy.
-        let checksums: PerBlock<_> =
-            Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
         let change = self.with_version_of(change, run.iter().map(|(entry, _)| entry));
-        let write = Write { change, blocks, checksums: &checksums, data: &buffer.freeze() };
+        let write = Write { change, blocks, checksums: &read.checksums, data: &buffer.freeze() };
         let targets: PerBlock<_> = run.iter().map(|(_, target)| (*target, layer)).collect();
         layers.scatter(&write, &targets).await?;
         Ok(Vec::new())

@@ -3,7 +3,7 @@
 use ashlar_io::{Bug, World};
 use smallvec::SmallVec;
 
-use crate::checksum::{Checksum, Contents};
+use crate::checksum::Checksum;
 use crate::format::ChangeSubject;
 use crate::format::shard::Origin;
 use crate::ids::Version;
@@ -23,10 +23,10 @@ impl Candidate {
         (self.subject.origin == Origin::Shard).then_some(self.subject.version)
     }
 
-    /// Returns whether `contents` are the data of this record. A write that withholds a block has a checksum that
-    /// deliberately differs from its data (PROTOCOL R27).
-    fn matches(&self, contents: Contents<'_>) -> bool {
-        contents.is_described_by(self.checksum)
+    /// Returns whether the data with the checksum `actual` is that of this record. A write that withholds a block has a
+    /// checksum that deliberately differs from its data (PROTOCOL R27).
+    fn matches(&self, actual: Checksum) -> bool {
+        self.checksum == actual || self.checksum == actual.withheld()
     }
 }
 
@@ -39,7 +39,7 @@ pub(crate) trait BlockSource {
     async fn read(&mut self, address: u64) -> Result<(), Self::Error>;
 
     /// Hashes the block that was read last. Returns `None` for a bad sector.
-    fn contents(&self) -> Option<Contents<'_>>;
+    fn actual_checksum(&self) -> Option<Checksum>;
 
     /// Returns the block's checksum without its in-doubt records.
     async fn landed_checksum(&self) -> Result<Checksum, Self::Error>;
@@ -85,7 +85,7 @@ impl Chain {
         address: u64,
     ) -> Result<Resolution, S::Error> {
         source.read(address).await?;
-        let in_place = source.contents();
+        let in_place = source.actual_checksum();
         let mut newer = 0..self.candidates.len();
         if world.bug(Bug::CheckNewestRecordOnly) {
             newer.start = newer.end.saturating_sub(1);
@@ -94,18 +94,17 @@ impl Chain {
         // The version in place. Most writes have landed, and then the checksum page is not needed.
         let mut resolution = None;
         let mut floor = None;
-        if let Some(contents) = in_place
-            && let Some(position) =
-                newer.clone().rfind(|position| self.candidates[*position].matches(contents))
+        if let Some(actual) = in_place
+            && let Some(position) = newer.clone().rfind(|position| self.candidates[*position].matches(actual))
         {
-            resolution = Some(self.found(position, contents));
+            resolution = Some(self.found(position, actual));
             newer.start = position + 1;
         } else if !self.starts_committed {
             let checksum = source.landed_checksum().await?;
             floor = Some(checksum);
             // A block without data reads as zeroes, whatever is in its place.
             let has_landed_version =
-                in_place.is_some_and(|contents| !checksum.has_data() || contents.matches(checksum));
+                in_place.is_some_and(|actual| !checksum.has_data() || actual == checksum);
             if has_landed_version {
                 resolution = Some(Resolution { checksum, is_intact: true, is_logged: false });
             }
@@ -123,9 +122,9 @@ impl Chain {
                 continue;
             };
             source.read(log_address).await?;
-            match source.contents() {
-                Some(contents) if candidate.matches(contents) => {
-                    return Ok(Resolution { is_logged: true, ..self.found(position, contents) });
+            match source.actual_checksum() {
+                Some(actual) if candidate.matches(actual) => {
+                    return Ok(Resolution { is_logged: true, ..self.found(position, actual) });
                 }
                 // The write may have been flushed, so the older version must not take its place.
                 None => return Ok(self.damaged(floor)),
@@ -135,10 +134,10 @@ impl Chain {
         Ok(resolution.unwrap_or_else(|| self.damaged(floor)))
     }
 
-    /// Returns the outcome if the block has the data of the candidate at `position`, which is `contents`.
-    fn found(&self, position: usize, contents: Contents<'_>) -> Resolution {
+    /// Returns the outcome if the block has the data of the candidate at `position`, whose checksum is `actual`.
+    fn found(&self, position: usize, actual: Checksum) -> Resolution {
         let checksum = self.candidates[position].checksum;
-        Resolution { checksum, is_intact: contents.matches(checksum), is_logged: false }
+        Resolution { checksum, is_intact: actual == checksum, is_logged: false }
     }
 
     /// Returns the outcome if no acceptable version was found. The block keeps the newest checksum, by which another

@@ -18,7 +18,7 @@
 //! 199      3.1041, block 6   not read                 new                       valid
 //! 200      3.1042, block 7   matches the record       new                       valid
 //! 201      3.1043, block 8   is in the log            new, with the data        valid
-//! 202      3.1044, block 9   matches the old CRC      old                       not landed
+//! 202      3.1044, block 9   matches the old checksum old                       not landed
 //! 203      3.1045, block 10  is damaged               new, so that reads fail   corrupt
 //! ```
 //!

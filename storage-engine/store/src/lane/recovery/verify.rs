@@ -12,7 +12,7 @@ use super::chain::{BlockSource, Candidate, Chain, Resolution};
 use super::error::OpenError;
 use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
-use crate::checksum::{Checksum, Checksummer, Contents};
+use crate::checksum::{Checksum, Checksummer};
 use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
 use crate::lane::concurrency::try_for_each_concurrent;
@@ -57,9 +57,9 @@ impl<W: World> BlockSource for VersionReader<'_, W> {
         Ok(())
     }
 
-    fn contents(&self) -> Option<Contents<'_>> {
+    fn actual_checksum(&self) -> Option<Checksum> {
         let bytes = self.last_read.as_ref()?;
-        Some(self.checksummer.contents(self.logical, bytes))
+        Some(self.checksummer.checksum(self.logical, bytes))
     }
 
     async fn landed_checksum(&self) -> Result<Checksum, LaneError> {
