@@ -162,7 +162,7 @@ fn committed_record_without_its_data_does_not_make_the_returning_replica_current
         mirror.peers[1].committed.set(Version { sequence: 1, ..shard(&volume).committed() });
         mirror.peers[0].lose_checksum(ExtentIndex(0), BLOCK);
         mirror.peers[0].condition.set(Condition::Damaged);
-        mirror.peers[0].needs_comparison.set(true);
+        mirror.peers[0].is_uncertain.set(true);
         let volume = open_alone(&mirror).await;
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, None);
@@ -321,7 +321,7 @@ fn extent_with_a_lost_block_is_verified_again_only_after_new_damage() {
         let damaged = &mirror.peers[0];
         damaged.condition.set(Condition::Damaged);
         let find_and_repair = async || {
-            damaged.needs_comparison.set(true);
+            damaged.is_uncertain.set(true);
             volume.find_damage().await;
             volume.repair_damage().await.expect("repair damage");
             volume.counts()

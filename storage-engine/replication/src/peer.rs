@@ -179,8 +179,8 @@ impl ReplicaReport {
         }
     }
 
-    pub(crate) fn extents_to_compare(&self) -> impl Iterator<Item = ExtentIndex> {
-        self.extents.iter().filter(|extent| extent.needs_comparison).map(|extent| extent.index)
+    pub(crate) fn uncertain_extents(&self) -> impl Iterator<Item = ExtentIndex> {
+        self.extents.iter().filter(|extent| extent.is_uncertain).map(|extent| extent.index)
     }
 
     /// Returns the highest epoch and sequence number that appear anywhere in the report.
@@ -475,10 +475,6 @@ pub trait Peer<W: World>: 'static {
     /// durable on return.
     fn set_base(&self, base: Option<Version>) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Reports that the extents which version 0.4 left flagged have been compared with the in-sync replicas (PROTOCOL
-    /// S23). A crash may bring the flags back. Extents with uncertain blocks keep needing a comparison.
-    fn mark_compared(&self) -> impl Future<Output = Result<(), PeerError>>;
-
     /// Flushes the device's volatile write cache, making all accepted updates durable.
     fn flush(&self) -> impl Future<Output = Result<(), PeerError>>;
 
@@ -519,7 +515,7 @@ mod tests {
             let extent = ExtentReport {
                 index,
                 last: Version { epoch: PrimaryEpoch(1), sequence },
-                needs_comparison: false,
+                is_uncertain: false,
             };
             ReplicaReport { extents: vec![extent], ..ReplicaReport::blank() }.validate(8)
         };

@@ -95,7 +95,7 @@ fn block_is_reconstructed_from_the_data_of_one_replica_and_the_checksum_of_anoth
 }
 
 #[test]
-fn flagged_extents_are_repaired_and_compared_once_after_a_takeover() {
+fn uncertain_extents_are_repaired_and_compared_after_a_takeover() {
     run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
@@ -103,14 +103,11 @@ fn flagged_extents_are_repaired_and_compared_once_after_a_takeover() {
         drop(volume);
         mirror.peers[1].replace_bytes(ExtentIndex(0), 0, 5);
         mirror.peers[2].roll_back(ExtentIndex(0), 1, 5);
-        mirror.peers[1].needs_comparison.set(true);
+        mirror.peers[1].is_uncertain.set(true);
         let volume = mirror.open().await;
         volume.repair_damage().await.expect("repair damage");
         assert_eq!([0, 1].map(|block| mirror.agreed_byte(ExtentIndex(0), block)), [7, 7]);
         assert_eq!(volume.counts().corrupted, 1);
-        let reads = mirror.peers[1].reads.get();
-        mirror.open().await.repair_damage().await.expect("repair damage");
-        assert_eq!(mirror.peers[1].reads.get(), reads);
     });
 }
 

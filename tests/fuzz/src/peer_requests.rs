@@ -38,7 +38,7 @@ const EPOCH: [u8; 4] = 1_u32.to_le_bytes();
 
 fn hello() -> Vec<u8> {
     let ids = [PRIMARY.cluster, PRIMARY.node.0, PRIMARY.instance.0].map(|id| id.into_bytes());
-    [&3_u32.to_le_bytes(), ids.as_flattened(), &[0; 2]].concat()
+    [&4_u32.to_le_bytes(), ids.as_flattened(), &[0; 2]].concat()
 }
 
 fn take_over() -> Vec<u8> {
@@ -141,7 +141,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         vec![4, 0, 0, 0, 0],
         read(5),
         [&[7, 1], &version(1)[..]].concat(),
-        vec![8],
         vec![9],
         vec![10],
         read(20),

@@ -57,7 +57,7 @@ pub(crate) struct MemoryPeer {
     pub(crate) capacity: Cell<usize>,
     /// Whether running out of capacity is reported as a full file system.
     pub(crate) is_sparse: Cell<bool>,
-    pub(crate) needs_comparison: Cell<bool>,
+    pub(crate) is_uncertain: Cell<bool>,
     /// Blocks that cannot be read until they are written, by extent and block.
     pub(crate) bad_sectors: RefCell<BTreeSet<(ExtentIndex, u32)>>,
     pub(crate) location: Cell<Location>,
@@ -92,7 +92,7 @@ impl MemoryPeer {
             delay: Cell::default(),
             capacity: Cell::new(usize::MAX),
             is_sparse: Cell::default(),
-            needs_comparison: Cell::default(),
+            is_uncertain: Cell::default(),
             bad_sectors: RefCell::default(),
             location: Cell::new(Location::Core { device: DeviceId(Uuid::from_u128(world.random().into())) }),
             is_volatile: Cell::default(),
@@ -281,7 +281,7 @@ impl Peer<SimWorld> for MemoryPeer {
         let report = |(&index, extent): (&ExtentIndex, &Extent)| ExtentReport {
             index,
             last: extent.last,
-            needs_comparison: self.needs_comparison.get(),
+            is_uncertain: self.is_uncertain.get(),
         };
         let tail = self.tail.borrow();
         Ok(ReplicaReport {
@@ -445,12 +445,6 @@ impl Peer<SimWorld> for MemoryPeer {
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
         self.inject_faults().await?;
         self.base.set(base);
-        Ok(())
-    }
-
-    async fn mark_compared(&self) -> Result<(), PeerError> {
-        self.inject_faults().await?;
-        self.needs_comparison.set(false);
         Ok(())
     }
 

@@ -447,11 +447,6 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(())
     }
 
-    async fn mark_compared(&self) -> Result<(), PeerError> {
-        self.lane.mark_compared(self.slot);
-        Ok(())
-    }
-
     async fn flush(&self) -> Result<(), PeerError> {
         let started = self.world.now();
         let flushed = self.lane.flush().await;

@@ -219,7 +219,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
         }
         shard.damage.add(member.replica, report);
         if report.condition == Condition::Damaged {
-            for extent in report.extents_to_compare() {
+            for extent in report.uncertain_extents() {
                 shard.damage.add_unseen(extent, Blocks::ALL);
             }
         }

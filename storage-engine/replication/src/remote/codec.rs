@@ -110,7 +110,7 @@ impl Codec for PrimaryEpoch {
 }
 
 impl_codec!(struct Version { epoch, sequence });
-impl_codec!(struct ExtentReport { index, last, needs_comparison });
+impl_codec!(struct ExtentReport { index, last, is_uncertain });
 impl_codec!(struct TailRecord { extent, version, origin, kind });
 impl_codec!(struct ReplicaReport { condition, committed, base, tail, extents });
 impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization, 3 => Transfer });
@@ -357,7 +357,7 @@ mod tests {
             committed: version,
             base: Some(Version::ZERO),
             tail: vec![record(TailKind::Write { blocks, checksums: sums }), record(TailKind::Free)],
-            extents: vec![ExtentReport { index: ExtentIndex(7), last: version, needs_comparison: false }],
+            extents: vec![ExtentReport { index: ExtentIndex(7), last: version, is_uncertain: false }],
         }
     }
 

@@ -296,7 +296,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         {
             return reject(format!(
                 "the connecting node uses replication protocol version {protocol}, but node {} supports only version \
-                 {PROTOCOL}; stop all nodes and upgrade them together",
+                 {PROTOCOL}; run the same version of Ashlar on all nodes (docs/how-to/upgrade.md)",
                 self.identity.node
             ));
         }

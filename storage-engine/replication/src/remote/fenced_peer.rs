@@ -207,10 +207,6 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         modify!(self, peer => peer.set_base(base))
     }
 
-    async fn mark_compared(&self) -> Result<(), PeerError> {
-        modify!(self, peer => peer.mark_compared())
-    }
-
     async fn flush(&self) -> Result<(), PeerError> {
         modify!(self, peer => peer.flush())
     }

@@ -78,7 +78,6 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("checksums", ShardRequest::Checksums { extent: ExtentIndex(7) }),
         ("digest", ShardRequest::Digest { extent: ExtentIndex(7), blocks: Blocks::ALL }),
         ("set-base", ShardRequest::SetBase { base: Some(VERSION) }),
-        ("mark-compared", ShardRequest::MarkCompared),
         ("flush", ShardRequest::Flush),
         ("forget", ShardRequest::Delete),
         ("read-internal", ShardRequest::ReadInternal { extent: ExtentIndex(7), blocks: blocks() }),
@@ -104,7 +103,7 @@ fn responses() -> Vec<(&'static str, Response)> {
         committed: VERSION,
         base: None,
         tail: vec![record(TailKind::Write { blocks: blocks(), checksums: sums }), record(TailKind::Empty)],
-        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, needs_comparison: true }],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, is_uncertain: true }],
     };
     vec![
         ("done", Response::Done),
@@ -162,7 +161,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
     let layer = Layer(2);
     let tag = Tag { kind: TagKind::Data, layer, index: ExtentIndex(7), blocks: blocks() };
     let inventory = Inventory {
-        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, needs_comparison: true }],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, is_uncertain: true }],
         inherited: vec![ExtentIndex(3)],
         updates: vec![LayerUpdate { version: VERSION, tag, checksums: vec![Checksum(9), Checksum(10)] }],
     };

@@ -14,7 +14,7 @@ use crate::peer::{
 };
 
 /// Version of the replication protocol. A peer with another version is rejected.
-pub(crate) const PROTOCOL: u32 = 3;
+pub(crate) const PROTOCOL: u32 = 4;
 
 /// The handshake, sent first by the connecting side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +143,6 @@ pub(crate) enum ShardRequest {
     Checksums { extent: ExtentIndex },
     Digest { extent: ExtentIndex, blocks: Blocks },
     SetBase { base: Option<Version> },
-    MarkCompared,
     Flush,
     Delete,
     ReadInternal { extent: ExtentIndex, blocks: Blocks },
@@ -171,7 +170,6 @@ impl ShardRequest {
             | Self::ReadInternal { extent, .. } => Some(extent),
             Self::Report
             | Self::SetBase { .. }
-            | Self::MarkCompared
             | Self::Flush
             | Self::Delete
             | Self::ReserveBackground { .. }
@@ -325,7 +323,6 @@ impl_codec!(enum ShardRequest {
     4 => Checksums { extent },
     5 => Digest { extent, blocks },
     7 => SetBase { base },
-    8 => MarkCompared,
     9 => Flush,
     10 => Delete,
     20 => ReadInternal { extent, blocks },

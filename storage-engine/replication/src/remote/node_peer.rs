@@ -149,10 +149,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.set_base(base).await)
     }
 
-    async fn mark_compared(&self) -> Result<(), PeerError> {
-        either!(self, peer => peer.mark_compared().await)
-    }
-
     async fn flush(&self) -> Result<(), PeerError> {
         either!(self, peer => peer.flush().await)
     }

@@ -350,10 +350,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         check_done::<W>(self.call(ShardRequest::SetBase { base }).after_watermark(&self.watermark).await)
     }
 
-    async fn mark_compared(&self) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::MarkCompared).await)
-    }
-
     async fn flush(&self) -> Result<(), PeerError> {
         check_done::<W>(self.call(ShardRequest::Flush).await)
     }

@@ -641,10 +641,6 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 peer.set_base(base).await?;
                 Response::Done
             }
-            ShardRequest::MarkCompared => {
-                peer.mark_compared().await?;
-                Response::Done
-            }
             ShardRequest::Flush => {
                 peer.flush().await?;
                 Response::Done

@@ -345,7 +345,7 @@ fn handshake_of_another_protocol_version_is_rejected_with_the_remedy() {
         let Some(HelloResponse::Rejected { reason }) = decode_exact(&response) else {
             panic!("handshake was not rejected")
         };
-        assert!(reason.contains("protocol version 2") && reason.contains("upgrade"), "{reason}");
+        assert!(reason.contains("protocol version 3") && reason.contains("upgrade"), "{reason}");
     });
 }
 

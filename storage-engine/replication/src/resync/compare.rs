@@ -108,7 +108,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     changed: ChangedExtent,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let ChangedExtent { layer, index, needs_comparison } = changed;
+    let ChangedExtent { layer, index, is_uncertain } = changed;
     let Some(in_delta) = shard.in_layer(layer, index) else { return Ok(()) };
     let mut extent = ExtentResync {
         shard,
@@ -130,7 +130,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     let Some(lock) = extent.lock(Blocks::ALL, LockMode::Optimistic).await else { return Ok(()) };
     let checksums = extent.source_checksums(&lock).await;
     let tracked = extent.tracked_changes(&lock).await;
-    if !needs_comparison {
+    if !is_uncertain {
         extent.changed = tracked;
     }
     // Most deltas are sparse, and so are tracked changes. New updates reach both sides, so a run that has nothing to do

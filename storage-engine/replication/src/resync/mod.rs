@@ -287,8 +287,8 @@ struct ChangedExtent {
     /// A layer of its delta.
     layer: Layer,
     index: ExtentIndex,
-    /// Whether either side may differ in ways that no version shows (PROTOCOL S23).
-    needs_comparison: bool,
+    /// Whether either side has uncertain blocks, which may differ in ways that no version shows (PROTOCOL S23).
+    is_uncertain: bool,
 }
 
 /// Returns the extents to compare. Those that the source does not have come first, because the copies may need their
@@ -350,13 +350,13 @@ async fn find_changes<W: World, P: Peer<W>>(
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
         let mut changed = changed_extents(&shard.world, base, &source, &found, uncommitted);
         // Either side may have what the other has lost (PROTOCOL S23).
-        let flagged = source.iter().chain(&found).filter(|extent| extent.needs_comparison);
-        let flagged = BTreeSet::from_iter(flagged.map(|extent| extent.index));
-        changed.extend(&flagged);
+        let uncertain = source.iter().chain(&found).filter(|extent| extent.is_uncertain);
+        let uncertain = BTreeSet::from_iter(uncertain.map(|extent| extent.index));
+        changed.extend(&uncertain);
         for index in changed {
             let is_kept = if is_plain { shard.present.contains(index) } else { on_source.contains(&index) };
             let extent =
-                ChangedExtent { layer: delta.last(), index, needs_comparison: flagged.contains(&index) };
+                ChangedExtent { layer: delta.last(), index, is_uncertain: uncertain.contains(&index) };
             if is_kept {
                 kept.push(extent);
             } else {
@@ -386,7 +386,6 @@ async fn join<W: World, P: Peer<W>>(
     // No copy may stay in doubt. Recovery would undo a mark, because the data matches its previous checksum (PROTOCOL
     // R27), and snapshots were sealed without this replica (SNAPSHOTS H7).
     shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
-    shard.call(member, &lock, member.peer.mark_compared()).await.map_err(ResyncError::Replica)?;
     let base = if shard.world.bug(Bug::BaseDuringResync) { None } else { Some(base) };
     shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
 }

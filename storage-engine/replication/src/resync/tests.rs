@@ -510,19 +510,18 @@ fn lost_block_does_not_revert_to_stale_data() {
 }
 
 #[test]
-fn flagged_extent_is_compared_once_although_it_has_not_changed() {
+fn uncertain_extent_is_compared_although_it_has_not_changed() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
         drop(volume);
         mirror.peers[1].replace_bytes(ExtentIndex(0), 0, 5);
-        mirror.peers[1].needs_comparison.set(true);
+        mirror.peers[1].is_uncertain.set(true);
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
         mirror.resync(&volume, 1).await;
         assert_eq!(mirror.members().len(), 2);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
-        assert!(!mirror.peers[1].needs_comparison.get());
     });
 }
 

@@ -65,11 +65,11 @@ fn tracking_that_began_too_late_is_not_used() {
 }
 
 #[test]
-fn flagged_extent_is_compared_in_full() {
+fn uncertain_extent_is_compared_in_full() {
     run(async |world| {
         let (mirror, volume) = missed_collision(&world, 2).await;
         mirror.peers[1].replace_bytes(ExtentIndex(0), 9, 2);
-        mirror.peers[1].needs_comparison.set(true);
+        mirror.peers[1].is_uncertain.set(true);
         resync_and_check(&mirror, &volume).await;
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), 9), 1);
     });

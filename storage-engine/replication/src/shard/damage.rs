@@ -2,8 +2,7 @@
 //!
 //! A damaged replica stays in sync, and reads of its uncertain blocks fail like those of corrupt ones. Read repair can
 //! therefore combine replicas that are damaged in different places, which removing one of them would prevent. A
-//! replica reports its uncertain extents as needing a comparison, and so the primary verifies them in the background.
-//! The extents that version 0.4 left suspect take the same path.
+//! replica reports its uncertain extents, and the primary verifies them in the background.
 
 use std::rc::Rc;
 
@@ -38,7 +37,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 let view = self.group.history.view(self.id.segment.index, Delta::through(highest));
                 self.inventory(member, lock, view).await?;
             }
-        } else if let Some(index) = report.extents_to_compare().next() {
+        } else if let Some(index) = report.uncertain_extents().next() {
             // Any request without a layer shows that there are none.
             self.checksums(member, lock, DeltaExtent { delta: None, index }).await?;
         }
@@ -107,11 +106,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         // No task is canceled, because it would drop its extent.
         for outcome in join_all((0..CONCURRENT_REPAIRS).map(|_| self.repair_pending())).await {
             outcome?;
-        }
-        // A replica that has failed may have been skipped, and is compared by its resync.
-        for member in self.members.in_sync().iter().filter(|member| member.failure.borrow().is_none()) {
-            let lock = self.watch_lock();
-            let _repeated_after_next_takeover = self.call(member, &lock, member.peer.mark_compared()).await;
         }
         Ok(())
     }

@@ -83,8 +83,6 @@ pub struct ExtentDetail {
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// Whether version 0.4 left the extent to be compared with its other replicas.
-    pub needs_comparison: bool,
     /// Number of blocks with writes that recovery will look for (PROTOCOL S1).
     pub in_doubt_blocks: usize,
     /// Generation of its checksum page, if it has one.
@@ -137,7 +135,6 @@ fn lane_report(view: &LaneView, extents_per_slab: u32) -> LaneReport {
         extent_id: allocation.extent,
         shard: allocation.shard,
         last: allocation.last,
-        needs_comparison: allocation.needs_comparison,
         in_doubt_blocks: view.in_doubt_blocks(extent),
         checksum_page: entry.page().map(|page| page.generation),
     });

@@ -269,7 +269,6 @@ impl Replay<'_> {
                         extent: *extent_id,
                         shard: subject.shard,
                         last: subject.version,
-                        needs_comparison: false,
                         page_crc: None,
                         map: None,
                     });

@@ -20,11 +20,10 @@ const ENTRIES_OFFSET: usize = 64;
 const STATE_FREE: u8 = 0;
 const STATE_ALLOCATED: u8 = 1;
 
-const FLAG_NEEDS_COMPARISON: u8 = 1 << 1;
-const FLAG_CHECKSUMS: u8 = 1 << 2;
-const FLAG_MAP: u8 = 1 << 3;
-const FLAG_MAP_ODD: u8 = 1 << 4;
-const FLAGS: u8 = FLAG_NEEDS_COMPARISON | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
+const FLAG_CHECKSUMS: u8 = 1 << 0;
+const FLAG_MAP: u8 = 1 << 1;
+const FLAG_MAP_ODD: u8 = 1 << 2;
+const FLAGS: u8 = FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
 
 /// Table entry for one physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,8 +44,6 @@ pub struct Allocation {
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// Whether version 0.4 has left the extent unverified after such a crash, so that the replicas may differ.
-    pub needs_comparison: bool,
     /// CRC of the checksum page at [`Entry::page_generation`], or `None` if this allocation has no page yet.
     pub page_crc: Option<u32>,
     /// The map of a pack, once a checkpoint has written one.
@@ -100,8 +97,7 @@ impl From<&Entry> for RawEntry {
             raw.epoch = allocation.last.epoch.0.into();
             raw.sequence = allocation.last.sequence.into();
             raw.state = STATE_ALLOCATED;
-            raw.flags = if allocation.needs_comparison { FLAG_NEEDS_COMPARISON } else { 0 }
-                | if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
+            raw.flags = if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
             raw.page_crc = allocation.page_crc.unwrap_or(0).into();
             if let Some(map) = allocation.map {
                 raw.flags |= FLAG_MAP | if map.slot == Slot::Odd { FLAG_MAP_ODD } else { 0 };
@@ -134,7 +130,6 @@ impl RawEntry {
                     extent: ExtentId { segment, index: ExtentIndex(self.index.get()) },
                     shard: ShardSlot(self.shard.get()),
                     last: Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() },
-                    needs_comparison: self.flags & FLAG_NEEDS_COMPARISON != 0,
                     page_crc,
                     map: (self.flags & FLAG_MAP != 0).then_some(MapRef { slot, crc: self.map_crc.get() }),
                 })

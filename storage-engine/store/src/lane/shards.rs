@@ -146,17 +146,6 @@ impl<W: World> Shards<W> {
         self.update(shard, |state| state.base = base).await
     }
 
-    /// Implements [`crate::lane::Lane::mark_compared`].
-    pub(super) fn mark_compared(&self, shard: ShardSlot) {
-        let mut tables = self.tables.borrow_mut();
-        let flagged = tables.extents_of(shard).filter(|info| info.needs_comparison);
-        let flagged: Vec<_> = flagged.filter_map(|info| tables.find(info.id)).collect();
-        for extent in flagged {
-            tables.modify(extent).needs_comparison = false;
-            self.journal.request_checkpoint();
-        }
-    }
-
     /// Durably changes the entry of a shard, if the lane has it. `change` runs once the journal has space.
     pub(super) async fn update(
         &self,

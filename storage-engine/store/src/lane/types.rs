@@ -194,9 +194,8 @@ pub struct ExtentReport {
     pub index: ExtentIndex,
     /// Version of its last change.
     pub last: Version,
-    /// Whether the extent may differ between replicas whatever its version: it has uncertain blocks (S22), or version
-    /// 0.4 has left it unverified after a crash. See [`super::Lane::mark_compared`].
-    pub needs_comparison: bool,
+    /// Whether it has uncertain blocks (S22), and so may differ between replicas whatever its version.
+    pub is_uncertain: bool,
 }
 
 /// Space of a lane or device, in extents.

@@ -174,7 +174,6 @@ impl Fixture {
             extent: id(index),
             shard: SHARD,
             last: version(3),
-            needs_comparison: false,
             page_crc: Some(page.crc),
         };
         Entry { page_generation: generation, allocation: Some(allocation) }

@@ -172,7 +172,6 @@ fn entries() -> Vec<Entry> {
         extent: ExtentId { segment: SEGMENT, index: ExtentIndex(index) },
         shard: ShardSlot(index % 32),
         last: Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0000 + u64::from(index) },
-        needs_comparison: index.is_multiple_of(3),
         page_crc: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
     };
     (0..ENTRIES_PER_PAGE)

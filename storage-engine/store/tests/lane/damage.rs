@@ -90,7 +90,7 @@ impl Fixture {
         self.journal_blocks(|block| block.records().any(|(_, record)| is_zero(record)))[0]
     }
 
-    pub(super) fn newest_root(&self) -> Root {
+    fn newest_root(&self) -> Root {
         let read = |slot| {
             let first = self.layout.root(0, slot).first;
             let header = RootHeader::decode(self.device.peek(first).bytes()?, &self.layout, DEVICE, 0, slot);
@@ -230,9 +230,7 @@ fn table_page_costs_only_the_missing_extents_of_its_shards() {
             );
             assert_eq!(lane.checksums(id(0, 0)).await.expect("read checksums")[7], Checksum::LOST);
             let slot = lane.slot(shard(0)).expect("shard exists");
-            // Only a repair makes a block certain.
-            lane.mark_compared(slot);
-            let flags = Vec::from_iter(lane.extents(slot).iter().map(|extent| extent.needs_comparison));
+            let flags = Vec::from_iter(lane.extents(slot).iter().map(|extent| extent.is_uncertain));
             assert_eq!(flags, [true, false, true]);
             assert_eq!(lane.begin_export(shard(0)), Err(TransferError::Damaged));
             fixture.checkpoint(&lane).await;

@@ -1,17 +1,14 @@
 //! Copying a shard between lanes (PROTOCOL V1).
 
-use std::time::Duration;
-
-use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::Simulation;
-use ashlar_sim::disk::{Content, DeviceSettings};
+use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{BlockLocation, PhysicalExtent, Slot, TablePage, table};
+use ashlar_store::format::PhysicalExtent;
 use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
 use ashlar_store::{ShardId, ShardIndex};
 
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE, DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
 
 type Lanes = [Lane<SimWorld>; 2];
 
@@ -132,64 +129,5 @@ fn import_does_not_continue_in_a_reopened_lane() {
         let lanes = open(&fixture).await;
         lanes[0].begin_export(id()).expect("begin export");
         assert_eq!(copy(&lanes, BadSectors::Fail).await, Err(TransferError::Canceled));
-    });
-}
-
-/// Sets the flag with which version 0.4 marks the first extent of lane 0 as suspect. The lane must be closed.
-fn flag_first_extent(fixture: &Fixture) {
-    let layout = &fixture.layout;
-    let mut root = fixture.newest_root();
-    let page = TablePage { slab: root.slabs[0].slab, number: 0 };
-    let old = root.slabs[0].pages[0].expect("the table page was written");
-    let location =
-        BlockLocation { device: DEVICE, address: layout.table_page(page, Slot::of(old.generation)) };
-    let mut bytes = fixture.device.peek(location.address).bytes().expect("the page is not empty").to_vec();
-    let mut entries = table::decode_page(&bytes, location, old, layout, page).expect("decode table page");
-    entries[0].allocation.as_mut().expect("the extent is allocated").needs_comparison = true;
-    root.slabs[0].pages[0] = Some(table::encode_page(&mut bytes, location, old.generation, page, &entries));
-    fixture.device.poke(location.address, Content::new(bytes));
-    let mut image = root.encode(layout, DEVICE).expect("encode root");
-    image.body.resize(BLOCK_BYTES, 0);
-    fixture.device.poke(image.slot.first, Content::new(image.first));
-    fixture.device.poke(image.slot.first + 1, Content::new(image.body));
-}
-
-#[test]
-fn extent_needs_a_comparison_across_restarts_and_moves_until_it_is_marked() {
-    fn flags(lane: &Lane<SimWorld>) -> Vec<bool> {
-        let slot = lane.slot(id()).expect("shard exists");
-        lane.extents(slot).iter().map(|extent| extent.needs_comparison).collect()
-    }
-    run(async |fixture: Fixture| {
-        let lane = fixture.open().await;
-        let shard = fixture.shard(&lane).await;
-        for index in 0..2 {
-            let version = fixture.write(&lane, shard, extent(index), blocks(0, 1), 1).await.expect("write");
-            lane.mark_committed(shard, version);
-        }
-        fixture.world().sleep(Duration::from_secs(2)).await;
-        lane.close().await.expect("close lane");
-        fixture.kill(lane).await;
-        flag_first_extent(&fixture);
-
-        let lane = fixture.open().await;
-        lane.read(extent(0), blocks(0, 1)).await.expect("read block");
-        fixture.write(&lane, shard, extent(0), blocks(0, 1), 2).await.expect("write");
-        fixture.checkpoint(&lane).await;
-        fixture.kill(lane).await;
-        let lanes = open(&fixture).await;
-        assert_eq!(flags(&lanes[0]), [true, false]);
-
-        begin(&lanes).await;
-        copy(&lanes, BadSectors::Fail).await.expect("copy");
-        fixture.kill(lanes).await;
-        let lanes = open(&fixture).await;
-        assert_eq!(flags(&lanes[1]), [true, false]);
-
-        lanes[1].mark_compared(lanes[1].slot(id()).expect("shard exists"));
-        assert_eq!(flags(&lanes[1]), [false, false]);
-        fixture.sleep_until(|| lanes[1].counters().checkpoints > 0).await;
-        fixture.kill(lanes).await;
-        assert_eq!(flags(&open(&fixture).await[1]), [false, false]);
     });
 }

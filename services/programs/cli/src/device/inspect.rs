@@ -128,7 +128,6 @@ struct ExtentSummary {
     logical_extent: String,
     version: String,
     in_doubt_blocks: usize,
-    needs_comparison: bool,
 }
 
 /// Device metadata, for display.
@@ -159,7 +158,6 @@ impl Inspection {
                 logical_extent: extent.extent_id.to_string(),
                 version: extent.last.to_string(),
                 in_doubt_blocks: extent.in_doubt_blocks,
-                needs_comparison: extent.needs_comparison,
             })
         });
         Self {
@@ -239,13 +237,7 @@ fn extent_table(extents: &[ExtentSummary]) -> String {
         Column::Text("state"),
     ]);
     for extent in extents {
-        let state = if extent.needs_comparison {
-            "needs comparison"
-        } else if extent.in_doubt_blocks > 0 {
-            "in doubt"
-        } else {
-            ""
-        };
+        let state = if extent.in_doubt_blocks > 0 { "in doubt" } else { "" };
         let number = extent.extent.to_string();
         let lane = extent.lane.to_string();
         list.add_row([number.as_str(), &lane, &extent.logical_extent, &extent.version, state]);

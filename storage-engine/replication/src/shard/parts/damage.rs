@@ -24,11 +24,11 @@ pub(crate) struct Damage {
 }
 
 impl Damage {
-    /// Notes the extents of an in-sync replica that need a comparison.
+    /// Notes the uncertain extents of an in-sync replica.
     pub(crate) fn add(&self, replica: ReplicaId, report: &ReplicaReport) {
         self.add_uncertain(report);
         let mut reported = self.reported.borrow_mut();
-        for extent in report.extents.iter().filter(|extent| extent.needs_comparison) {
+        for extent in report.extents.iter().filter(|extent| extent.is_uncertain) {
             let previous = reported.entry(extent.index).or_default().insert(replica, extent.last);
             if previous != Some(extent.last) {
                 self.add_pending(extent.index);
@@ -38,7 +38,7 @@ impl Damage {
 
     pub(crate) fn add_uncertain(&self, report: &ReplicaReport) {
         if report.condition == Condition::Damaged {
-            self.uncertain.borrow_mut().extend(report.extents_to_compare());
+            self.uncertain.borrow_mut().extend(report.uncertain_extents());
         }
     }
 

@@ -132,9 +132,8 @@ impl<W: World> DamageTracker<W> {
         Err(LaneError::Mismatch { extent, blocks: bad.into_iter().collect() })
     }
 
-    /// Adds the extents with uncertain blocks in `delta` to a sorted listing. They need a comparison, and count as
-    /// changed by the newest version that may have been lost, so that a resync neither skips nor frees them (PROTOCOL
-    /// R5).
+    /// Adds the extents with uncertain blocks in `delta` to a sorted listing. They count as changed by the newest
+    /// version that may have been lost, so that a resync neither skips nor frees them (PROTOCOL R5).
     pub(super) fn add_uncertain_extents(
         &self,
         slot: ShardSlot,
@@ -148,7 +147,7 @@ impl<W: World> DamageTracker<W> {
         let Some(damage) = state.shards.get(&shard.id) else { return };
         let last = damage.version.unwrap_or(shard.committed);
         for &index in damage.extents.keys().filter(|index| damage.is_uncertain(**index, Blocks::ALL, delta)) {
-            let report = ExtentReport { index, last, needs_comparison: true };
+            let report = ExtentReport { index, last, is_uncertain: true };
             match reports.binary_search_by_key(&index, |report| report.index) {
                 Ok(found) => reports[found] = ExtentReport { last: last.max(reports[found].last), ..report },
                 Err(position) => reports.insert(position, report),

@@ -77,12 +77,6 @@ impl<W: World> Lane<W> {
         self.0.shards.set_base(shard, base)
     }
 
-    /// Clears [`ExtentReport::needs_comparison`] where version 0.4 has set it, after the shard has been compared with
-    /// its other replicas. A crash before the next checkpoint only repeats the comparison.
-    pub fn mark_compared(&self, shard: ShardSlot) {
-        self.0.shards.mark_compared(shard);
-    }
-
     /// Returns all shards by slot.
     pub fn shards(&self) -> BTreeMap<ShardSlot, ShardId> {
         self.0.shards.shards()

@@ -37,10 +37,9 @@ impl<W: World> Layers<W> {
                 let report = reports.entry(index).or_insert(ExtentReport {
                     index,
                     last: Version::ZERO,
-                    needs_comparison: false,
+                    is_uncertain: false,
                 });
                 report.last = report.last.max(pack.last);
-                report.needs_comparison |= pack.needs_comparison;
             }
         }
         let mut reports = reports.into_values().collect();
@@ -58,17 +57,12 @@ impl<W: World> Layers<W> {
         let (homes, packs): (Vec<_>, Vec<_>) =
             self.shards.extents_and_packs(slot).into_iter().partition(|extent| !extent.index.is_pack());
         let newest = packs.iter().map(|pack| pack.last).max().unwrap_or(Version::ZERO);
-        let packs_need_comparison = packs.iter().any(|pack| pack.needs_comparison);
         let mut reports: BTreeMap<_, _> = homes.into_iter().map(|home| (home.index, home)).collect();
         if let Some(layers) = self.index.cells().get(slot) {
             for index in layers.extents_through(last) {
-                let report = reports.entry(index).or_insert(ExtentReport {
-                    index,
-                    last: newest,
-                    needs_comparison: false,
-                });
+                let report =
+                    reports.entry(index).or_insert(ExtentReport { index, last: newest, is_uncertain: false });
                 report.last = report.last.max(newest);
-                report.needs_comparison |= packs_need_comparison;
             }
         }
         let mut reports = reports.into_values().collect();

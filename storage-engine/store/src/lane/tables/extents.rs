@@ -41,8 +41,6 @@ pub(in crate::lane) struct ExtentInfo {
     pub(in crate::lane) id: ExtentId,
     pub(in crate::lane) shard: ShardSlot,
     pub(in crate::lane) last: Version,
-    /// See [`Allocation::needs_comparison`].
-    pub(in crate::lane) needs_comparison: bool,
     /// Newest checksum page generation. `page_crc` is set if the current allocation has a page.
     pub(in crate::lane) page_generation: u64,
     pub(in crate::lane) page_crc: Option<u32>,
@@ -68,7 +66,6 @@ impl ExtentInfo {
             id: allocation.map_or(nil_id, |allocation| allocation.extent),
             shard: allocation.map_or(ShardSlot(0), |allocation| allocation.shard),
             last: allocation.map_or(Version::ZERO, |allocation| allocation.last),
-            needs_comparison: allocation.is_some_and(|allocation| allocation.needs_comparison),
             page_generation: entry.page_generation,
             page_crc: allocation.and_then(|allocation| allocation.page_crc),
             map: allocation.and_then(|allocation| allocation.map),
@@ -85,7 +82,6 @@ impl ExtentInfo {
                 extent: self.id,
                 shard: self.shard,
                 last: self.last,
-                needs_comparison: self.needs_comparison,
                 page_crc: self.page_crc,
                 map: self.map,
             });
@@ -114,7 +110,6 @@ impl ExtentInfo {
     }
 
     pub(super) fn clear(&mut self) {
-        self.needs_comparison = false;
         self.page_crc = None;
         self.map = None;
         self.last = Version::ZERO;

@@ -526,11 +526,8 @@ impl Tables {
 
     /// Lists a shard's extents and packs in the order of their indices.
     pub(super) fn extent_reports(&self, slot: ShardSlot) -> Vec<ExtentReport> {
-        let report = |info: &ExtentInfo| ExtentReport {
-            index: info.id.index,
-            last: info.last,
-            needs_comparison: info.needs_comparison,
-        };
+        let report =
+            |info: &ExtentInfo| ExtentReport { index: info.id.index, last: info.last, is_uncertain: false };
         let mut extents: Vec<_> = self.extents_of(slot).map(report).collect();
         extents.sort_unstable_by_key(|extent| extent.index);
         extents

@@ -96,7 +96,6 @@ impl<W: World> Transfers<W> {
             self.layers.set_deleted_snapshots(slot, deleted);
         }
         self.layers.set_lineage(slot, lineage);
-        let needs_comparison = extents.iter().any(|extent| extent.needs_comparison);
         for extent in extents {
             self.import_extent(change(id, slot, extent.index), extent).await?;
         }
@@ -113,26 +112,8 @@ impl<W: World> Transfers<W> {
                 drop(guard);
             })
             .await?;
-        if needs_comparison {
-            self.checkpoint_past_journal().await?;
-        }
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S2).
         Ok(self.journal_sync.wait_landed(end).await?)
-    }
-
-    /// Waits until the tail has passed all written records. Only then is a flag durable that no record carries, because
-    /// the replay of an allocation clears it.
-    async fn checkpoint_past_journal(&self) -> Result<(), TransferError> {
-        let newest = self.journal.written_through();
-        while self.journal.tail() <= newest {
-            self.journal.check()?;
-            if self.tasks.is_closing() {
-                return Err(TransferError::Canceled);
-            }
-            self.journal.request_checkpoint();
-            self.device.world.sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Journals an extent's version.
@@ -142,9 +123,6 @@ impl<W: World> Transfers<W> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
         self.tables.borrow_mut().modify(extent).last = source.last;
         self.journal.append(&Record::Imported { extent, version: source.last }).done();
-        if source.needs_comparison {
-            self.tables.borrow_mut().modify(extent).needs_comparison = true;
-        }
         Ok(())
     }
 

@@ -27,7 +27,6 @@ use super::read::BlockReader;
 use super::shards::Shards;
 use super::tables::Tables;
 use super::tables::shards::Uncommitted;
-use super::tasks::BackgroundTasks;
 use super::types::{ExtentReport, ShardMarks};
 use super::write::BlockWriter;
 use crate::checksum::Checksum;
@@ -85,7 +84,6 @@ pub struct ShardMetadata {
 /// Copies shards from and to other lanes, and deletes them.
 pub(super) struct Transfers<W: World> {
     device: Rc<LaneDevice<W>>,
-    tasks: Rc<BackgroundTasks<W>>,
     journal: Rc<Journal<W>>,
     log: Rc<WriteLog<W>>,
     journal_sync: Rc<JournalSync<W>>,
@@ -114,7 +112,6 @@ impl<W: World> Transfers<W> {
     ) -> Rc<Self> {
         Rc::new(Self {
             device: Rc::clone(&base.device),
-            tasks: Rc::clone(&base.tasks),
             journal: Rc::clone(&base.journal),
             log: Rc::clone(&base.log),
             journal_sync: Rc::clone(&base.journal_sync),

@@ -301,7 +301,7 @@ impl Run {
             volume.reclaim(&lane).await?;
             for delta in volume.retention.deltas() {
                 ensure!(
-                    lane.delta_extents(volume.shard, delta).await?.iter().all(|all| !all.needs_comparison),
+                    lane.delta_extents(volume.shard, delta).await?.iter().all(|all| !all.is_uncertain),
                     "{delta:?} needs a comparison"
                 );
             }
