@@ -12,12 +12,14 @@ use crate::outcome::Outcome;
 
 const UUID_PREFIX: &str = "00000000-0000-0000-0000-00000000000";
 
-const SEED: &str = r##"node="#1"
+const SEED: &str = r##"version=1
+node="#1"
 revision=7
 cluster="#2"
 observed_revision=[1,9]
 is_restored=false
 abandoned_devices=["#9"]
+evacuated_devices=[]
 pools/fast="#3"
 added_pools/fast="#3"
 added_devices//dev/a="fast"

@@ -12,7 +12,7 @@ use flate2::bufread::{GzDecoder, GzEncoder};
 use serde::de::DeserializeOwned;
 use serde_json::{Deserializer, Map, Value};
 
-use super::rows::{ChangedRows, set_row};
+use super::rows::{ChangedRows, from_fields, set_row};
 use super::schema::State;
 
 /// Maximum size of a backup after decompression: 64 times the largest catalog.
@@ -57,7 +57,8 @@ pub(crate) fn encode_changes(old: &State, new: &State) -> serde_json::Result<Vec
     Ok(line)
 }
 
-/// Decodes a backup without a mark, as a [`State`] or as a subset of its fields. Returns `None` if it is invalid.
+/// Decodes a backup without a mark, as a [`State`] or as a subset of its fields. Returns `None` if it is invalid
+/// or has another schema version.
 pub fn decode<T: DeserializeOwned>(mut backup: &[u8]) -> Option<T> {
     let mut fields: Map<String, Value> = if backup.starts_with(b"{") {
         let mut values = Deserializer::from_slice(backup).into_iter();
@@ -76,7 +77,7 @@ pub fn decode<T: DeserializeOwned>(mut backup: &[u8]) -> Option<T> {
             set_row(&mut fields, &key, value);
         }
     }
-    serde_json::from_value(Value::Object(fields)).ok()
+    from_fields(fields).ok()
 }
 
 #[cfg(test)]
@@ -98,6 +99,15 @@ mod tests {
         let (revision, backup) = split_mark(&catalog);
         assert_eq!(revision, Some(8));
         assert_eq!(decode::<State>(backup).as_ref(), Some(&state));
+    }
+
+    #[test]
+    fn backup_of_another_schema_version_is_invalid() {
+        let current = State::new(NodeId(Uuid::nil()));
+        for version in [current.version - 1, current.version + 1] {
+            let json = serde_json::to_vec(&State { version, ..current.clone() }).expect("encode state");
+            assert_eq!(decode::<State>(&json), None);
+        }
     }
 
     #[test]

@@ -12,11 +12,14 @@ pub enum StateError {
     /// The key-value store failed. The message names the operation and the location.
     #[error("{0}")]
     Storage(String),
-    /// The rows are intact but do not match this version's schema.
+    /// The rows have no schema version, or a lower one.
     #[error(
-        "node metadata does not match this version of Ashlar; upgrade this node, or run the version that wrote it if \
-         that is older than 0.4: {0}"
+        "node metadata was written by Ashlar 0.5 or earlier and was left unchanged; back up the volumes with that \
+         version, and restore them in a new cluster with `ashlar backup recover`"
     )]
+    Obsolete,
+    /// The rows are intact, but have a higher schema version or do not match the schema.
+    #[error("node metadata does not match this version of Ashlar; upgrade this node: {0}")]
     Schema(String),
     /// The writer task has ended.
     #[error("metadata store has stopped")]

@@ -261,6 +261,16 @@ mod tests {
     }
 
     #[test]
+    fn rows_of_another_schema_version_are_rejected() {
+        let store = Rc::<FakeStore>::default();
+        with_metadata(&store, NodeId(id(1)), async |_| ());
+        store.rows.borrow_mut().remove(&b"version"[..]);
+        assert_eq!(rows::load(&store), Err(StateError::Obsolete));
+        store.rows.borrow_mut().insert(b"version".to_vec(), b"2".to_vec());
+        assert!(matches!(rows::load(&store), Err(StateError::Schema(_))));
+    }
+
+    #[test]
     fn repeated_error_is_logged_once() {
         let full = |operation| Err(StateError::Storage(format!("failed to {operation}")));
         let mut error_log = WriteErrorLog::default();

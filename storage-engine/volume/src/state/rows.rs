@@ -2,15 +2,17 @@
 //!
 //! A node failure causes one update per volume, so only changed rows are written.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::key_value::{KeyValueStore, StateError};
-use super::schema::State;
+use super::schema::{SCHEMA_VERSION, State};
 
 /// New values by key. `None` deletes a row.
 #[derive(Debug, Clone, Default)]
@@ -27,6 +29,7 @@ impl ChangedRows {
             };
         }
         fields! {
+            version: scalar,
             node: scalar,
             revision: scalar,
             pools: map,
@@ -128,16 +131,27 @@ pub(super) fn set_row(fields: &mut Map<String, Value>, key: &str, value: Value) 
     }
 }
 
+/// Converts the JSON form of a state to a [`State`], or to a subset of its fields.
+pub(super) fn from_fields<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T, StateError> {
+    // Check the version first, because the other fields depend on it.
+    let version = fields.get("version").and_then(Value::as_u64).unwrap_or(0);
+    match version.cmp(&SCHEMA_VERSION.into()) {
+        Ordering::Less => Err(StateError::Obsolete),
+        Ordering::Equal => Ok(serde_json::from_value(Value::Object(fields))?),
+        Ordering::Greater => Err(StateError::Schema(format!("unsupported schema version {version}"))),
+    }
+}
+
 /// Loads the state, or returns `None` if the store is empty.
 ///
 /// # Errors
-/// Fails if the store cannot be read or has rows of an unknown schema.
+/// Fails if the store cannot be read or has rows of another schema.
 pub fn load(store: &impl KeyValueStore) -> Result<Option<State>, StateError> {
     let mut fields = Map::new();
     for (key, value) in store.load()? {
         set_row(&mut fields, &String::from_utf8_lossy(&key), serde_json::from_slice(&value)?);
     }
-    if fields.is_empty() { Ok(None) } else { Ok(Some(serde_json::from_value(Value::Object(fields))?)) }
+    if fields.is_empty() { Ok(None) } else { from_fields(fields).map(Some) }
 }
 
 /// Atomically replaces the stored state. For use before the store is passed to [`super::MetadataStore::new`].

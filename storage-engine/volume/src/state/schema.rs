@@ -10,10 +10,15 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// All persistent metadata of a node. A field has a default if it is absent while it is empty.
+/// The only version of the schema that this code reads and writes.
+pub(super) const SCHEMA_VERSION: u32 = 1;
+
+/// All persistent metadata of a node. The maps have a default, because an empty one has no rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
+    /// Version of the schema.
+    pub version: u32,
     /// Also stored in the superblocks of the node's devices.
     pub node: NodeId,
     /// Incremented with every persisted change.
@@ -25,7 +30,7 @@ pub struct State {
     #[serde(default)]
     pub devices: BTreeMap<DeviceId, DeviceState>,
     /// Pool name by path, for devices added through the API.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub added_devices: BTreeMap<PathBuf, String>,
     /// Pools that were created through the API, by name.
     #[serde(default)]
@@ -36,14 +41,13 @@ pub struct State {
     pub deleted: OrdMap<VolumeId, BTreeSet<DeviceId>>,
     /// Segments (volume ID and index) rebuilt on other devices of the pool, by missing device. They are deleted from a
     /// returning device before it is used (PROTOCOL R4).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub stale_segments: BTreeMap<DeviceId, BTreeSet<(VolumeId, SegmentIndex)>>,
     /// The cluster that owns all volumes except those in `foreign_volumes`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Uuid>,
     /// Cluster ID by volume, for volumes of clusters this node has left. They are kept in case the node rejoins, and
     /// never reported to another cluster.
-    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    #[serde(default)]
     pub foreign_volumes: OrdMap<VolumeId, Uuid>,
     /// Local replicas of volumes, by volume and segment. Their in-sync status is kept by the control plane.
     #[serde(default)]
@@ -56,7 +60,6 @@ pub struct State {
     pub volume_records: OrdMap<VolumeId, VolumeRecord>,
     /// The last observed control plane revision. Updating it makes a rollback of the state directory detectable even if
     /// none of this node's volumes changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_revision: Option<(u64, u64)>,
     /// The nodes and pools of each cluster that this node has been in, serialized by the agent.
     #[serde(default)]
@@ -66,7 +69,6 @@ pub struct State {
     /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
     pub abandoned_devices: BTreeSet<DeviceId>,
     /// The failing drives whose drain was started automatically, which happens only once.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub evacuated_devices: BTreeSet<DeviceId>,
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
@@ -156,6 +158,7 @@ impl State {
     /// Creates the empty state of a new node.
     pub fn new(node: NodeId) -> State {
         State {
+            version: SCHEMA_VERSION,
             node,
             revision: 0,
             pools: BTreeMap::new(),

@@ -266,9 +266,9 @@ mod tests {
     #[test]
     fn cluster_is_read_from_the_backup() {
         let cluster = Uuid::from_u128(9);
-        let backup = json!({ "revision": 3, "cluster": cluster }).to_string();
+        let backup = json!({ "version": 1, "cluster": cluster }).to_string();
         assert_eq!(cluster_of(backup.as_bytes()), Some(cluster));
-        assert_eq!(cluster_of(br#"{ "revision": 3 }"#), None);
+        assert_eq!(cluster_of(br#"{ "version": 1 }"#), None);
         assert_eq!(cluster_of(&[]), None);
     }
 
