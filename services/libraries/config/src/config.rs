@@ -25,20 +25,6 @@ use crate::{scrub, security};
 /// Default metrics address (loopback only).
 const METRICS_LISTEN: &str = "127.0.0.1:9420";
 
-/// Tables that version 0.4 accepted, and what to do instead.
-const REMOVED_TABLES: [(&str, &str); 2] = [
-    (
-        "subsystem",
-        "static subsystems are no longer supported; remove the [[subsystem]] tables, and create volumes with \
-         `ashlar volume create`, or from existing data with `ashlar volume import`",
-    ),
-    (
-        "discovery",
-        "keys are no longer read from the configuration; remove [discovery], register hosts with \
-         `ashlar host create`, and set authenticate_discovery in [cluster]",
-    ),
-];
-
 /// A validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
@@ -118,12 +104,6 @@ impl Config {
 /// Returns the configuration, or all its problems in line order.
 pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Problem>> {
     let source = SourceMap::new(text);
-    let mut removed: Vec<Problem> =
-        REMOVED_TABLES.iter().filter_map(|(name, remedy)| source.forbidden_table(name, remedy)).collect();
-    if !removed.is_empty() {
-        removed.sort();
-        return Err(removed);
-    }
     if let Some(problem) = source.repeated_table(&[
         "cores",
         "buffers",

@@ -35,13 +35,6 @@ impl<'a> SourceMap<'a> {
         key_in(table.get_ref(), span).unwrap_or_default()
     }
 
-    /// Returns a problem with `message` if the text has the top-level table `name`.
-    pub(super) fn forbidden_table(self, name: &str, message: &str) -> Option<Problem> {
-        let (table, _) = DeTable::parse_recoverable(self.text);
-        let (key, _) = table.get_ref().iter().find(|(key, _)| key.get_ref() == name)?;
-        Some(Problem { line: self.line(key.span().start), key: name.to_owned(), message: message.to_owned() })
-    }
-
     /// Detects `[[name]]` written in place of `[name]`. Serde would misread the array's items as struct fields.
     pub(super) fn repeated_table(self, names: &[&str]) -> Option<Problem> {
         let (table, _) = DeTable::parse_recoverable(self.text);

@@ -282,19 +282,6 @@ fn rejects_invalid_addresses() {
 }
 
 #[test]
-fn removed_tables_are_rejected_with_a_remedy() {
-    let subsystem = "[[subsystem]]\nnqn = \"nqn.2026-01.io.x:a\"\n[[subsystem.namespace]]\nnsid = 1\n";
-    let error = error_after_portal(&format!("{subsystem}[[discovery.key]]\nhost = \"h\"\n"));
-    let [first, second] = error.lines().collect::<Vec<_>>()[..] else { panic!("{error}") };
-    assert!(first.starts_with("a.toml:3: subsystem: static subsystems are no longer supported"), "{first}");
-    assert!(first.contains("`ashlar volume create`"), "{first}");
-    assert!(
-        second.starts_with("a.toml:7: discovery: ") && second.contains("`ashlar host create`"),
-        "{second}"
-    );
-}
-
-#[test]
 fn reports_all_errors_in_line_order() {
     let text = "[state]\ndirectory = \"x\"\n[[portal]]\nlisten = \"y\"\n[cores]\ncount = 0\n";
     let lines: Vec<String> = error_message(text).lines().map(|line| line.chars().take(9).collect()).collect();
@@ -317,7 +304,6 @@ fn assigned_addresses_apply_only_where_the_file_has_none() {
         let all = config.cluster.listen.iter().chain(config.portals.iter().map(|portal| &portal.listen));
         Vec::from_iter(all.map(SocketAddr::to_string)).join(" ")
     };
-    // The packaged file of version 0.4 has only this table.
     assert_eq!(listeners("[cluster]\n"), "10.0.0.1:4421 127.0.0.1:4421 10.0.0.1:4420 127.0.0.1:4420");
     assert_eq!(listeners(PORTAL), "10.0.0.1:4421 127.0.0.1:4421 127.0.0.1:4420");
     assert_eq!(listeners("[cluster]\nlisten = '127.0.0.1'"), "127.0.0.1:4421 10.0.0.1:4420 127.0.0.1:4420");
