@@ -104,12 +104,10 @@ impl<'a> ShapedCluster<'a> {
             let portal = SocketAddr::new(network.address(index), PORTAL_PORT);
             let quote = |subnet: &Subnet| format!("\"{}:{CLUSTER_PORT}\"", subnet.address(index));
             let addresses = Vec::from_iter(subnets.iter().map(quote)).join(", ");
-            // The baseline accepts no list.
-            let listen = if subnets.len() == 1 { addresses } else { format!("[{addresses}]") };
             let configure = |directory: &Path| {
                 format!(
                     "[state]\ndirectory = {:?}\n[[portal]]\nlisten = \"{portal}\"\n\
-                     [cluster]\nname = \"{}\"\nlisten = {listen}\n\
+                     [cluster]\nname = \"{}\"\nlisten = [{addresses}]\n\
                      [[pool]]\nname = \"fast\"\n[[device]]\npath = \"memory:16 GiB\"\npool = \"fast\"\n",
                     directory.join("state"),
                     NAMES[index],

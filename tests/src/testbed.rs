@@ -1,7 +1,7 @@
 //! Daemons under load, for benchmarks and for tests that count work.
 //!
-//! Everything here also works with the older build that benchmarks use as their baseline. The load generator always
-//! comes from the current build. All functions panic if a process fails.
+//! Everything here also works with the build that benchmarks use as their baseline. The load generator always comes
+//! from the current build. All functions panic if a process fails.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

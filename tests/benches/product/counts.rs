@@ -122,7 +122,7 @@ fn commits(settings: &Settings) {
     });
     count_row("protected drives: Flush commands per commit", new, old, 0.0);
     let [old, new] = settings.iops(mirrors.each_ref().map(|(_, volume)| volume), "--rw commit --depth 1");
-    iops_ratio("protected drives: commits ÷ baseline, depth 1", &new, &old, Goal::AtLeast(1.3));
+    iops_ratio("protected drives: commits ÷ baseline, depth 1", &new, &old, Goal::AtLeast(1.0));
 }
 
 fn count_row(figure: &str, count: f64, baseline: f64, limit: f64) {

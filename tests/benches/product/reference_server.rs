@@ -32,7 +32,6 @@ struct Workload {
     /// The length of the range of each volume that is written.
     span_mib: u64,
     queues_per_volume: usize,
-    goal: Goal,
 }
 
 impl Workload {
@@ -45,30 +44,15 @@ impl Workload {
 }
 
 const WORKLOADS: [Workload; 3] = [
-    Workload {
-        name: "one volume of 1 TiB",
-        volumes: 1,
-        size: "1t",
-        span_mib: 512,
-        queues_per_volume: CORES,
-        goal: Goal::AtLeast(0.9),
-    },
+    Workload { name: "one volume of 1 TiB", volumes: 1, size: "1t", span_mib: 512, queues_per_volume: CORES },
     Workload {
         name: "one volume of 32 GiB",
         volumes: 1,
         size: "32g",
         span_mib: 512,
         queues_per_volume: CORES,
-        goal: Goal::None,
     },
-    Workload {
-        name: "100 volumes",
-        volumes: 100,
-        size: "4g",
-        span_mib: 32,
-        queues_per_volume: 1,
-        goal: Goal::AtLeast(1.0),
-    },
+    Workload { name: "100 volumes", volumes: 100, size: "4g", span_mib: 32, queues_per_volume: 1 },
 ];
 
 /// The fields are dropped in order, so the daemon stops before its devices go.
@@ -146,7 +130,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
             [ReferenceServer::start(&baseline, workload)?, ReferenceServer::start(&current, workload)?];
         let [old, new] = settings.interleave(|index| servers[index].saturated_iops(workload, seconds));
         let figure = format!("reference server, {}: saturated writes ÷ baseline", workload.name);
-        iops_ratio(&figure, &new, &old, workload.goal);
+        iops_ratio(&figure, &new, &old, Goal::AtLeast(1.0));
     }
     Ok(())
 }

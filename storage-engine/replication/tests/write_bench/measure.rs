@@ -55,7 +55,7 @@ pub(super) fn measure(drive: Drive) -> Results {
         let mirror = &mut Mirror::create(&simulation, drive).await;
         let mebibytes = VOLUME_BLOCKS / MIB;
         Load::start(mirror, Pattern::Sequential, 8, mebibytes).wait_for(mebibytes).await;
-        // The first overwrite of an extent was slower in version 0.4, which would flatter the comparison.
+        // Reach the steady state, in which every extent has been overwritten.
         Load::start(mirror, Pattern::RANDOM, 128, WARMUP_WRITES).wait_for(WARMUP_WRITES).await;
         // The last measurements leave the volume degraded, so the order matters.
         Results {
