@@ -129,7 +129,7 @@ fn encoded(record: &Record<'_>) -> Vec<u8> {
 #[test]
 fn every_kind_has_its_documented_length() {
     let lengths: Vec<_> = samples::records().iter().map(Record::encoded_bytes).collect();
-    assert_eq!(lengths, [32 + 3 * 4, 32, 48, 28, 8, 8, 8, 14, 20, 60, 8, 16, 16, 20, 20, 20, 60, 60]);
+    assert_eq!(lengths, [32 + 3 * 4, 32, 48, 28, 14, 20, 60, 8, 16, 16, 20, 20, 20, 60, 60]);
 }
 
 #[test]
