@@ -90,7 +90,7 @@ pub fn check_label(text: &str, bytes_max: usize) -> Result<(), LabelError> {
     Err(LabelError::Text(text.to_owned(), bytes_max))
 }
 
-/// Checks the characters of a snapshot or schedule name, and that it cannot be mistaken for a UID. The state machine
+/// Checks the characters of a snapshot or policy name, and that it cannot be mistaken for a UID. The state machine
 /// limits the length.
 pub fn check_snapshot_name(text: &str) -> Result<(), SnapshotNameError> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -113,7 +113,7 @@ pub enum LabelError {
     Text(String, usize),
 }
 
-/// The text cannot name a snapshot or a schedule.
+/// The text cannot name a snapshot or a policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a valid name; expected ASCII letters, digits, '-', '_' and '.', beginning with a letter or digit, \

@@ -153,7 +153,7 @@ export default board(
       }),
       graphPanel({
         title: 'Age of the newest snapshot',
-        description: 'With a schedule, this should stay below its interval.',
+        description: 'With a policy, this should stay below its interval.',
         unit: 's',
         queries: { age: 'time() - max(ashlar_volume_last_snapshot_timestamp_seconds > 0)' },
       }),
@@ -161,7 +161,7 @@ export default board(
     Backups: [
       graphPanel({
         title: 'Age of the newest backup',
-        description: 'The writes that a restore would lose. With a schedule, this should stay below two intervals.',
+        description: 'The writes that a restore would lose. With a policy, this should stay below two intervals.',
         unit: 's',
         queries: { '{{target}}': 'time() - max by (target) (ashlar_volume_last_backup_timestamp_seconds > 0)' },
         span: 12,

@@ -463,7 +463,7 @@ bugs! {
     AdoptPendingSnapshot = "C37",
     /// Accepting data loss keeps the snapshots that the stale replica has missed.
     KeepMissedSnapshots = "C37",
-    /// A pending snapshot counts toward those that a schedule keeps.
+    /// A pending snapshot counts toward those that a policy keeps.
     ExpireBeforeSuccessorIsReady = "C32",
     /// A damaged backup counts toward those that a policy keeps.
     RetainDamagedAsGood = "B19",

@@ -84,7 +84,7 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
 
 fn check_history(history: &History) -> Result<(), String> {
     let takes_snapshots = history.policies.iter().any(|assignment| assignment.policy.target.is_none());
-    ensure!(!takes_snapshots, "a schedule would disturb the checks");
+    ensure!(!takes_snapshots, "a policy would disturb the checks");
     ensure!(history.cut.is_none(), "a snapshot is pending");
     ensure!(history.flatten.is_none(), "the flatten has not ended");
     ensure!(history.reverting.is_none(), "the revert has not ended");

@@ -538,7 +538,7 @@ impl Operator {
         for &volume in state.adoptions.keys().filter(|id| self.cluster.history(**id).may_be_deleted) {
             self.execute(&Request::DeleteVolume { volume }).await;
         }
-        self.remove_schedules().await;
+        self.remove_snapshot_policies().await;
         if self.is_removing.get() {
             return;
         }

@@ -282,10 +282,10 @@ impl Run {
             if has_policy && [1, 4, 9].contains(&event) {
                 operator.run_backup_policy(random).await;
             }
-            // Twice in most runs, so that the schedules also delete snapshots.
+            // Twice in most runs, so that the policies also delete snapshots.
             if has_schedules && [2, 7].contains(&event) {
-                operator.add_schedules().await;
-                operator.wait_for_schedules().await;
+                operator.add_snapshot_policies().await;
+                operator.wait_for_policies().await;
             }
             let max_ms = *random.pick(&[20, 1_500, 5_000]);
             let delay = Duration::from_millis(random.below(max_ms));

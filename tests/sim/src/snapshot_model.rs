@@ -36,7 +36,7 @@ struct Image {
     initial: BTreeMap<u64, Vec<Value>>,
     observed: BTreeMap<u64, Value>,
     may_be_deleted: bool,
-    /// The volume, if a schedule took the snapshot.
+    /// The volume, if a policy took the snapshot.
     scheduled_for: Option<VolumeId>,
 }
 
@@ -164,7 +164,7 @@ impl SnapshotModel {
                         may_be_deleted: snapshot.is_temporary()
                             || snapshot.name.starts_with(BACKUP_PREFIX)
                             || history.snapshot_copy.is_some(),
-                        scheduled_for: (snapshot.schedule.is_some()
+                        scheduled_for: (snapshot.policy.is_some()
                             && !snapshot.name.starts_with(BACKUP_PREFIX))
                         .then_some(id),
                     }
@@ -186,7 +186,7 @@ impl SnapshotModel {
         }
     }
 
-    /// Lets a volume's schedule, which keeps one snapshot, delete those that were ready before `now` (CONTROL C32).
+    /// Lets a volume's policy, which keeps one snapshot, delete those that were ready before `now` (CONTROL C32).
     fn expire_scheduled(&mut self, volume: VolumeId, now: u64) {
         self.simulation.cover("scheduled snapshots");
         for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(volume)) {

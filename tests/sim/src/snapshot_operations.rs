@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::{PolicyRef, SnapshotChange};
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{Request, layout_copy};
 use ashlar_control::report::Reports;
-use ashlar_control::state::{
-    ANY_HOST, Access, Authority, EXTENT_BYTES, SchedulePolicy, SnapshotRef, SnapshotState, State,
-};
+use ashlar_control::state::{ANY_HOST, Access, Authority, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
-use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
+use ashlar_proto::v1::{
+    CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest, Policy, Retention,
+};
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
 use ashlar_workflows::Workflows;
@@ -38,11 +38,25 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which nodes usually save a committed record.
 const SAVE_TIME: Duration = Duration::from_millis(2);
 
-/// The shortest interval that a schedule can have.
-pub(crate) const SCHEDULE_INTERVAL_S: u32 = 60;
+/// The shortest interval that a policy can have.
+pub(crate) const POLICY_INTERVAL_S: u32 = 60;
 
 pub(crate) fn listed(state: &State) -> Vec<SnapshotRef> {
     state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
+}
+
+/// Returns a policy of one volume that runs at the start of each minute, and keeps one snapshot or backup. `target` is
+/// a resource name, or empty for snapshots.
+pub(crate) fn minutely_policy(volume: &str, target: &str) -> Policy {
+    Policy {
+        display_name: "minutely".to_owned(),
+        owner_volume: volume.to_owned(),
+        target: target.to_owned(),
+        interval_seconds: POLICY_INTERVAL_S,
+        window_seconds: Some(0),
+        keep: Some(Retention { last: 1, ..Retention::default() }),
+        ..Policy::default()
+    }
 }
 
 impl Operator {
@@ -160,27 +174,25 @@ impl Operator {
         }
     }
 
-    /// Gives each writable volume a schedule that keeps one snapshot.
-    pub(crate) async fn add_schedules(&self) {
-        let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
+    /// Gives each writable volume a policy that keeps one snapshot.
+    pub(crate) async fn add_snapshot_policies(&self) {
         for (&volume, _) in self.cluster.state().volumes.iter().filter(|(_, volume)| !volume.is_hidden()) {
-            self.change(SnapshotChange::SetSchedule { volume, name: "minutely".to_owned(), policy }).await;
+            self.outcome(Workflows(self).set_policy(minutely_policy(&volume.to_string(), "")).await);
         }
     }
 
-    pub(crate) async fn remove_schedules(&self) {
+    pub(crate) async fn remove_snapshot_policies(&self) {
         for (&volume, record) in &self.cluster.state().volumes {
-            for schedule in record.history.policies.iter().filter(|item| item.policy.target.is_none()) {
-                let name = schedule.policy.name.clone();
-                self.change(SnapshotChange::SetSchedule { volume, name, policy: None }).await;
+            for item in record.history.policies.iter().filter(|item| item.policy.target.is_none()) {
+                self.delete_policy(PolicyRef::own(volume, &item.policy)).await;
             }
         }
     }
 
-    /// Waits until the schedules are due.
-    pub(crate) async fn wait_for_schedules(&self) {
+    /// Waits until the policies are due.
+    pub(crate) async fn wait_for_policies(&self) {
         let world = &self.cluster.world;
-        let interval_ms = u64::from(SCHEDULE_INTERVAL_S) * 1000;
+        let interval_ms = u64::from(POLICY_INTERVAL_S) * 1000;
         world.sleep(Duration::from_millis(interval_ms - now_ms(world) % interval_ms)).await;
     }
 

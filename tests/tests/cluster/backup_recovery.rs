@@ -59,7 +59,7 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     old.run("backup create torn app log");
     remove_manifest(&target, "log", "torn");
     old.run("backup create solo db");
-    old.run("backup schedule set app daily --every 1d --keep 7");
+    old.run("policy set app@daily --target old-name --every 1d --keep 7");
     old.run("volume delete gone --yes");
     old.run(&format!("volume revoke app {REVOKED}"));
     wait_until("the target has the changes after the last backup", || {
@@ -83,7 +83,7 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
         assert_eq!(show(&new, "app")[field], show(&old, "app")[field], "{field}");
     }
     assert_eq!(show(&new, "db")["allow_any_host"], false);
-    assert!(new.run("backup schedule list").contains("new-name"));
+    assert!(new.run("policy list app").contains("new-name"));
     assert!(
         output(&new, "backup recover", 0).contains("recovered: 0\nvolumes that already existed: 3"),
         "a repetition needs no answer"

@@ -47,8 +47,8 @@ fn snapshots_have_one_spelling_and_objects_have_short_ids_and_completion() {
     assert!(run("volume revert db@daily --yes").contains("volume db reverted to snapshot daily"));
     run("volume clone db@daily copy");
     assert!(run("volume show copy").contains("clone of db@daily"));
-    run("snapshot schedule set db@nightly --every 1d --keep 2");
-    run("snapshot schedule rm db nightly");
+    run("policy set db@nightly --snapshots --every 1d --keep 2");
+    run("policy rm db@nightly");
     run(&format!("backup target add offsite {}", target.path().display()));
     assert!(run("backup create logs@first --snapshot daily").contains("backup logs@first completed"));
 

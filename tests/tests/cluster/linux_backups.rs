@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::linux_snapshots::export;
 
-/// A run takes about six minutes, because a schedule makes at most one backup per minute.
+/// A run takes about six minutes, because a policy makes at most one backup per minute.
 const GUEST_TIMEOUT: Duration = Duration::from_mins(25);
 
 fn start_cluster(minio: &Minio) -> Cluster {
@@ -79,7 +79,8 @@ fn sqlite_recovers_from_every_backup_in_a_new_cluster() -> Result<(), Box<dyn Er
         match args {
             ["export", volume] => return export(&cluster, volume),
             ["schedule"] => {
-                cluster.run(&["backup", "schedule", "set", "db", "often", "--every", "1m", "--keep", "20"]);
+                let set = "policy set db@often --target s3 --every 1m --window 0s --keep 20";
+                cluster.run(&Vec::from_iter(set.split(' ')));
             }
             ["kill", fault, ..] => disturb_next_backup(&mut cluster, &mut minio, fault),
             ["replace", ..] => {

@@ -92,7 +92,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     });
     check_revert(&cli);
     check_clones(&cli);
-    check_groups_and_schedules(&cli);
+    check_groups_and_policies(&cli);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("create runtime").block_on(check_pages_and_retries(&cli));
 
@@ -116,14 +116,14 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
 }
 
 #[test]
-#[ignore = "make test-long: waits for two intervals of a schedule"]
-fn schedule_replaces_its_own_snapshots_within_minutes() {
+#[ignore = "make test-long: waits for two intervals of a policy"]
+fn policy_replaces_its_own_snapshots_within_minutes() {
     let cli = Cli { cluster: Cluster::start(2) };
     cli.run("volume create db --size 16m --allow-any-host");
     cli.change("db", 0, "manual");
-    cli.run("snapshot schedule set db often --every 1m --keep 1");
+    cli.run("policy set db@often --snapshots --every 1m --window 0s --keep 1");
     let mut seen = BTreeSet::new();
-    wait_until("the schedule has replaced a snapshot", || {
+    wait_until("the policy has replaced a snapshot", || {
         let names = cli.names("snapshot list db", "snapshots");
         assert_eq!(names[0], "manual");
         seen.extend(names[1..].iter().map(Value::to_string));
@@ -204,7 +204,7 @@ fn check_clones(cli: &Cli) {
     cli.run("volume delete view --yes --force --purge");
 }
 
-fn check_groups_and_schedules(cli: &Cli) {
+fn check_groups_and_policies(cli: &Cli) {
     cli.refuses("snapshot create one db large", 4, "choose another name");
     cli.cluster.snapshot("one", &["large"]);
     cli.refuses("snapshot delete one --yes", 2, "is ambiguous; specify one of db@one");
@@ -217,12 +217,14 @@ fn check_groups_and_schedules(cli: &Cli) {
     cli.run("snapshot delete db@both --yes");
     assert_eq!(cli.query("snapshot show both")["volume"], "large");
     cli.run("snapshot delete both --yes");
-    cli.refuses("snapshot schedule set db rare --every 1s --keep 2", 2, "at least 60 seconds");
-    // This schedule is first due in 2070.
-    cli.run("snapshot schedule set db rare --every 100y --keep 2");
-    assert_eq!(cli.query("snapshot schedule list db")["schedules"][0]["schedule"]["keep"], 2);
-    cli.run("snapshot schedule delete db rare");
-    cli.refuses("snapshot schedule delete db rare", 3, "not found");
+    cli.refuses("policy set db@rare --snapshots --every 1s --keep 2", 2, "at least 60 seconds");
+    // This policy is first due in 2070.
+    cli.run("policy set db@rare --snapshots --every 100y --keep 2");
+    assert_eq!(cli.query("policy show db@rare")["policy"]["keep"]["last"], 2);
+    assert_eq!(cli.names("policy list db", "policies"), ["rare"]);
+    assert!(cli.names("policy list large", "policies").is_empty());
+    cli.run("policy delete db@rare");
+    cli.refuses("policy delete db@rare", 3, "not found");
 }
 
 async fn check_pages_and_retries(cli: &Cli) {

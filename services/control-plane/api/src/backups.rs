@@ -2,7 +2,7 @@
 
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{SchedulePolicy, State};
+use ashlar_control::state::State;
 use ashlar_proto::v1;
 use ashlar_proto::v1::backup_service_server::BackupService;
 use ashlar_workflows::backup::list_targets;
@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 use crate::delegation;
-use crate::policies::backup_schedules;
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -172,41 +171,5 @@ impl BackupService for Api {
         let v1::PromoteStandbyRequest { name, force } = request.into_inner();
         self.run_transfer(async move |workflows| workflows.promote_standby(&name, force).await).await?;
         Ok(Response::new(v1::PromoteStandbyResponse {}))
-    }
-
-    async fn set_backup_schedule(
-        &self,
-        request: Request<v1::SetBackupScheduleRequest>,
-    ) -> Reply<v1::SetBackupScheduleResponse> {
-        let v1::BackupSchedule { volume, target, policy, .. } =
-            request.into_inner().schedule.unwrap_or_default();
-        let v1::SnapshotSchedule { display_name, interval_seconds, keep } = policy.unwrap_or_default();
-        let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
-        self.run_transfer(async move |workflows| {
-            workflows.set_backup_schedule(&volume, &target, display_name, policy).await
-        })
-        .await?;
-        Ok(Response::new(v1::SetBackupScheduleResponse {}))
-    }
-
-    async fn list_backup_schedules(
-        &self,
-        request: Request<v1::ListBackupSchedulesRequest>,
-    ) -> Reply<v1::ListBackupSchedulesResponse> {
-        let read = self.read_state(request.get_ref().allow_stale).await?;
-        let schedules = backup_schedules(&read.state, &self.scope);
-        Ok(Response::new(v1::ListBackupSchedulesResponse { schedules, stale: read.is_stale() }))
-    }
-
-    async fn delete_backup_schedule(
-        &self,
-        request: Request<v1::DeleteBackupScheduleRequest>,
-    ) -> Reply<v1::DeleteBackupScheduleResponse> {
-        let v1::DeleteBackupScheduleRequest { volume, target, display_name } = request.into_inner();
-        self.run_transfer(async move |workflows| {
-            workflows.set_backup_schedule(&volume, &target, display_name, None).await
-        })
-        .await?;
-        Ok(Response::new(v1::DeleteBackupScheduleResponse {}))
     }
 }

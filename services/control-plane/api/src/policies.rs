@@ -1,18 +1,18 @@
-//! `PolicyService` handlers, and schedules in API form.
+//! `PolicyService` handlers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::calendar::Calendar;
-use ashlar_control::command::PolicyChange;
+use ashlar_control::command::{PolicyChange, PolicyRef};
 use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, QualifiedName, State, Timing, Volume};
+use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, QualifiedName, State, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::policy_service_server::PolicyService;
 use ashlar_workflows::Client as _;
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{check_adopted, resolve_in, resource_id};
 use ashlar_workflows::policies::policy_to_proto;
 use ashlar_workflows::scope::{Scope, relative_name};
 use prost_types::Timestamp;
@@ -27,46 +27,6 @@ type Reply<T> = Result<Response<T>, Status>;
 
 fn time(ms: u64) -> Option<Timestamp> {
     UNIX_EPOCH.checked_add(Duration::from_millis(ms)).map(Into::into)
-}
-
-fn interval_s(policy: &Policy) -> u32 {
-    match policy.timing {
-        Timing::Interval(seconds) => seconds,
-        Timing::Cron(_) => 0,
-    }
-}
-
-fn schedule_to_proto(policy: &Policy) -> v1::SnapshotSchedule {
-    v1::SnapshotSchedule {
-        display_name: policy.name.clone(),
-        interval_seconds: interval_s(policy),
-        keep: policy.retention.last,
-    }
-}
-
-pub(crate) fn snapshot_schedules(state: &State, id: VolumeId, volume: &Volume) -> Vec<v1::SnapshotSchedule> {
-    let all = state.schedules_of(id, volume);
-    all.iter()
-        .filter(|item| item.policy.target.is_none())
-        .map(|item| schedule_to_proto(&item.policy))
-        .collect()
-}
-
-pub(crate) fn backup_schedules(state: &State, scope: &Scope) -> Vec<v1::BackupSchedule> {
-    let implied = scope.lookup_project(state);
-    let mut all = Vec::new();
-    for (id, volume) in state.known_volumes().filter(|(_, volume)| scope.lists(volume.project())) {
-        for Assignment { policy, last_ms, .. } in state.schedules_of(id, volume) {
-            let Some(target) = &policy.target else { continue };
-            all.push(v1::BackupSchedule {
-                volume: format!("volumes/{}", relative_name(&volume.name, implied)),
-                target: format!("backupTargets/{target}"),
-                policy: Some(schedule_to_proto(&policy)),
-                next_time: Calendar::new(last_ms).next_ms(&policy).ok().and_then(time),
-            });
-        }
-    }
-    all
 }
 
 /// Converts policies as of one state and time, for one caller.
@@ -103,29 +63,31 @@ impl<'a> Converter<'a> {
     }
 
     fn policy(&mut self, policy: &'a Policy, covered: &[v1::PolicyVolume]) -> v1::Policy {
+        let first_volume = covered.first().map_or("", |covered| covered.volume.as_str());
         let mut converted = v1::Policy {
             volume_count: covered.len() as u32,
             behind_count: covered.iter().filter(|volume| volume.condition.is_some()).count() as u32,
             next_time: self.calendar.next_ms(policy).ok().and_then(time),
-            ..policy_to_proto(policy)
+            ..policy_to_proto(policy, first_volume)
         };
         converted.volumes.retain(|name| self.scope.contains(QualifiedName::parse(name).project));
         for name in &mut converted.volumes {
             *name = relative_name(name, self.implied);
         }
-        if converted.schedule {
-            converted.volumes.extend(covered.iter().map(|covered| covered.volume.clone()));
-        }
         converted
     }
 }
 
-fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
+/// Lists the policies that the caller can see, or only those that cover the `selected` volume.
+fn list(state: &State, scope: &Scope, selected: Option<VolumeId>, now_ms: u64) -> v1::ListPoliciesResponse {
     let mut converter = Converter::new(state, scope, now_ms);
     let mut response = v1::ListPoliciesResponse::default();
     let mut covered = BTreeMap::<String, Vec<_>>::new();
-    let mut schedules = Vec::new();
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| scope.lists(volume.project())) {
+    let mut of_volumes = Vec::new();
+    for (&id, volume) in &state.volumes {
+        if !selected.map_or_else(|| scope.lists(volume.project()), |selected| selected == id) {
+            continue;
+        }
         let policies = &volume.history.policies;
         if volume.history.access == Access::ReadWrite
             && !volume.is_trashed()
@@ -141,7 +103,7 @@ fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
         for assignment in policies {
             let converted = converter.volume(id, volume, assignment);
             if assignment.policy.scope == PolicyScope::Own {
-                schedules.push(converter.policy(&assignment.policy, &[converted]));
+                of_volumes.push(converter.policy(&assignment.policy, &[converted]));
             } else {
                 covered.entry(assignment.policy.key()).or_default().push(converted);
             }
@@ -149,12 +111,13 @@ fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
     }
     for (key, policy) in &state.policies {
         let volumes = covered.remove(key).unwrap_or_default();
-        if !volumes.is_empty() || scope.project().is_none() || policy.project.as_deref() == scope.project() {
+        let is_in_scope = scope.project().is_none() || policy.project.as_deref() == scope.project();
+        if !volumes.is_empty() || (is_in_scope && selected.is_none()) {
             response.policies.push(converter.policy(policy, &volumes));
         }
     }
-    schedules.sort_by(|a, b| a.volumes.cmp(&b.volumes));
-    response.policies.extend(schedules);
+    of_volumes.sort_by(|a, b| a.owner_volume.cmp(&b.owner_volume));
+    response.policies.extend(of_volumes);
     response.unprotected_volumes.sort_by(|a, b| a.display_name.cmp(&b.display_name));
     response.unprotected_volumes.truncate(UNPROTECTED_VOLUMES_MAX);
     response
@@ -170,14 +133,11 @@ fn key_of(scope: &Scope, name: &str) -> Option<String> {
 }
 
 fn not_found(name: &str) -> Status {
-    Reason::NoSuchResource.status(format!(
-        "policy {name} not found; see `ashlar policy list`, or for a schedule `ashlar backup schedule list` or \
-         `ashlar snapshot schedule list`"
-    ))
+    Reason::NoSuchResource.status(format!("policy {name} not found; see `ashlar policy list`"))
 }
 
-/// Looks up a policy. A project sees one of the cluster only if that covers any of its volumes.
-fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Policy> {
+/// Looks up a shared policy. A project sees one of the cluster only if that covers any of its volumes.
+fn find_shared<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Policy> {
     if let Some(policy) = state.policies.get(&key_of(scope, name)?) {
         return Some(policy.as_ref());
     }
@@ -186,11 +146,71 @@ fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Policy> {
     assignments.any(|assignment| assignment.policy == *policy).then_some(policy.as_ref())
 }
 
-fn get(state: &State, scope: &Scope, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, Status> {
-    let policy = find(state, scope, name).ok_or_else(|| not_found(name))?;
+/// Returns the policies that belong to a volume and have this name.
+fn find_own<'a>(volume: &'a Volume, name: &str) -> Vec<&'a Policy> {
+    let all = volume.history.policies.iter().map(|assignment| assignment.policy.as_ref());
+    all.filter(|policy| policy.scope == PolicyScope::Own && policy.name == name).collect()
+}
+
+/// Returns the only one of the `candidates` for `name` that has the `target` of a request. That target need not exist,
+/// because a restored control plane learns of policies that are newer than its targets.
+fn select<'a>(
+    mut candidates: Vec<&'a Policy>,
+    name: &str,
+    target: Option<&str>,
+) -> Result<&'a Policy, Status> {
+    if let Some(target) = target {
+        let wanted = if target.is_empty() { None } else { Some(resource_id("backupTargets", target)?) };
+        candidates.retain(|policy| policy.target.as_deref() == wanted);
+    }
+    match candidates[..] {
+        [] => Err(not_found(name)),
+        [policy] => Ok(policy),
+        _ => {
+            let options = candidates.iter().map(|policy| match &policy.target {
+                Some(target) => format!("--target {target}"),
+                None => "--snapshots".to_owned(),
+            });
+            let options = Vec::from_iter(options).join(" or ");
+            Err(Reason::InvalidField.status(format!("several policies are named {name}; specify {options}")))
+        }
+    }
+}
+
+/// Looks up a policy by its resource name, and by its target if that is given.
+fn resolve(state: &State, scope: &Scope, resource: &str, target: Option<&str>) -> Result<PolicyRef, Status> {
+    let name = resource_id("policies", resource)?;
+    let Some((volume, own_name)) = name.split_once('@') else {
+        let policy = select(Vec::from_iter(find_shared(state, scope, name)), name, target)?;
+        return Ok(PolicyRef::Shared(policy.key()));
+    };
+    let id = resolve_in(state, scope, volume)?;
+    let policy = select(find_own(check_adopted(state, id)?, own_name), name, target)?;
+    Ok(PolicyRef::own(id, policy))
+}
+
+/// Returns a policy with the volumes that it covers. Fails if it has been deleted since it was resolved.
+fn get(
+    state: &State,
+    scope: &Scope,
+    reference: &PolicyRef,
+    now_ms: u64,
+) -> Result<v1::GetPolicyResponse, Status> {
+    let (policy, candidates) = match reference {
+        PolicyRef::Shared(key) => {
+            let policy = state.policies.get(key).ok_or_else(|| not_found(key))?;
+            let visible = state.volumes.iter().filter(|(_, volume)| scope.contains(volume.project()));
+            (policy.as_ref(), Vec::from_iter(visible))
+        }
+        PolicyRef::Own { volume: id, name, target } => {
+            let volume = check_adopted(state, *id)?;
+            let policy = find_own(volume, name).into_iter().find(|policy| policy.target == *target);
+            (policy.ok_or_else(|| not_found(name))?, vec![(id, volume)])
+        }
+    };
     let mut converter = Converter::new(state, scope, now_ms);
     let mut volumes = Vec::new();
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| scope.contains(volume.project())) {
+    for (&id, volume) in candidates {
         let assignment = volume.history.policies.iter().find(|assignment| *assignment.policy == *policy);
         volumes.extend(assignment.map(|assignment| converter.volume(id, volume, assignment)));
     }
@@ -202,9 +222,10 @@ fn get(state: &State, scope: &Scope, name: &str, now_ms: u64) -> Result<v1::GetP
 impl PolicyService for Api {
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Reply<v1::SetPolicyResponse> {
         let policy = request.into_inner().policy.unwrap_or_default();
-        let key = self.workflows().set_policy(policy).await?;
+        let reference = self.workflows().set_policy(policy).await?;
         let state = self.plane.read(State::clone).await?;
-        let v1::GetPolicyResponse { policy, volumes, .. } = get(&state, &self.scope, &key, self.now_ms())?;
+        let v1::GetPolicyResponse { policy, volumes, .. } =
+            get(&state, &self.scope, &reference, self.now_ms())?;
         Ok(Response::new(v1::SetPolicyResponse { policy, volumes }))
     }
 
@@ -213,15 +234,22 @@ impl PolicyService for Api {
         request: Request<v1::ListPoliciesRequest>,
     ) -> Reply<v1::ListPoliciesResponse> {
         let read = self.read_state(request.get_ref().allow_stale).await?;
-        let response = list(&read.state, &self.scope, self.now_ms());
+        let selected = match request.get_ref().volume.as_str() {
+            "" => None,
+            name => {
+                Some(resolve_in(&read.state, &self.scope, name).map_err(|error| read.lookup_error(error))?)
+            }
+        };
+        let response = list(&read.state, &self.scope, selected, self.now_ms());
         Ok(Response::new(v1::ListPoliciesResponse { stale: read.is_stale(), ..response }))
     }
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Reply<v1::GetPolicyResponse> {
         let read = self.read_state(request.get_ref().allow_stale).await?;
-        let key = resource_id("policies", &request.get_ref().name)?;
-        let response =
-            get(&read.state, &self.scope, key, self.now_ms()).map_err(|error| read.lookup_error(error))?;
+        let v1::GetPolicyRequest { name, target, .. } = request.get_ref();
+        let reference = resolve(&read.state, &self.scope, name, target.as_deref())
+            .map_err(|error| read.lookup_error(error))?;
+        let response = get(&read.state, &self.scope, &reference, self.now_ms())?;
         Ok(Response::new(v1::GetPolicyResponse { stale: read.is_stale(), ..response }))
     }
 
@@ -229,10 +257,11 @@ impl PolicyService for Api {
         &self,
         request: Request<v1::DeletePolicyRequest>,
     ) -> Reply<v1::DeletePolicyResponse> {
-        let requested = resource_id("policies", &request.get_ref().name)?;
+        let v1::DeletePolicyRequest { name, target } = request.get_ref();
         let state = self.plane.read(State::clone).await?;
-        let name = find(&state, &self.scope, requested).ok_or_else(|| not_found(requested))?.key();
+        let policy = resolve(&state, &self.scope, name, target.as_deref())?;
         if let Some(project) = self.scope.project()
+            && let PolicyRef::Shared(name) = &policy
             && !name.contains('/')
         {
             return Err(Reason::NotAllowed.status(format!(
@@ -240,7 +269,7 @@ impl PolicyService for Api {
                  it without selecting a project"
             )));
         }
-        self.workflows().change_policies(PolicyChange::Delete { name }).await?;
+        self.workflows().change_policies(PolicyChange::Delete { policy }).await?;
         Ok(Response::new(v1::DeletePolicyResponse {}))
     }
 }

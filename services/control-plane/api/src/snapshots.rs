@@ -1,18 +1,16 @@
 //! `SnapshotService` handlers and pagination.
 
-use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{SchedulePolicy, State};
+use ashlar_control::state::State;
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::snapshot_service_server::SnapshotService;
 use ashlar_proto::v1::{
     CreateSnapshotRequest, CreateSnapshotResponse, DeleteSnapshotRequest, DeleteSnapshotResponse,
-    DeleteSnapshotScheduleRequest, DeleteSnapshotScheduleResponse, GetSnapshotRequest, GetSnapshotResponse,
-    ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse,
-    SetSnapshotScheduleRequest, SetSnapshotScheduleResponse, SnapshotSchedule,
+    GetSnapshotRequest, GetSnapshotResponse, ListChangedRangesRequest, ListChangedRangesResponse,
+    ListSnapshotsRequest, ListSnapshotsResponse,
 };
-use ashlar_workflows::lookup::{check_adopted, check_all_reported, page_size, resolve_in, resource_id};
+use ashlar_workflows::lookup::{check_all_reported, page_size, resource_id};
 use ashlar_workflows::snapshot_catalog::{Entry, Selector, SortKey, to_proto};
 use tonic::{Request, Response, Status};
 
@@ -110,34 +108,5 @@ impl SnapshotService for Api {
         request: Request<ListChangedRangesRequest>,
     ) -> Result<Response<ListChangedRangesResponse>, Status> {
         self.workflows().changed_ranges(request.get_ref()).await.map(Response::new)
-    }
-
-    async fn set_snapshot_schedule(
-        &self,
-        request: Request<SetSnapshotScheduleRequest>,
-    ) -> Result<Response<SetSnapshotScheduleResponse>, Status> {
-        let SetSnapshotScheduleRequest { volume, schedule } = request.into_inner();
-        let SnapshotSchedule { display_name: name, interval_seconds, keep } = schedule.unwrap_or_default();
-        check_name(&name)?;
-        let volume = self.resolve_mutable(resource_id("volumes", &volume)?).await?;
-        let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
-        self.workflows().change_snapshots(SnapshotChange::SetSchedule { volume, name, policy }).await?;
-        Ok(Response::new(SetSnapshotScheduleResponse {}))
-    }
-
-    async fn delete_snapshot_schedule(
-        &self,
-        request: Request<DeleteSnapshotScheduleRequest>,
-    ) -> Result<Response<DeleteSnapshotScheduleResponse>, Status> {
-        let DeleteSnapshotScheduleRequest { volume, display_name: name } = request.into_inner();
-        let state = self.plane.read(State::clone).await?;
-        let volume = resolve_in(&state, &self.scope, resource_id("volumes", &volume)?)?;
-        let current = check_adopted(&state, volume)?;
-        if !state.schedules_of(volume, current).iter().any(|schedule| schedule.policy.is(&name, None)) {
-            return Err(Reason::NoSuchResource
-                .status(format!("schedule {name} of volume {} not found", current.name)));
-        }
-        self.workflows().change_snapshots(SnapshotChange::SetSchedule { volume, name, policy: None }).await?;
-        Ok(Response::new(DeleteSnapshotScheduleResponse {}))
     }
 }

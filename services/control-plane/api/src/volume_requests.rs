@@ -198,7 +198,6 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
         read_only: volume.history.access == Access::ReadOnly,
         origin: snapshot_catalog::origin(state, volume),
-        snapshot_schedules: crate::policies::snapshot_schedules(state, id, volume),
         thick_snapshots: volume.history.next_provisioning() == state::Provisioning::Thick,
         reverting_to: revert_target.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
         population: ashlar_workflows::backup::catalog::population(volume),

@@ -198,8 +198,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::fixture::{cluster, id};
-    use crate::state::{Assignment, SchedulePolicy};
+    use crate::fixture::{cluster, id, minutely_policy};
+    use crate::state::Assignment;
 
     const HOUR_MS: u64 = 3_600_000;
 
@@ -211,7 +211,7 @@ mod tests {
         Policy {
             timing: Timing::Cron(expression.to_owned()),
             time_zone: time_zone.to_owned(),
-            ..Policy::schedule("p", Some("t"), SchedulePolicy { interval_s: 60, keep: 1 })
+            ..minutely_policy("p", Some("t"))
         }
     }
 

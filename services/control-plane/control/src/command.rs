@@ -36,7 +36,7 @@ pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
-pub use self::policies::PolicyChange;
+pub use self::policies::{PolicyChange, PolicyRef};
 pub use self::projects::ProjectChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 pub use self::trash::TrashChange;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::command::Placement;
+use crate::command::{Placement, PolicyChange};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::operator::NewVolume;
 use crate::report::{DeviceReport, NodeReport, Reports};
-use crate::state::{BlockSize, FailureDomain, SchedulingState};
+use crate::state::{BlockSize, FailureDomain, Policy, PolicyScope, Retention, SchedulingState, Timing};
 use crate::{ClusterView, Command, Entry, State, apply};
 
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
@@ -127,4 +127,25 @@ pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {
 
 pub(crate) fn view<'a>(state: &'a State, live_nodes: &'a BTreeSet<NodeId>) -> ClusterView<'a> {
     ClusterView { state, live_nodes, reports: Reports::NONE, now_ms: 0 }
+}
+
+/// Returns a policy of one volume that runs at the start of each minute, and keeps one snapshot or backup.
+pub(crate) fn minutely_policy(name: &str, target: Option<&str>) -> Policy {
+    Policy {
+        name: name.to_owned(),
+        project: None,
+        scope: PolicyScope::Own,
+        target: target.map(str::to_owned),
+        timing: Timing::Interval(60),
+        time_zone: "UTC".to_owned(),
+        window_s: 0,
+        retention: Retention { last: 1, ..Retention::default() },
+        group_by: None,
+        updated_ms: 0,
+    }
+}
+
+/// Returns the command that gives a volume a policy of its own.
+pub(crate) fn set_own_policy(volume: VolumeId, policy: Policy) -> Command {
+    Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy, volume: Some(volume) }) }
 }

@@ -17,7 +17,7 @@ impl ClusterView<'_> {
     }
 
     /// Checks that a volume will not run out of space as soon as a snapshot ends its guarantee. Further snapshots are
-    /// not refused, because a schedule deletes its oldest one only after it has taken the next.
+    /// not refused, because a policy deletes its oldest one only after it has taken the next.
     ///
     /// # Errors
     /// Fails if one of the volume's pools has too little room.

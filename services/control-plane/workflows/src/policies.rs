@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::command::PolicyChange;
+use ashlar_control::command::{PolicyChange, PolicyRef};
+use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Policy, PolicyScope, QualifiedName, Retention, State, Timing, is_project_name};
 use ashlar_control::{Command, calendar};
 use ashlar_proto::names::{check_label, check_snapshot_name};
@@ -12,7 +13,7 @@ use tonic::Status;
 
 use crate::backup::select_writable;
 use crate::client::{Client, Workflows};
-use crate::lookup::resolve_in;
+use crate::lookup::{check_adopted, resolve_in};
 use crate::scope::Scope;
 use crate::volume_spec::{LABEL_KEY_BYTES_MAX, parse_labels, parse_name};
 
@@ -30,17 +31,19 @@ fn parse_scope(
     policy: &v1::Policy,
     resolve: impl Fn(&str) -> Result<String, Status>,
 ) -> Result<PolicyScope, Status> {
-    match (!policy.volumes.is_empty(), !policy.labels.is_empty(), policy.cluster_default) {
-        (true, false, false) => {
+    let has_owner = !policy.owner_volume.is_empty();
+    match (has_owner, !policy.volumes.is_empty(), !policy.labels.is_empty(), policy.cluster_default) {
+        (true, false, false, false) => Ok(PolicyScope::Own),
+        (false, true, false, false) => {
             let mut names = BTreeSet::new();
             for name in &policy.volumes {
                 names.insert(resolve(name)?);
             }
             Ok(PolicyScope::Volumes(names))
         }
-        (false, true, false) => Ok(PolicyScope::Labels(parse_labels(policy.labels.clone())?)),
-        (false, false, true) => Ok(PolicyScope::Default),
-        _ => Err(invalid("specify exactly one of volumes, labels and cluster_default")),
+        (false, false, true, false) => Ok(PolicyScope::Labels(parse_labels(policy.labels.clone())?)),
+        (false, false, false, true) => Ok(PolicyScope::Default),
+        _ => Err(invalid("specify exactly one of owner_volume, volumes, labels and cluster_default")),
     }
 }
 
@@ -50,11 +53,11 @@ fn parse_policy(
     mut policy: v1::Policy,
     now_ms: u64,
 ) -> Result<Policy, Status> {
-    if policy.project.is_empty() {
+    if policy.project.is_empty() && policy.owner_volume.is_empty() {
         policy.project = caller.project().unwrap_or_default().to_owned();
     }
     // A project's policy reaches no further than its credentials would.
-    let mut owner = Scope::Cluster;
+    let mut owner = caller.clone();
     if !policy.project.is_empty() {
         caller.check_project(&policy.project)?;
         owner = Scope::Limited(policy.project.clone());
@@ -67,16 +70,22 @@ fn parse_policy(
     parse_settings(policy, scope, target, now_ms)
 }
 
-/// Validates a policy or schedule that is recovered from `target`. The volumes that it names need not exist yet.
+/// Returns the volume that a policy belongs to, unless it is shared.
+fn resolve_owner(state: &State, caller: &Scope, policy: &v1::Policy) -> Result<Option<VolumeId>, Status> {
+    if policy.owner_volume.is_empty() {
+        return Ok(None);
+    }
+    let id = resolve_in(state, caller, &policy.owner_volume)?;
+    check_adopted(state, id)?;
+    Ok(Some(id))
+}
+
+/// Validates a policy that is recovered from `target`. The volumes that it names need not exist yet.
 pub(crate) fn parse_recovered(policy: v1::Policy, target: &str, now_ms: u64) -> Result<Policy, Status> {
-    let scope = if policy.schedule {
-        PolicyScope::Own
-    } else {
-        parse_scope(&policy, |name| {
-            let QualifiedName { project, name } = QualifiedName::parse(name);
-            parse_name(project, name)
-        })?
-    };
+    let scope = parse_scope(&policy, |name| {
+        let QualifiedName { project, name } = QualifiedName::parse(name);
+        parse_name(project, name)
+    })?;
     let target = match policy.target.strip_prefix("backupTargets/") {
         None if policy.target.is_empty() => None,
         Some(name) if name == target => Some(name.to_owned()),
@@ -104,7 +113,7 @@ fn parse_settings(
     }
     let project = Some(policy.project).filter(|project| !project.is_empty());
     if project.as_ref().is_some_and(|project| !is_project_name(project) || scope == PolicyScope::Own) {
-        return Err(invalid("project: must be the name of a project, and empty for a schedule"));
+        return Err(invalid("project: must be the name of a project, and empty if owner_volume is set"));
     }
     let v1::Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
     let parsed = Policy {
@@ -123,8 +132,9 @@ fn parse_settings(
     Ok(parsed)
 }
 
-/// Converts the settings of a policy. Volumes have their stored names. A schedule does not name its volume.
-pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
+/// Converts the settings of a policy. Volumes have their stored names. `owner_volume` is used only if the policy
+/// belongs to a volume.
+pub fn policy_to_proto(policy: &Policy, owner_volume: &str) -> v1::Policy {
     let Retention { last, daily, weekly, monthly } = policy.retention;
     let mut converted = v1::Policy {
         display_name: policy.name.clone(),
@@ -141,7 +151,7 @@ pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
         Timing::Cron(expression) => converted.cron.clone_from(expression),
     }
     match &policy.scope {
-        PolicyScope::Own => converted.schedule = true,
+        PolicyScope::Own => owner_volume.clone_into(&mut converted.owner_volume),
         PolicyScope::Volumes(names) => converted.volumes.extend(names.iter().cloned()),
         PolicyScope::Labels(labels) => converted.labels.extend(labels.clone()),
         PolicyScope::Default => converted.cluster_default = true,
@@ -158,14 +168,19 @@ impl<C: Client> Workflows<'_, C> {
         self.submit(Command::ChangePolicies { change: Box::new(change) }).await
     }
 
-    /// Creates or replaces a shared policy, and returns its key.
+    /// Creates or replaces a policy.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or the target or a named volume does not exist.
-    pub async fn set_policy(&self, policy: v1::Policy) -> Result<String, Status> {
-        let policy = parse_policy(&self.0.read().await?, self.0.scope(), policy, self.0.now_ms())?;
-        let key = policy.key();
-        self.change_policies(PolicyChange::Set { policy }).await?;
-        Ok(key)
+    pub async fn set_policy(&self, policy: v1::Policy) -> Result<PolicyRef, Status> {
+        let state = self.0.read().await?;
+        let volume = resolve_owner(&state, self.0.scope(), &policy)?;
+        let policy = parse_policy(&state, self.0.scope(), policy, self.0.now_ms())?;
+        let reference = match volume {
+            Some(volume) => PolicyRef::own(volume, &policy),
+            None => PolicyRef::Shared(policy.key()),
+        };
+        self.change_policies(PolicyChange::Set { policy, volume }).await?;
+        Ok(reference)
     }
 }

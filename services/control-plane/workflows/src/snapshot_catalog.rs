@@ -227,7 +227,7 @@ pub fn to_proto(state: &State, scope: &Scope, entries: &[Entry<'_>]) -> Vec<v1::
             create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
             size_bytes: snapshot.bytes,
             group_size: snapshot.group_size,
-            schedule: snapshot.schedule.clone().unwrap_or_default(),
+            policy: snapshot.policy.clone().unwrap_or_default(),
             filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
             clones: clones.take(CLONES_MAX).map(|name| relative_name(name, volume.project())).collect(),
             space: None,

@@ -230,7 +230,7 @@ impl<C: Client> Workflows<'_, C> {
         if let Err(refusal) = check_space(view, &name, volumes) {
             return Ok(Proposal::Refused(refusal));
         }
-        let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
+        let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), policy: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
         let awaits_seal = |state: &State| {
             volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))

@@ -290,7 +290,7 @@ impl<C: Client> Workflows<'_, C> {
                     snapshot: TRIAL_SNAPSHOT,
                     name: name.to_owned(),
                     volumes: volumes.clone(),
-                    schedule: None,
+                    policy: None,
                 };
                 self.simulate_command(&mut state, Command::ChangeSnapshots { change })?;
                 if let Some(request) = clone {

@@ -130,9 +130,9 @@ pub struct Manifest {
     pub labels: BTreeMap<String, String>,
     /// The type of the file system that the CSI plugin has created, if any.
     pub filesystem: Option<String>,
-    /// The schedule that made the backup.
+    /// The name of the policy that made the backup.
     pub schedule: Option<String>,
-    /// Seconds until the next backup is due, if the series has a schedule.
+    /// Seconds until the next backup is due, if a policy covers the series.
     pub interval_s: Option<u32>,
     /// Whether the backup starts a chain.
     pub full: bool,

@@ -168,7 +168,7 @@ pub struct BackupName {
     pub series: SeriesName,
     /// Its position in the series. Never reused.
     pub number: u64,
-    /// The name that the user or a schedule has given it.
+    /// The name that the user or a policy has given it.
     pub name: String,
 }
 

@@ -23,7 +23,7 @@ const HASH_DIGITS: usize = 12;
 /// What is left of the 63 bytes of a volume's name for the readable part.
 const READABLE_BYTES_MAX: usize = 63 - 1 - HASH_DIGITS;
 
-/// Tells Proxmox's snapshots from those of Ashlar's schedules, and lets their names start with an underscore.
+/// Tells Proxmox's snapshots from those of Ashlar's policies, and lets their names start with an underscore.
 const SNAPSHOT_PREFIX: &str = "pve.";
 
 /// The snapshot of a template that its linked clones share. No snapshot of Proxmox can have this name.

@@ -88,13 +88,13 @@ enum Command {
     /// List and purge deleted volumes, and set how long they are kept
     #[command(subcommand)]
     Trash(trash::TrashCommand),
-    /// Manage snapshots and their schedules
+    /// Manage snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Take snapshots or backups of many volumes periodically
+    /// Take snapshots or backups periodically
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
     /// Manage the master keys of encrypted volumes

@@ -1,10 +1,10 @@
-//! `ashlar policy`: periodic snapshots and backups of many volumes, with retention.
+//! `ashlar policy`: periodic snapshots and backups, with retention.
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::describe;
 use ashlar_client::describe::policy::full_name;
 use ashlar_client::display::{age, counted, format_interval, format_time, parse_interval};
-use ashlar_client::exit::Outcome;
+use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::InvalidValue;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
@@ -14,28 +14,64 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, Subcommand};
 
+use crate::qualified::Qualified;
 use crate::volume::create::parse_key_value;
+use crate::watch::WatchArgs;
 
 /// Maximum number of warnings that `ashlar policy set` prints.
 const WARNINGS_MAX: usize = 8;
 
-/// Take snapshots or backups of many volumes periodically
+/// Take snapshots or backups periodically
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PolicyCommand {
-    /// List policies and schedules
-    List(ApiArgs),
+    /// List policies
+    List(ListArgs),
     /// Show a policy and the volumes that it covers
-    Show(NamedArgs),
+    Show(ExistingArgs),
     /// Create a policy, or replace all its settings
     Set(Box<SetArgs>),
     /// Delete a policy, but not its snapshots or backups
-    Delete(NamedArgs),
+    Delete(ExistingArgs),
+}
+
+/// Options of `ashlar policy list`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ListArgs {
+    /// List only the policies that cover this volume
+    volume: Option<String>,
+    #[command(flatten)]
+    watch: WatchArgs,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of commands that take an existing policy.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExistingArgs {
+    /// If a volume has several policies of this name, select the one that makes backups in this target
+    #[arg(long, value_name = "TARGET")]
+    target: Option<String>,
+    /// If a volume has several policies of this name, select the one that takes snapshots
+    #[arg(long, conflicts_with = "target")]
+    snapshots: bool,
+    #[command(flatten)]
+    named: NamedArgs,
+}
+
+impl ExistingArgs {
+    /// Returns the field `target` of a request.
+    fn target(&self) -> Option<String> {
+        match &self.target {
+            Some(target) => Some(format!("backupTargets/{target}")),
+            None => self.snapshots.then(String::new),
+        }
+    }
 }
 
 /// Options of commands that take one policy.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct NamedArgs {
-    /// Policy name, such as nightly
+struct NamedArgs {
+    /// Policy name, such as nightly, or VOLUME@NAME for a policy of one volume
     #[arg(value_name = "POLICY")]
     name: String,
     #[command(flatten)]
@@ -67,15 +103,15 @@ pub(crate) struct SetArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 struct ScopeArgs {
-    /// Cover this volume. Repeatable
+    /// Cover the volume that has this name, now or later. Repeatable
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
     /// Cover the volumes that have this label, now or later. If repeated, they must have all
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
-    /// Cover the volumes that have no other policy or schedule for this target, or for snapshots
+    /// Cover the volumes that have no other policy for this target, or for snapshots
     #[arg(long)]
     default: bool,
 }
@@ -133,22 +169,23 @@ fn daily_cron(text: &str) -> Result<String, InvalidValue> {
 /// Runs `ashlar policy`.
 pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
     match command {
-        PolicyCommand::List(node) => {
-            let all = node.call("listing policies", async |channel| {
-                PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest::default()).await
-            })?;
-            output::print(&format.render(all.get_ref(), render_list)?)
-        }
-        PolicyCommand::Show(NamedArgs { name, node }) => {
-            let request = GetPolicyRequest { name: format!("policies/{name}"), allow_stale: false };
+        PolicyCommand::List(args) => args.watch.show(|| list(args, format)),
+        PolicyCommand::Show(args) => {
+            let NamedArgs { name, node } = &args.named;
+            let request = GetPolicyRequest {
+                name: format!("policies/{name}"),
+                allow_stale: false,
+                target: args.target(),
+            };
             let found = node.call(&format!("getting policy {name}"), async |channel| {
                 PolicyServiceClient::new(channel).get_policy(request).await
             })?;
             output::print(&format.render(found.get_ref(), render_one)?)
         }
         PolicyCommand::Set(args) => set(args),
-        PolicyCommand::Delete(NamedArgs { name, node }) => {
-            let request = DeletePolicyRequest { name: format!("policies/{name}") };
+        PolicyCommand::Delete(args) => {
+            let NamedArgs { name, node } = &args.named;
+            let request = DeletePolicyRequest { name: format!("policies/{name}"), target: args.target() };
             node.call(&format!("deleting policy {name}"), async |channel| {
                 PolicyServiceClient::new(channel).delete_policy(request).await
             })?;
@@ -157,16 +194,49 @@ pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
     }
 }
 
-fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { scope, action, timing, time_zone, window, retention, group_by, named } = args.clone();
-    let NamedArgs { name, node } = named;
-    let (project, display_name) = name.split_once('/').unwrap_or(("", &name));
-    let policy = Policy {
-        display_name: display_name.to_owned(),
+fn list(args: &ListArgs, format: Format) -> Outcome<String> {
+    let request = ListPoliciesRequest { volume: args.volume.clone().unwrap_or_default(), allow_stale: false };
+    let all = args.node.call("listing policies", async |channel| {
+        PolicyServiceClient::new(channel).list_policies(request).await
+    })?;
+    format.render(all.get_ref(), render_list)
+}
+
+/// Returns a policy that has only its name, what it belongs to, and the volumes that it selects.
+fn named_policy(name: &str, scope: ScopeArgs) -> Outcome<Policy> {
+    let action = format!("setting policy {name}");
+    let selects_volumes = !scope.volumes.is_empty() || !scope.labels.is_empty() || scope.default;
+    if name.contains('@') {
+        let Qualified { volume, name } = Qualified::parse(name)?;
+        if selects_volumes {
+            return Err(Failure::usage(action, format!("it can cover only volume {volume}"))
+                .hint("omit --volume, --label and --default"));
+        }
+        return Ok(Policy {
+            display_name: name.to_owned(),
+            owner_volume: volume.to_owned(),
+            ..Policy::default()
+        });
+    }
+    if !selects_volumes {
+        return Err(Failure::usage(action, "it selects no volumes")
+            .hint("use --volume, --label or --default, or name it VOLUME@NAME"));
+    }
+    let (project, name) = name.split_once('/').unwrap_or(("", name));
+    Ok(Policy {
+        display_name: name.to_owned(),
         project: project.to_owned(),
         volumes: scope.volumes,
         labels: scope.labels.into_iter().collect(),
         cluster_default: scope.default,
+        ..Policy::default()
+    })
+}
+
+fn set(args: &SetArgs) -> Outcome {
+    let SetArgs { scope, action, timing, time_zone, window, retention, group_by, named } = args.clone();
+    let NamedArgs { name, node } = named;
+    let policy = Policy {
         target: match action {
             ActionArgs { target: Some(target), snapshots: false } => format!("backupTargets/{target}"),
             _ => String::new(),
@@ -182,7 +252,7 @@ fn set(args: &SetArgs) -> Outcome {
             monthly: retention.keep_monthly.unwrap_or_default(),
         }),
         group_by: group_by.unwrap_or_default(),
-        ..Policy::default()
+        ..named_policy(&name, scope)?
     };
     let request = SetPolicyRequest { policy: Some(policy) };
     let response = node.call(&format!("setting policy {name}"), async |channel| {
@@ -218,15 +288,11 @@ fn describe_window(policy: &Policy) -> String {
     format!("up to {}", format_interval(policy.window_seconds()))
 }
 
-/// Describes a policy in one line. A schedule need not name its volume.
+/// Describes a policy in one line.
 pub(crate) fn summarize(policy: &Policy) -> String {
     let mut parts = vec![describe::policy::action(policy), describe::policy::timing(policy)];
     parts.push(format!("keeps {}", describe::policy::retention(policy)));
-    parts.push(if policy.schedule {
-        "a schedule".to_owned()
-    } else {
-        format!("selects {}", describe::policy::scope(policy))
-    });
+    parts.push(format!("selects {}", describe::policy::scope(policy)));
     if !policy.group_by.is_empty() {
         parts.push(format!("groups by {}", policy.group_by));
     }
@@ -299,6 +365,18 @@ fn render_one(found: &GetPolicyResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn policy_either_belongs_to_a_volume_or_selects_volumes() {
+        let none = ScopeArgs { volumes: Vec::new(), labels: Vec::new(), default: false };
+        let default = ScopeArgs { default: true, ..none.clone() };
+        let own = named_policy("shop/db@hourly", none.clone()).expect("name is valid");
+        assert_eq!([own.owner_volume, own.project, own.display_name], ["shop/db", "", "hourly"]);
+        let shared = named_policy("shop/hourly", default.clone()).expect("name is valid");
+        assert_eq!([shared.owner_volume, shared.project, shared.display_name], ["", "shop", "hourly"]);
+        assert!(named_policy("db@hourly", default).is_err());
+        assert!(named_policy("hourly", none).is_err());
+    }
 
     #[test]
     fn window_is_not_shown_longer_than_the_interval() {

@@ -1,4 +1,4 @@
-//! `VOLUME@NAME`, the spelling of snapshots, backups and schedules.
+//! `VOLUME@NAME`, the spelling of snapshots, backups and the policies of one volume.
 //!
 //! Version 0.4 took the parts as separate arguments, which still works. No name contains `@`, so the two forms cannot
 //! be mistaken for each other.

@@ -104,7 +104,7 @@ impl Cluster {
                             self.simulation.fail(format!("backup {name}: {error}"));
                             Default::default()
                         });
-                    match (&backup.schedule, backup.group_size) {
+                    match (&backup.policy, backup.group_size) {
                         (None, _) => {}
                         (Some(_), 1) => self.simulation.cover("backups by policies"),
                         (Some(_), _) => self.simulation.cover("backups of groups by policies"),

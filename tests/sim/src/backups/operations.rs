@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{Authority, EXTENT_BYTES, Population, SchedulePolicy, SnapshotRef, State};
+use ashlar_control::state::{Authority, EXTENT_BYTES, Population, SnapshotRef, State};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest,
@@ -30,7 +30,7 @@ use crate::cluster::Cluster;
 use crate::harness::Harness;
 use crate::operator::Operator;
 use crate::rpc::{run_in, timeout};
-use crate::snapshot_operations::{RECORDS_MAX, SCHEDULE_INTERVAL_S, listed};
+use crate::snapshot_operations::{RECORDS_MAX, listed, minutely_policy};
 
 /// Longer than a stalled process and a late request together.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,9 +149,9 @@ impl Operator {
                 });
             }
             9 => {
-                let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
-                self.spawn_on_node(format!("schedule backups of {volume}"), async move |workflows| {
-                    workflows.set_backup_schedule(&volume, &target, "minutely".to_owned(), policy).await
+                let policy = minutely_policy(volume.trim_start_matches("volumes/"), &target);
+                self.spawn_on_node(format!("set a backup policy for {volume}"), async move |workflows| {
+                    workflows.set_policy(policy).await
                 });
             }
             10 if may_add => self.import_image(random),

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::Command;
-use ashlar_control::command::{BackupChange, PolicyChange};
-use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{PolicyScope, SeriesKey, State};
+use ashlar_control::command::{PolicyChange, PolicyRef};
+use ashlar_control::state::{PolicyScope, State};
 use ashlar_proto::v1::{Policy, Retention};
 use ashlar_sim::Random;
 use ashlar_workflows::Workflows;
-use uuid::Uuid;
 
 use super::TARGET;
 use crate::operator::Operator;
-use crate::snapshot_operations::SCHEDULE_INTERVAL_S;
+use crate::snapshot_operations::POLICY_INTERVAL_S;
 
 const GROUP_LABEL: &str = "app";
 
@@ -42,30 +40,30 @@ impl Operator {
         if random.coin() {
             policy.cron = "* * * * *".to_owned();
         } else {
-            policy.interval_seconds = SCHEDULE_INTERVAL_S;
+            policy.interval_seconds = POLICY_INTERVAL_S;
         }
         self.outcome(Workflows(self).set_policy(policy).await);
-        self.wait_for_schedules().await;
+        self.wait_for_policies().await;
     }
 
-    /// Deletes one policy or backup schedule, and returns its description, if there is any.
+    pub(crate) async fn delete_policy(&self, policy: PolicyRef) {
+        self.outcome(Workflows(self).change_policies(PolicyChange::Delete { policy }).await);
+    }
+
+    /// Deletes one shared policy or one backup policy of a volume, and returns its description, if there is any.
     pub(super) async fn end_next_policy(&self, state: &State) -> Option<String> {
-        if let Some((name, policy)) = state.policies.get_min() {
-            self.outcome(Workflows(self).change_policies(PolicyChange::Delete { name: name.clone() }).await);
-            return Some(policy.title());
+        if let Some((key, _)) = state.policies.get_min() {
+            self.delete_policy(PolicyRef::Shared(key.clone())).await;
+            return Some(format!("policy {key}"));
         }
         for (&volume, record) in &state.volumes {
             for policy in record.history.policies.iter().map(|assignment| &assignment.policy) {
-                let Some(target) = policy.target.clone() else { continue };
+                if policy.target.is_none() {
+                    continue;
+                }
                 assert_eq!(policy.scope, PolicyScope::Own, "the copy of a deleted policy remains");
-                let change = BackupChange::SetSchedule {
-                    key: SeriesKey { volume, target },
-                    new_series: SeriesId(Uuid::nil()),
-                    name: policy.name.clone(),
-                    policy: None,
-                };
-                self.outcome(Workflows(self).change_backups(change).await);
-                return Some(policy.title());
+                self.delete_policy(PolicyRef::own(volume, policy)).await;
+                return Some(format!("policy {}", policy.full_name(&record.name)));
             }
         }
         None

@@ -65,7 +65,7 @@ pub(super) async fn failover_aborts_snapshot(h: &Harness) {
     // The API would try again.
     let snapshot = SnapshotId(new_id(&h.cluster.world));
     let volumes = [h.volume_id()].into();
-    let create = SnapshotChange::Create { snapshot, name: "aborted".to_owned(), volumes, schedule: None };
+    let create = SnapshotChange::Create { snapshot, name: "aborted".to_owned(), volumes, policy: None };
     join(h.operator.change(create), crash).await;
     h.wait("the abort", || h.volume().history.cut.is_none()).await;
     h.settle().await;

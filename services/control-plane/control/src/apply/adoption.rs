@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{
-    Rejection, encryption, host_keys, old_claims, old_schedules, policies, population, snapshot_adoption,
-};
+use super::{Rejection, encryption, host_keys, old_claims, policies, population, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -252,8 +250,6 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         if is_name_taken {
             volume.name = format!("{}-{id}", volume.name);
         }
-        // The schedules come from a backup of the control plane, which may predate a rename.
-        state.backups.rename(id, &volume.name);
     }
     // The record of a standby may not know of the last backup that it began to apply (BACKUP B15).
     let is_standby = volume.history.restore().is_some_and(|restore| restore.poll_s.is_some());
@@ -263,7 +259,6 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);
     policies::adopt(state, id);
-    old_schedules::convert(state, id);
     for replica in discarded {
         add_tombstone(state, id, replica.pool, replica.id, replica.provisioned_bytes);
         state.record_replica_event(id, replica.pool, ReplicaChange::Removed);

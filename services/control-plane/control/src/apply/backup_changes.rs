@@ -2,8 +2,7 @@
 
 use super::backups::{BackupRequest, find_target, remove_target, set_target, start, update_series};
 use super::{
-    Rejection, backup_damage, backup_notes, backup_recovery, backup_space, old_schedules, policies,
-    population, restore_in_place,
+    Rejection, backup_damage, backup_notes, backup_recovery, backup_space, population, restore_in_place,
 };
 use crate::command::BackupChange;
 use crate::state::{BackupTarget, State};
@@ -30,17 +29,10 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             Ok(())
         }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
-        BackupChange::Start { target, name, members, schedule, intervals_s } => {
+        BackupChange::Start { target, name, members, policy, intervals_s } => {
             let group_size = members.len() as u32;
-            let request =
-                BackupRequest { target, name, group_size, schedule: schedule.as_ref(), intervals_s };
+            let request = BackupRequest { target, name, group_size, policy: policy.as_ref(), intervals_s };
             members.iter().try_for_each(|&(snapshot, new_series)| start(state, request, snapshot, new_series))
-        }
-        BackupChange::SetSchedule { key, name, policy, .. } if state.feature_level.allows_io() => {
-            policies::set_schedule(state, key.volume, name, Some(&key.target), *policy)
-        }
-        BackupChange::SetSchedule { key, new_series, name, policy } => {
-            old_schedules::set_for_backups(state, key, *new_series, name, *policy)
         }
         BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
         BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),

@@ -47,8 +47,8 @@ fn refresh(state: &mut State, id: VolumeId) {
     }
 }
 
-/// Accepts that the backups of a volume, or of all volumes, have stopped, and deletes their schedules for lost targets.
-/// Fails while a shared policy for such a target covers one, because its backups would still be failing.
+/// Accepts that the backups of a volume, or of all volumes, have stopped, and deletes their own policies for lost
+/// targets. Fails while a shared policy for such a target covers one, because its backups would still be failing.
 pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(), Rejection> {
     let selected = match volume {
         Some(id) => vec![id],
@@ -57,7 +57,7 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
         }
     };
     for id in selected {
-        // The deletion of a schedule can hand the volume over to a shared policy.
+        // The deletion of its own policy can hand the volume over to a shared policy.
         while let Some(policy) = stopped_policy(state, records::visible(state, id)?) {
             if policy.scope != PolicyScope::Own {
                 return Err(Rejection::InUse(format!(
@@ -67,8 +67,7 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
                     state.volume_name(id)
                 )));
             }
-            policies::set_schedule(state, id, &policy.name, policy.target.as_deref(), None)?;
-            policies::assign(state, [id]);
+            policies::delete_own(state, id, &policy.name, policy.target.as_deref())?;
         }
         if !state.lost_backup_targets(id).is_empty() {
             refresh(state, id);

@@ -85,8 +85,7 @@ pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries)
     }
     backups::forget(state, key);
 
-    let newest_ms = adopted.backups.values().map(|backup| backup.created_ms).max().unwrap_or(0);
-    let mut series = Series::new(id, adopted.volume_name.clone(), newest_ms.min(state.now_ms));
+    let mut series = Series::new(id, adopted.volume_name.clone());
     series.term = term;
     series.restored_number = adopted.restored_number;
     if adopted.was_renamed || name != adopted.volume_name {

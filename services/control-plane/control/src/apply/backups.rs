@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::records::invalid;
-use super::{Rejection, backup_damage, backup_recovery, encryption, old_schedules, policies, snapshots};
+use super::{Rejection, backup_damage, backup_recovery, encryption, policies, snapshots};
 use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
@@ -65,7 +65,7 @@ pub(super) fn remove_target(state: &mut State, name: &str, force: bool) -> Resul
         let Some(series) = state.backups.series.get(&key) else { continue };
         if !force && !is_unused(state, series) {
             return Err(Rejection::InUse(format!(
-                "backup target {name} has backups, schedules or unfinished deletions of volume {}; use --force to \
+                "backup target {name} has backups or unfinished deletions of volume {}; use --force to \
                  forget them and leave the objects in the target",
                 series.display_name()
             )));
@@ -84,11 +84,9 @@ pub(super) fn forget(state: &mut State, key: &SeriesKey) {
     }
 }
 
-/// Returns whether a series has nothing in its target, and no reason to get anything.
+/// Returns whether a series has nothing in its target, and no backup to upload.
 fn is_unused(state: &State, series: &Series) -> bool {
-    state.backups.all_of(series).next().is_none()
-        && series.schedules.is_empty()
-        && series.garbage_revision == series.collected_revision
+    state.backups.all_of(series).next().is_none() && series.garbage_revision == series.collected_revision
 }
 
 pub(super) fn store(state: &mut State, key: &SeriesKey, series: Series) {
@@ -117,7 +115,7 @@ pub(super) fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) 
         return Ok(series.clone());
     }
     let volume = volume.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))?;
-    let mut series = Series::new(new_id, volume.name.clone(), state.now_ms);
+    let mut series = Series::new(new_id, volume.name.clone());
     // Without a name record, it would pass for a claim of version 0.4 in its target (BACKUP B21).
     if state.feature_level.allows_io() && is_claim_name(&volume.name) {
         series.renamed_to = Some(volume.name.clone());
@@ -131,7 +129,7 @@ pub(super) struct BackupRequest<'a> {
     pub(super) target: &'a String,
     pub(super) name: &'a String,
     pub(super) group_size: u32,
-    pub(super) schedule: Option<&'a String>,
+    pub(super) policy: Option<&'a String>,
     pub(super) intervals_s: &'a BTreeMap<VolumeId, u32>,
 }
 
@@ -141,7 +139,7 @@ pub(super) fn start(
     snapshot: SnapshotRef,
     new_series: SeriesId,
 ) -> Result<(), Rejection> {
-    let BackupRequest { target, name, group_size, schedule, intervals_s } = request;
+    let BackupRequest { target, name, group_size, policy, intervals_s } = request;
     snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
     let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
     volume.check_complete()?;
@@ -182,7 +180,7 @@ pub(super) fn start(
             created_ms,
             bytes,
             group_size,
-            schedule: schedule.cloned(),
+            policy: policy.cloned(),
             upload: None,
             verified_ms: None,
         },
@@ -196,31 +194,24 @@ pub(super) fn start(
             .as_ref()
             .filter(|format| format.is_done)
             .map(|format| format.filesystem.clone()),
-        interval_s: intervals_s.get(&snapshot.volume).copied().or(old_schedules::interval_s(&series)),
+        interval_s: intervals_s.get(&snapshot.volume).copied(),
         description: None,
     });
     backup_recovery::describe(state, &key, &mut series);
     series.pending.last_mut().expect("a backup was just added").description = series.description.clone();
     series.next_number += 1;
-    if let Some(schedule) = schedule {
-        old_schedules::on_backup_started(&mut series, schedule, state.now_ms);
-        policies::record_run(state, snapshot.volume, schedule, Some(target));
+    if let Some(policy) = policy {
+        policies::record_run(state, snapshot.volume, policy, Some(target));
     }
     store(state, &key, series);
     Ok(())
 }
 
-/// Ends the schedules of a volume that has been deleted, and releases the snapshots that its next backups would need.
+/// Releases the snapshots that the next backups of a deleted volume would have needed.
 pub(super) fn on_volume_deleted(state: &mut State, volume: VolumeId) {
-    let all = state.backups.series_of(volume).map(|(key, series)| (key.clone(), series.clone()));
-    for (key, mut series) in Vec::from_iter(all) {
-        let held = held_snapshots(&series);
-        series.schedules.clear();
-        series.failures.remove(&SeriesJob::Schedule);
-        store(state, &key, series);
-        for snapshot in held {
-            release(state, snapshot);
-        }
+    let held = state.backups.series_of(volume).flat_map(|(_, series)| held_snapshots(series));
+    for snapshot in Vec::from_iter(held) {
+        release(state, snapshot);
     }
 }
 
@@ -387,7 +378,6 @@ fn change_series(
         SeriesChange::SetFailure { job, failure } => {
             let has_work = match job {
                 SeriesJob::Upload => !series.pending.is_empty(),
-                SeriesJob::Schedule => !series.schedules.is_empty(),
                 SeriesJob::Collect => {
                     series.garbage_revision != series.collected_revision || series.abandoned_attempt.is_some()
                 }
@@ -443,13 +433,10 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
     series.pending.remove(0);
     series.failures.remove(&SeriesJob::Upload);
     series.failed.take_if(|(failed, ..)| *failed < number);
-    series.covered_ms = series.covered_ms.max(backup.created_ms);
     let is_new_chain = upload.base.is_none();
     let replaced = series.parent.replace(Parent { snapshot: backup.snapshot, chain: upload.chain });
-    let schedule = backup.schedule.clone();
     state.backups.complete.insert((series.id, number), backup);
-    let expired = old_schedules::expire_backups(state, series, schedule.as_ref());
-    if expired > 0 || (is_new_chain && replaced.is_some()) {
+    if is_new_chain && replaced.is_some() {
         series.garbage_revision.advance();
     }
     Ok(())

@@ -222,7 +222,7 @@ pub(crate) fn draft_copy(
     if copy.depth() == 0 {
         return Err(Rejection::Invalid(format!("snapshot {} has no data to copy", snapshot.name)));
     }
-    let own = Snapshot { state: SnapshotState::Hidden, schedule: None, ..snapshot.clone() };
+    let own = Snapshot { state: SnapshotState::Hidden, policy: None, ..snapshot.clone() };
     copy.history = History {
         head: Layer(1),
         access: Access::Hidden,
@@ -269,7 +269,6 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         volume.history.next_placement = None;
         volume.history.population = None;
         volume.history.unrestored = None;
-        volume.history.schedules.clear();
         volume.history.policies.clear();
         volume.primary = None;
         volume.primary_epoch.advance();

@@ -1,6 +1,6 @@
 //! The command that raises the feature level.
 
-use super::{Rejection, old_claims, old_schedules};
+use super::{Rejection, old_claims};
 use crate::feature_level::FeatureLevel;
 use crate::state::{ClusterChange, EventKind, State};
 
@@ -14,9 +14,6 @@ pub(super) fn set(state: &mut State, level: FeatureLevel) -> Result<(), Rejectio
         state.feature_level = level;
         if !before.allows_io() {
             old_claims::convert(state);
-        }
-        for id in Vec::from_iter(state.volumes.keys().copied()) {
-            old_schedules::convert(state, id);
         }
         state.record_event(EventKind::Cluster { change: ClusterChange::Upgraded });
     }

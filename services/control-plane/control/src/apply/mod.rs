@@ -31,7 +31,6 @@ mod join_tokens;
 mod locality;
 mod nodes;
 mod old_claims;
-mod old_schedules;
 mod paths;
 mod pki;
 mod policies;

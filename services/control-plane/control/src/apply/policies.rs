@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::records::invalid;
 use super::{Rejection, backups, records, snapshots};
-use crate::command::{PolicyChange, SeriesChange};
+use crate::command::{PolicyChange, PolicyRef, SeriesChange};
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
-    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, SchedulePolicy,
-    SeriesKey, State, Timing, Volume,
+    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, SeriesKey, State,
+    Timing, Volume,
 };
 
 /// Maximum length of a policy name in bytes. It is part of the names of its snapshots and backups.
@@ -26,33 +26,40 @@ const PROJECT_POLICIES_MAX: usize = 16;
 /// Maximum number of volumes that a policy names. The record of each has the whole list.
 const NAMED_VOLUMES_MAX: usize = 64;
 
-/// Maximum number of schedules of a volume for its snapshots, and for each target: enough for hourly to yearly ones.
-const SCHEDULES_MAX: usize = 8;
+/// Maximum number of a volume's own policies for its snapshots, and for each target: enough for hourly to yearly ones.
+/// They count against no other limit, because no other volume is compared with them.
+const VOLUME_POLICIES_MAX: usize = 8;
 
 /// Minimum interval. Each snapshot pauses writes and rewrites the volume's record on its nodes.
 const INTERVAL_S_MIN: u32 = 60;
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &PolicyChange) -> Result<(), Rejection> {
-    if !state.feature_level.allows_io() {
-        return invalid("cannot change policies before `ashlar cluster finalize-upgrade`".to_owned());
-    }
     match change {
-        PolicyChange::Set { policy } => set(state, policy),
-        PolicyChange::Delete { name } => {
-            state.policies.remove(name).ok_or_else(|| Rejection::NotFound(format!("policy {name}")))?;
+        PolicyChange::Set { policy, volume: None } => set_shared(state, policy),
+        PolicyChange::Set { policy, volume: Some(id) } => {
+            if let Some(target) = &policy.target {
+                backups::check_writable(state, target)?;
+                state.check_backup_protection(records::writable(state, *id)?, target)?;
+            }
+            set_own(state, *id, policy)
+        }
+        PolicyChange::Delete { policy: PolicyRef::Shared(key) } => {
+            state.policies.remove(key).ok_or_else(|| Rejection::NotFound(format!("policy {key}")))?;
             assign_all(state);
             Ok(())
+        }
+        PolicyChange::Delete { policy: PolicyRef::Own { volume, name, target } } => {
+            delete_own(state, *volume, name, target.as_deref())
         }
         PolicyChange::Expire { key, id, number } => expire(state, key, *id, *number),
         PolicyChange::Recover { volume, policy } => recover(state, *volume, policy),
     }
 }
 
-/// Checks the limits of a policy. `others` are the schedules with which it shares the limits of a volume and target.
-pub(super) fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Rejection> {
-    let noun = if policy.scope == PolicyScope::Own { "schedule" } else { "policy" };
-    snapshots::check_name(noun, &policy.name, NAME_MAX)?;
+/// Checks the limits of a policy. `others` are the policies of the same volume and target, with which it shares them.
+fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Rejection> {
+    snapshots::check_name("policy", &policy.name, NAME_MAX)?;
     let kind = if policy.target.is_some() { "backup" } else { "snapshot" };
     // The oldest one is deleted only after the next one is ready.
     let needed: u64 = others.iter().chain([&policy]).map(|policy| policy.retention.total() + 1).sum();
@@ -61,9 +68,9 @@ pub(super) fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Re
     } else if policy.retention.total() == 0 {
         format!("it must keep at least one {kind}")
     } else if policy.scope == PolicyScope::Own && policy.group_by.is_some() {
-        "only a policy can form groups".to_owned()
-    } else if others.len() >= SCHEDULES_MAX {
-        format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one")
+        "a policy of one volume cannot form groups".to_owned()
+    } else if others.len() >= VOLUME_POLICIES_MAX {
+        format!("a volume can have at most {VOLUME_POLICIES_MAX} policies for such {kind}s; delete one")
     } else if needed > SNAPSHOTS_MAX as u64 {
         format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
     } else if matches!(&policy.scope, PolicyScope::Volumes(names) if names.len() > NAMED_VOLUMES_MAX) {
@@ -71,10 +78,10 @@ pub(super) fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Re
     } else {
         return Ok(());
     };
-    invalid(format!("invalid {}: {problem}", policy.title()))
+    invalid(format!("invalid policy {}: {problem}", policy.key()))
 }
 
-fn set(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
+fn set_shared(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
     check_limits(policy, &[])?;
     if policy.scope == PolicyScope::Own {
         return invalid(format!("invalid policy {}: it must select volumes", policy.name));
@@ -92,7 +99,9 @@ fn set(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
     let others =
         state.policies.values().filter(|other| other.project == policy.project && other.name != policy.name);
     if others.count() >= max {
-        return invalid(format!("a {owner} can have at most {max} policies; delete one"));
+        return invalid(format!(
+            "a {owner} can have at most {max} policies; delete one, or use VOLUME@NAME for a single volume"
+        ));
     }
     store(state, policy.clone());
     assign_all(state);
@@ -113,66 +122,63 @@ fn recover(state: &mut State, id: VolumeId, policy: &Policy) -> Result<(), Rejec
     let is_same = |item: &Assignment| item.policy.is(&policy.name, policy.target.as_deref());
     match policy.scope {
         PolicyScope::Own if assigned.iter().any(is_same) => Ok(()),
-        PolicyScope::Own => add_schedule(state, id, policy.clone()),
+        PolicyScope::Own => set_own(state, id, policy),
         _ if state.policies.contains_key(&policy.key()) => Ok(()),
-        _ => set(state, policy),
+        _ => set_shared(state, policy),
     }
 }
 
-/// Sets a schedule of a volume, or with `None` deletes it.
-pub(super) fn set_schedule(
+fn set_own(state: &mut State, id: VolumeId, policy: &Policy) -> Result<(), Rejection> {
+    let volume = records::writable(state, id)?;
+    if policy.scope != PolicyScope::Own || policy.project.is_some() {
+        return invalid(format!(
+            "invalid policy {}@{}: it must select only its volume",
+            volume.name, policy.name
+        ));
+    }
+    let mut own = owned_by(volume);
+    own.retain(|other| !other.is(&policy.name, policy.target.as_deref()));
+    let same_target = own.iter().map(Arc::as_ref).filter(|other| other.target == policy.target);
+    check_limits(policy, &Vec::from_iter(same_target))?;
+    own.push(Arc::new(policy.clone()));
+    assign_with(state, id, own);
+    Ok(())
+}
+
+/// Deletes a policy that belongs to a volume. A shared policy that it has displaced then covers the volume.
+pub(super) fn delete_own(
     state: &mut State,
     id: VolumeId,
     name: &str,
     target: Option<&str>,
-    settings: Option<SchedulePolicy>,
 ) -> Result<(), Rejection> {
     let volume = records::writable(state, id)?;
-    if let Some(settings) = settings {
-        if let Some(target) = target {
-            backups::check_writable(state, target)?;
-            state.check_backup_protection(volume, target)?;
-            volume.check_complete()?;
-        }
-        return add_schedule(state, id, Policy::schedule(name, target, settings));
-    }
-    let is_selected =
-        |item: &Assignment| item.policy.scope == PolicyScope::Own && item.policy.is(name, target);
-    if !volume.history.policies.iter().any(is_selected) {
-        return Err(Rejection::NotFound(format!("schedule {name} of volume {}", volume.name)));
-    }
-    records::find(state, id)?.history.policies.retain(|item| !is_selected(item));
+    let mut own = owned_by(volume);
+    let Some(position) = own.iter().position(|policy| policy.is(name, target)) else {
+        return Err(Rejection::NotFound(format!("policy {}@{name}", volume.name)));
+    };
+    own.remove(position);
+    assign_with(state, id, own);
     Ok(())
 }
 
-fn add_schedule(state: &mut State, id: VolumeId, policy: Policy) -> Result<(), Rejection> {
-    let volume = records::writable(state, id)?;
-    let mut others = schedules(volume);
-    others.retain(|other| !other.is(&policy.name, policy.target.as_deref()));
-    let same_target = others.iter().map(Arc::as_ref).filter(|other| other.target == policy.target);
-    check_limits(&policy, &Vec::from_iter(same_target))?;
-    others.push(Arc::new(policy));
-    assign_with(state, id, others);
-    Ok(())
-}
-
-/// Returns a volume's own schedules.
-pub(super) fn schedules(volume: &Volume) -> Vec<Arc<Policy>> {
+/// Returns the policies that belong to a volume.
+pub(super) fn owned_by(volume: &Volume) -> Vec<Arc<Policy>> {
     let all = volume.history.policies.iter().map(|assignment| &assignment.policy);
     all.filter(|policy| policy.scope == PolicyScope::Own).cloned().collect()
 }
 
-/// Returns the policies that cover a volume with these `schedules`, ordered by name and target.
-fn covering(state: &State, volume: &Volume, schedules: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
+/// Returns the policies that cover a volume whose own ones are `own`, ordered by name and target.
+fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
     if volume.history.access != Access::ReadWrite || volume.is_trashed() {
         return Vec::new();
     }
     let has_label = |key: &str, value: &str| volume.labels.get(key).is_some_and(|own| own == value);
     let [key, value] = OPT_OUT_LABEL;
     let has_opted_out = has_label(key, value);
-    let mut found = schedules;
+    let mut found = own;
     let mut defaults = Vec::<Arc<Policy>>::new();
-    // Like a schedule, a project's policy takes the place of the cluster's with the same name and target.
+    // Like a volume's, a project's policy takes the place of the cluster's with the same name and target.
     let project = volume.project();
     let of_project = state.policies.values().filter(|policy| policy.project.as_deref() == Some(project));
     for policy in of_project.chain(state.policies.values().filter(|policy| policy.project.is_none())) {
@@ -199,7 +205,7 @@ fn covering(state: &State, volume: &Volume, schedules: Vec<Arc<Policy>>) -> Vec<
     found
 }
 
-fn assign_with(state: &mut State, id: VolumeId, schedules: Vec<Arc<Policy>>) {
+fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {
     let Some(volume) = state.volumes.get(&id) else { return };
     let current = &volume.history.policies;
     let assign = |policy: Arc<Policy>| match current
@@ -209,7 +215,7 @@ fn assign_with(state: &mut State, id: VolumeId, schedules: Vec<Arc<Policy>>) {
         Some(old) => Assignment { policy, since_ms: old.since_ms, last_ms: old.last_ms },
         None => Assignment { policy, since_ms: state.now_ms, last_ms: state.now_ms },
     };
-    let wanted = Vec::from_iter(covering(state, volume, schedules).into_iter().map(assign));
+    let wanted = Vec::from_iter(covering(state, volume, own).into_iter().map(assign));
     if wanted != *current
         && let Some(volume) = state.volumes.get_mut(&id)
     {
@@ -217,19 +223,19 @@ fn assign_with(state: &mut State, id: VolumeId, schedules: Vec<Arc<Policy>>) {
     }
 }
 
-/// Gives an undeleted volume its schedules back, except those whose target has been removed.
-pub(super) fn resume(state: &mut State, id: VolumeId, mut schedules: Vec<Arc<Policy>>) {
-    schedules.retain(|policy| {
+/// Gives an undeleted volume its own policies back, except those whose target has been removed.
+pub(super) fn resume(state: &mut State, id: VolumeId, mut own: Vec<Arc<Policy>>) {
+    own.retain(|policy| {
         policy.target.as_ref().is_none_or(|target| state.backups.targets.contains_key(target))
     });
-    assign_with(state, id, schedules);
+    assign_with(state, id, own);
 }
 
 /// Gives volumes the policies that cover them now.
 pub(super) fn assign(state: &mut State, volumes: impl IntoIterator<Item = VolumeId>) {
     for id in volumes {
-        if let Some(schedules) = state.volumes.get(&id).map(schedules) {
-            assign_with(state, id, schedules);
+        if let Some(own) = state.volumes.get(&id).map(owned_by) {
+            assign_with(state, id, own);
         }
     }
 }
@@ -285,19 +291,18 @@ pub(super) fn on_rename(state: &mut State, old: &str, new: &str) {
     assign(state, renamed);
 }
 
-/// Deletes the policies and schedules for a target that is being removed, which needs `force`.
+/// Deletes the policies for a target that is being removed, which needs `force`.
 pub(super) fn remove_for_target(state: &mut State, target: &str, force: bool) -> Result<(), Rejection> {
     let uses_target = |policy: &Policy| policy.target.as_deref() == Some(target);
     let users = state.volumes.iter().filter_map(|(id, volume)| {
         let assignment = volume.history.policies.iter().find(|item| uses_target(&item.policy))?;
-        Some((*id, format!("{} of volume {}", assignment.policy.title(), volume.name)))
+        Some((*id, assignment.policy.full_name(&volume.name)))
     });
     let users = Vec::from_iter(users);
-    let shared = state.policies.values().find(|policy| uses_target(policy)).map(|policy| policy.title());
-    if !force && let Some(user) = shared.or_else(|| users.first().map(|(_, title)| title.clone())) {
+    let shared = state.policies.values().find(|policy| uses_target(policy)).map(|policy| policy.key());
+    if !force && let Some(user) = shared.or_else(|| users.first().map(|(_, name)| name.clone())) {
         return Err(Rejection::InUse(format!(
-            "{user} uses backup target {target}; delete that first, or use --force to delete all its policies and \
-             schedules"
+            "policy {user} uses backup target {target}; delete that first, or use --force to delete all its policies"
         )));
     }
     state.policies.retain(|_, policy| !uses_target(policy));

@@ -1,15 +1,15 @@
 //! Dispatches the commands on snapshots and clones.
 
 use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning};
-use super::{Rejection, clones, old_schedules, policies, reverts};
+use super::{Rejection, clones, reverts};
 use crate::command::SnapshotChange;
 use crate::state::State;
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
     match change {
-        SnapshotChange::Create { snapshot, name, volumes, schedule } => {
-            create(state, *snapshot, name, volumes, schedule.as_ref())
+        SnapshotChange::Create { snapshot, name, volumes, policy } => {
+            create(state, *snapshot, name, volumes, policy.as_ref())
         }
         SnapshotChange::RecordSeal { proposer, layer, segments } => {
             seal(state, *proposer, *layer, segments, |cut| cut.is_recorded = true)
@@ -41,12 +41,6 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
         SnapshotChange::SetProvisioning { volume, provisioning } => {
             set_provisioning(state, *volume, *provisioning)
-        }
-        SnapshotChange::SetSchedule { volume, name, policy } if state.feature_level.allows_io() => {
-            policies::set_schedule(state, *volume, name, None, *policy)
-        }
-        SnapshotChange::SetSchedule { volume, name, policy } => {
-            old_schedules::set_for_snapshots(state, *volume, name, *policy)
         }
     }
 }

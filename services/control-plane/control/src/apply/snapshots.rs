@@ -96,11 +96,11 @@ pub(super) fn create(
     snapshot: SnapshotId,
     name: &str,
     group: &BTreeSet<VolumeId>,
-    schedule: Option<&String>,
+    policy: Option<&String>,
 ) -> Result<(), Rejection> {
     check_name("snapshot", name, NAME_MAX)?;
-    if let Some(schedule) = schedule {
-        check_name("schedule", schedule, policies::NAME_MAX)?;
+    if let Some(policy) = policy {
+        check_name("policy", policy, policies::NAME_MAX)?;
     }
     if !(1..=GROUP_VOLUMES_MAX).contains(&group.len()) {
         return Err(SnapshotError::GroupSize(group.len()).into());
@@ -141,7 +141,7 @@ pub(super) fn create(
             bytes: volume.bytes,
             group_size: group.len() as u32,
             format: volume.format.clone(),
-            schedule: schedule.cloned(),
+            policy: policy.cloned(),
         };
         space::try_update(state, id, |volume| {
             volume.history.provisioning = Some(volume.history.next_provisioning());
@@ -211,13 +211,9 @@ pub(super) fn make_ready(state: &mut State, id: VolumeId) {
     let Some(Cut { layer, .. }) = volume.history.cut.take() else { return };
     let Some(snapshot) = snapshot_mut(volume, layer) else { return };
     snapshot.state = SnapshotState::Ready;
-    let created_ms = snapshot.created_ms;
     if !snapshot.name.starts_with(BACKUP_PREFIX)
-        && let Some(name) = snapshot.schedule.clone()
+        && let Some(name) = snapshot.policy.clone()
     {
-        if let Some(old_schedule) = volume.history.schedules.get_mut(&name) {
-            old_schedule.last_ms = created_ms;
-        }
         policies::record_run(state, id, &name, None);
     }
     record_event(state, id, layer, SnapshotEvent::Created);

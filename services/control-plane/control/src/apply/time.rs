@@ -1,6 +1,6 @@
 //! Corrects the state after the cluster time has been in the future (CONTROL C8).
 
-use super::{backup_damage, old_schedules, policies};
+use super::{backup_damage, policies};
 use crate::state::{ClusterChange, EventKind, State};
 
 /// Moves the state's time back, and with it the timestamps that would block something until they have passed.
@@ -13,7 +13,6 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
     state.tokens.retain(|_, _| false);
     state.requests.rewind(to_ms);
     policies::rewind(state, to_ms);
-    old_schedules::rewind(state, to_ms);
     backup_damage::rewind(state, to_ms);
     state.record_event(EventKind::Cluster { change: ClusterChange::TimeRewound });
 }

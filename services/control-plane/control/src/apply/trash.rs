@@ -74,7 +74,7 @@ fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
         deleted_ms: state.now_ms,
         grants,
         allows_any_host: volume.hosts.contains(ANY_HOST),
-        schedules: policies::schedules(volume),
+        policies: policies::owned_by(volume),
     };
     state.record_volume_event(id, VolumeChange::Trashed);
     snapshots::abort(state, id, AbortCause::Deleted);
@@ -117,7 +117,7 @@ fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection
     state.trash_ages_s.remove(&id);
     state.backups.rename(id, name);
     hosts::update_volume(state, id);
-    policies::resume(state, id, entry.schedules);
+    policies::resume(state, id, entry.policies);
     state.record_volume_event(id, VolumeChange::Undeleted);
     Ok(())
 }

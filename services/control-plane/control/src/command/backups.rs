@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{PoolId, SeriesId, SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    BackupTarget, DamagedPart, Grant, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob,
-    SeriesKey, SnapshotRef, Upload, Verification, VolumeBackup,
+    BackupTarget, DamagedPart, Grant, JobFailure, Population, Restore, RunLink, SeriesJob, SeriesKey,
+    SnapshotRef, Upload, Verification, VolumeBackup,
 };
 
 /// A change to backups or their targets, or to a volume that is being populated.
@@ -58,20 +58,10 @@ pub enum BackupChange {
         /// Ready snapshots of different volumes, each with a newly generated ID for a series that does not exist yet.
         members: Vec<(SnapshotRef, SeriesId)>,
         /// The policy that requests the backup.
-        schedule: Option<String>,
+        policy: Option<String>,
         /// The seconds between the backups of each member that has a policy for the target.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         intervals_s: BTreeMap<VolumeId, u32>,
-    },
-    /// Creates, changes or deletes a schedule: a policy of one volume.
-    SetSchedule {
-        key: SeriesKey,
-        /// A newly generated ID, for the series in which version 0.4 stores the schedule.
-        new_series: SeriesId,
-        /// The name of the schedule.
-        name: String,
-        /// `None` deletes the schedule.
-        policy: Option<SchedulePolicy>,
     },
     /// Changes an existing series.
     Series {
@@ -120,7 +110,8 @@ pub enum BackupChange {
         /// The primary epoch in which it was flushed.
         epoch: PrimaryEpoch,
     },
-    /// Accepts that backups have stopped since a recovery of the control plane, and deletes schedules for lost targets.
+    /// Accepts that backups have stopped since a recovery of the control plane, and deletes the volumes' own policies
+    /// for lost targets.
     DismissStopped {
         /// `None` selects all volumes.
         volume: Option<VolumeId>,
@@ -142,9 +133,8 @@ impl BackupChange {
             Self::DismissStopped { .. } | Self::LimitBandwidth { .. } | Self::SetProjects { .. } => true,
             Self::SetVerifyInterval { .. } | Self::AcknowledgeUnrestored { .. } => true,
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
-            Self::Start { schedule, .. } => schedule.is_some(),
+            Self::Start { policy, .. } => policy.is_some(),
             Self::RemoveTarget { .. }
-            | Self::SetSchedule { .. }
             | Self::ReleaseSnapshot { .. }
             | Self::Adopt { .. }
             | Self::RecoverGrants { .. }

@@ -5,17 +5,36 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{Policy, SeriesKey};
 
-/// A change to policies. All need feature level 14.
+/// Identifies a policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum PolicyRef {
+    /// A policy of the cluster or of a project, by its [key](Policy::key).
+    Shared(String),
+    /// A policy of one volume, which can use a name once for its snapshots and once for each target.
+    Own { volume: VolumeId, name: String, target: Option<String> },
+}
+
+impl PolicyRef {
+    /// Refers to a policy that belongs to `volume`.
+    pub fn own(volume: VolumeId, policy: &Policy) -> Self {
+        Self::Own { volume, name: policy.name.clone(), target: policy.target.clone() }
+    }
+}
+
+/// A change to policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PolicyChange {
-    /// Creates or replaces a shared policy. The proposer has checked it with [`crate::calendar::check`].
-    Set { policy: Policy },
-    /// Deletes a shared policy. Its snapshots and backups remain.
-    Delete {
-        /// Its [key](Policy::key).
-        name: String,
+    /// Creates or replaces a policy. The proposer has checked it with [`crate::calendar::check`].
+    Set {
+        policy: Policy,
+        /// The volume that the policy belongs to, unless it is shared.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        volume: Option<VolumeId>,
     },
+    /// Deletes a policy. Its snapshots and backups remain.
+    Delete { policy: PolicyRef },
     /// Deletes a backup for a policy's retention. Refused unless the series has a newer one, which may be damaged only
     /// if this one is.
     Expire {

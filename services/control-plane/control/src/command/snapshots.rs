@@ -9,8 +9,7 @@ use super::Placement;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 use crate::state::{
-    AbortCause, Access, CopyStage, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage,
-    WriteCache,
+    AbortCause, Access, CopyStage, Primary, Provisioning, SnapshotRef, SnapshotUsage, WriteCache,
 };
 
 /// The primary that proposes a command. The command is rejected unless it is the volume's current one.
@@ -59,7 +58,7 @@ pub enum SnapshotChange {
         volumes: BTreeSet<VolumeId>,
         /// The policy that requests the snapshot.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        schedule: Option<String>,
+        policy: Option<String>,
     },
     /// Records that every in-sync replica has the pending snapshot, which stays pending until [`Self::Seal`]. The nodes
     /// persist this first, so that a restore of the control plane cannot abort a ready snapshot (CONTROL C37).
@@ -165,14 +164,6 @@ pub enum SnapshotChange {
         volume: VolumeId,
         /// The new setting.
         provisioning: Provisioning,
-    },
-    /// Creates, changes or removes a schedule: a policy of one volume. Removing it keeps its snapshots.
-    SetSchedule {
-        volume: VolumeId,
-        /// The schedule's name, of 1 to 32 bytes.
-        name: String,
-        /// The policy, or `None` to remove the schedule.
-        policy: Option<SchedulePolicy>,
     },
 }
 

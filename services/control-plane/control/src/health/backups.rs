@@ -25,7 +25,6 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
     if let Some((job, failure)) = series.failures.first_key_value() {
         let action = match job {
             SeriesJob::Upload => "upload a backup",
-            SeriesJob::Schedule => "start a scheduled backup",
             SeriesJob::Collect => "update the settings or remove the deleted backups",
         };
         let cause = format!("cannot {action} of {volume} in target {target}: {}", failure.message);

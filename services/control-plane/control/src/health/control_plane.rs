@@ -27,7 +27,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         let ahead_s = (view.state.now_ms - view.now_ms) / 1000;
         found.push(Kind::ClockSkew.on(
             Object::Cluster,
-            format!("the last change is dated {ahead_s} s in the future, which blocks schedules and joins"),
+            format!("the last change is dated {ahead_s} s in the future, which blocks policies and joins"),
             "synchronize the clocks with NTP, and finalize any upgrade; the leader then corrects the date",
         ));
     }

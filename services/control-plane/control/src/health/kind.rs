@@ -177,11 +177,11 @@ kinds! {
     BackupUnverified: Warning,
     /// A restore has skipped damaged objects, so parts of the volume are zero. Clears when that is acknowledged.
     RestoreIncomplete: Warning,
-    /// A backup that a policy or schedule owes a volume is not complete when the next one is due, or after a day.
+    /// A backup that a policy owes a volume is not complete when the next one is due, or after a day.
     BackupOverdue: Warning,
     /// A volume was backed up before the control plane was recovered, which has lost its target.
     BackupsStopped: Warning,
-    /// A snapshot that a policy or schedule owes a volume has not been taken when the next one is due, or after a day.
+    /// A snapshot that a policy owes a volume has not been taken when the next one is due, or after a day.
     SnapshotOverdue: Warning,
     /// A restore or a standby cannot read its backup or write its volume.
     RestoreFailing: Warning,

@@ -24,15 +24,16 @@ pub fn policy_condition<'a>(
     }
     let now_ms = calendar.now_ms();
     let policy = assignment.policy.as_ref();
+    let name = policy.full_name(&volume.name);
     let object = Object::Volume(id);
     if let Some(obstacle) = policy.target.as_ref().and_then(|target| state.backup_obstacle(volume, target)) {
-        let cause = format!("{} cannot back it up: {obstacle}", policy.title());
+        let cause = format!("policy {name} cannot back it up: {obstacle}");
         let is_lost =
             policy.target.as_ref().is_some_and(|target| !state.backups.targets.contains_key(target));
         let remedy = if is_lost && policy.scope == PolicyScope::Own {
-            format!("remove the cause, or delete the schedule with `ashlar backup dismiss {}`", volume.name)
+            format!("remove the cause, or delete the policy with `ashlar backup dismiss {}`", volume.name)
         } else {
-            format!("remove the cause, or change or delete {}", policy.title())
+            format!("remove the cause, or change or delete policy {name}")
         };
         return Some(Kind::BackupFailing.on(object, cause, remedy));
     }
@@ -42,14 +43,14 @@ pub fn policy_condition<'a>(
         Err(error) => {
             return Some(kind.on(
                 object,
-                format!("{} cannot run: {error}", policy.title()),
+                format!("policy {name} cannot run: {error}"),
                 "set the policy again",
             ));
         }
     };
     let protected_ms = state.protected_ms(id, assignment, now_ms);
     let failure = state.failures.get(&Policies::failure_key(Some(id)));
-    let failure = failure.filter(|text| text.starts_with(&format!("{} ", policy.title())));
+    let failure = failure.filter(|text| text.starts_with(&format!("policy {name} ")));
     if protected_ms.unwrap_or(0).max(assignment.since_ms) >= runs.expected_ms(now_ms) {
         return failure.map(|text| Kind::ReconcileFailing.on(object, text, RETRY_REMEDY));
     }
@@ -59,9 +60,9 @@ pub fn policy_condition<'a>(
     };
     let age = |ms: u64| describe_age(now_ms.saturating_sub(ms) / 1000);
     let mut cause = match protected_ms {
-        Some(ms) => format!("{} is behind: the newest {item} is {} old", policy.title(), age(ms)),
+        Some(ms) => format!("policy {name} is behind: the newest {item} is {} old", age(ms)),
         None => {
-            format!("{} is behind: there is no {item} after {}", policy.title(), age(assignment.since_ms))
+            format!("policy {name} is behind: there is no {item} after {}", age(assignment.since_ms))
         }
     };
     let remedy = match failure {

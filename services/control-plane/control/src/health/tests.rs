@@ -507,7 +507,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
     change(&mut seen, SnapshotChange::SetProvisioning { volume: VOLUME, provisioning: Provisioning::Thick });
     let snapshot = SnapshotId(id(1));
     let name = "s".to_owned();
-    change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), schedule: None });
+    change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), policy: None });
     expect(&seen, VolumeHealth::Healthy, &[]);
     change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new() });
     // Of 100 segments, 2.25 are needed for the head and the next snapshot.

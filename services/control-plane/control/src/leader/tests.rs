@@ -1,7 +1,7 @@
 //! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
 
 use super::*;
-use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, start};
+use crate::fixture::{add_pool, apply_ok, cluster, id, minutely_policy, nodes, set_own_policy, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
 use crate::raft::fake_storage::FakeStorage;
 use crate::raft::{Identity, Settings, bootstrap_from_state};
@@ -123,14 +123,12 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
 }
 
 #[test]
-fn schedules_and_tokens_recover_from_a_clock_that_was_ahead() {
+fn policies_and_tokens_recover_from_a_clock_that_was_ahead() {
     let mut state = cluster(1);
     let volume = VolumeId(id(1));
     let year_ms = 365 * 86_400_000;
-    let policy = Some(crate::state::SchedulePolicy { interval_s: 60, keep: 1 });
-    let change = crate::command::SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy };
-    let command = Command::ChangeSnapshots { change };
-    crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("set schedule");
+    let command = set_own_policy(volume, minutely_policy("often", None));
+    crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("set policy");
     let command = Command::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 };
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
     let mut member = leader(state);

@@ -91,7 +91,7 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         let layer: Layer = state.volumes[&volume].history.head;
         let name = format!("s{number}-{index}");
         let proposer = Proposer { volume, primary, epoch: PrimaryEpoch(1) };
-        let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
+        let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None };
         for change in [create, SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new() }] {
             apply_ok(state, Command::ChangeSnapshots { change });
         }

@@ -117,7 +117,8 @@ impl<'a> Pass<'a> {
             None => String::new(),
         };
         for member in &group.members {
-            let text = format!("{} cannot {action}{object}: {cause}", group.policy.title());
+            let name = group.policy.full_name(&member.volume.name);
+            let text = format!("policy {name} cannot {action}{object}: {cause}");
             self.plan.blocked.insert(member.id, text);
         }
     }
@@ -212,7 +213,7 @@ impl<'a> Pass<'a> {
             }
         };
         let volumes = group.members.iter().map(|member| member.id).collect();
-        let change = SnapshotChange::Create { snapshot, name, volumes, schedule: Some(policy.clone()) };
+        let change = SnapshotChange::Create { snapshot, name, volumes, policy: Some(policy.clone()) };
         Command::ChangeSnapshots { change }
     }
 
@@ -227,7 +228,7 @@ impl<'a> Pass<'a> {
             target: target.to_owned(),
             name: format!("{policy}-{}", compact_utc(snapshot.created_ms)),
             members,
-            schedule: Some(policy.to_owned()),
+            policy: Some(policy.to_owned()),
             intervals_s: self.calendar.backup_intervals_s(state, volumes, target),
         };
         self.propose(Command::ChangeBackups { change: Box::new(change) })
@@ -252,7 +253,7 @@ fn unused_snapshot<'a>(state: &State, policy: &Policy, member: Member<'a>) -> Op
         let reference = SnapshotRef { volume: member.id, snapshot: snapshot.id };
         snapshot.state == SnapshotState::Ready
             && snapshot.created_ms > member.last_ms
-            && snapshot.schedule.as_ref() == Some(&policy.name)
+            && snapshot.policy.as_ref() == Some(&policy.name)
             && snapshot.name.starts_with(&prefix)
             && !state.is_snapshot_in_use(reference)
             && !state.is_backup_base(reference)

@@ -99,9 +99,7 @@ pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use pinned_volumes::PinnedVolumes;
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
-pub use policy::{
-    Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Schedule, SchedulePolicy, Timing,
-};
+pub use policy::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};
 pub use population::{Population, Restore, RestoreGoal};
 pub use project::{
     DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, PVC_NAME_LABEL, Project, ProjectUsage, QualifiedName,

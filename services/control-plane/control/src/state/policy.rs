@@ -1,7 +1,8 @@
 //! Policies, which take snapshots or backups periodically and delete old ones (BACKUP B19).
 //!
-//! A volume's record has a copy of each policy that covers it, so a control plane that is recovered from the devices
-//! has its policies again.
+//! A policy belongs to the cluster (`nightly`), to a project (`shop/nightly`) or to one volume (`db@nightly`). The
+//! first two kinds are *shared*, and are stored in a table. A volume's record has a copy of each policy that covers it,
+//! so a control plane that is recovered from the devices has its policies again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +18,8 @@ pub const OPT_OUT_LABEL: [&str; 2] = ["policies", "none"];
 pub struct Policy {
     /// 1 to 32 bytes. With the target, it identifies what the policy has made, and may therefore delete.
     pub name: String,
-    /// The project that has the policy, and whose volumes it selects from. `None` for a policy of the whole cluster,
-    /// and for a schedule.
+    /// The project that has the policy, and whose volumes it selects from. `None` for a policy of the whole cluster
+    /// or of one volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
     pub scope: PolicyScope,
@@ -42,8 +43,8 @@ pub struct Policy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyScope {
-    /// The volume whose record has the policy, which is then called a *schedule*. It is stored nowhere else, and takes
-    /// the place of a shared policy with the same name and target.
+    /// The volume that the policy belongs to. Only that volume's record has it, so it follows a rename and ends with a
+    /// purge. It takes the place of a shared policy with the same name and target.
     Own,
     /// The volumes with these names. The set follows their renames.
     Volumes(BTreeSet<String>),
@@ -88,42 +89,7 @@ pub struct Assignment {
     pub last_ms: u64,
 }
 
-/// The settings of a schedule, as in version 0.4.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SchedulePolicy {
-    /// Seconds between two runs.
-    pub interval_s: u32,
-    /// The number of newest snapshots or backups to keep.
-    pub keep: u32,
-}
-
-/// A schedule as version 0.4 stores it. Finalizing the upgrade turns it into an [`Assignment`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Schedule {
-    pub policy: SchedulePolicy,
-    /// As in [`Assignment::last_ms`].
-    pub last_ms: u64,
-}
-
 impl Policy {
-    /// Returns the policy for which a schedule is a shorthand.
-    pub fn schedule(name: &str, target: Option<&str>, settings: SchedulePolicy) -> Self {
-        Self {
-            name: name.to_owned(),
-            project: None,
-            scope: PolicyScope::Own,
-            target: target.map(str::to_owned),
-            timing: Timing::Interval(settings.interval_s),
-            time_zone: "UTC".to_owned(),
-            window_s: 0,
-            retention: Retention { last: settings.keep, ..Retention::default() },
-            group_by: None,
-            updated_ms: 0,
-        }
-    }
-
     /// Returns whether the policy has this name and target. At most one policy of a volume does.
     pub fn is(&self, name: &str, target: Option<&str>) -> bool {
         self.name == name && self.target.as_deref() == target
@@ -142,10 +108,12 @@ impl Policy {
         self.project.as_ref().is_none_or(|own| own == project)
     }
 
-    /// Returns `policy NAME` or `schedule NAME`, as the operator knows it.
-    pub fn title(&self) -> String {
-        let kind = if self.scope == PolicyScope::Own { "schedule" } else { "policy" };
-        format!("{kind} {}", self.key())
+    /// Returns the name by which operators select the policy, given the stored name of a volume that it covers.
+    pub fn full_name(&self, volume_name: &str) -> String {
+        match self.scope {
+            PolicyScope::Own => format!("{volume_name}@{}", self.name),
+            _ => self.key(),
+        }
     }
 
     /// Returns the label value that a volume with these labels shares with its group, unless it runs alone.
@@ -166,12 +134,5 @@ impl Retention {
             || self.daily < other.daily
             || self.weekly < other.weekly
             || self.monthly < other.monthly
-    }
-}
-
-impl Schedule {
-    pub(crate) fn to_assignment(self, name: &str, target: Option<&str>) -> Assignment {
-        let policy = Arc::new(Policy::schedule(name, target, self.policy));
-        Assignment { policy, since_ms: self.last_ms, last_ms: self.last_ms }
     }
 }

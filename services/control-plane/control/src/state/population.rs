@@ -91,7 +91,7 @@ pub struct RestoreGoal {
     pub bytes: u64,
     /// Time of its snapshot, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Seconds until the next backup is due, if the source has a schedule.
+    /// Seconds until the next backup is due, if a policy backs up the source.
     pub interval_s: Option<u32>,
     /// The type of the file system, if one was recorded.
     pub filesystem: Option<String>,

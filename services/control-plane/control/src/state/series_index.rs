@@ -72,7 +72,7 @@ mod tests {
         let mut table = AllSeries::new();
         for &(volume, series) in rows {
             let key = SeriesKey { volume: VolumeId(id(volume)), target: "t".to_owned() };
-            table.insert(key, Series::new(SeriesId(id(series)), "v".to_owned(), 0));
+            table.insert(key, Series::new(SeriesId(id(series)), "v".to_owned()));
         }
         table
     }

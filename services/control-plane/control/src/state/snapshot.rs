@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Format, PlacementSettings, Population, Schedule, TrashEntry, Unrestored};
+use super::{Assignment, Format, PlacementSettings, Population, TrashEntry, Unrestored};
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 
@@ -82,9 +82,6 @@ pub struct History {
     /// What the last restore has left out, until an operator acknowledges it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unrestored: Option<Unrestored>,
-    /// The snapshot schedules of version 0.4 by name, until the upgrade is finalized.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub schedules: BTreeMap<String, Schedule>,
     /// The policies that cover the volume, ordered by name and target.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<Assignment>,
@@ -148,7 +145,7 @@ pub struct Snapshot {
     pub format: Option<Format>,
     /// The policy that took the snapshot. It deletes it too, unless it is that of a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schedule: Option<String>,
+    pub policy: Option<String>,
 }
 
 /// The life cycle of a snapshot. An aborted or deleted one is simply absent.

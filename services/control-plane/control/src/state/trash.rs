@@ -48,8 +48,8 @@ pub struct TrashEntry {
     /// The hosts that an administrator had granted access, by NQN.
     pub grants: BTreeMap<String, Grant>,
     pub allows_any_host: bool,
-    /// The volume's own snapshot and backup schedules.
-    pub schedules: Vec<Arc<Policy>>,
+    /// The policies that belong to the volume.
+    pub policies: Vec<Arc<Policy>>,
 }
 
 /// One stay of a volume in the trash.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::series_index::SeriesIndex;
 use super::{
-    BlockSize, JobFailure, QualifiedName, RecordedDescription, RunLink, Schedule, Secret, SnapshotRef, Table,
+    BlockSize, JobFailure, QualifiedName, RecordedDescription, RunLink, Secret, SnapshotRef, Table,
     VERIFY_INTERVAL_DEFAULT_S, Verification,
 };
 use crate::ids::{SeriesId, VolumeId};
@@ -145,10 +145,6 @@ pub struct Series {
     /// `None` until a node has noticed the first complete backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verification: Option<Verification>,
-    /// The schedules of version 0.4 by name, until the upgrade is finalized.
-    pub schedules: BTreeMap<String, Schedule>,
-    /// The time of the newest complete backup, or of the creation of the series if it has never had one.
-    pub covered_ms: u64,
     /// Incremented whenever objects become garbage, or the volume is renamed or gets a new description.
     pub garbage_revision: GarbageRevision,
     /// The revision of the last collection.
@@ -174,8 +170,6 @@ pub struct Series {
 pub enum SeriesJob {
     /// Uploading the first pending backup.
     Upload,
-    /// Taking the snapshot for a schedule, in version 0.4.
-    Schedule,
     /// Deleting garbage.
     Collect,
 }
@@ -223,7 +217,7 @@ pub struct VolumeBackup {
     /// Number of volumes in the request.
     pub group_size: u32,
     /// The policy that made the backup and will delete it.
-    pub schedule: Option<String>,
+    pub policy: Option<String>,
     /// `None` until the first run is committed.
     pub upload: Option<Upload>,
     /// When all that it needs was last found intact, in milliseconds since the Unix epoch.
@@ -278,7 +272,7 @@ impl VolumeBackup {
 }
 
 impl Series {
-    pub(crate) fn new(id: SeriesId, volume_name: String, now_ms: u64) -> Self {
+    pub(crate) fn new(id: SeriesId, volume_name: String) -> Self {
         Self {
             id,
             volume_name,
@@ -291,8 +285,6 @@ impl Series {
             damaged: BTreeSet::new(),
             damage_cause: None,
             verification: None,
-            schedules: BTreeMap::new(),
-            covered_ms: now_ms,
             garbage_revision: GarbageRevision::ZERO,
             collected_revision: GarbageRevision::ZERO,
             abandoned_attempt: None,
@@ -392,15 +384,9 @@ impl Backups {
         }
     }
 
-    /// Forgets all backups, and moves the schedules of version 0.4 to new series, with IDs from the random `seed`.
-    pub(crate) fn disown(&mut self, seed: uuid::Uuid) {
+    /// Forgets all series and their backups, which another cluster may be continuing (BACKUP B5).
+    pub(crate) fn disown(&mut self) {
         self.complete.retain(|_, _| false);
-        self.series.retain(|_, series| !series.schedules.is_empty());
-        let scheduled = Vec::from_iter(self.series.iter().map(|(key, series)| (key.clone(), series.clone())));
-        for (key, old) in scheduled {
-            let id = SeriesId(uuid::Uuid::new_v5(&seed, old.id.0.as_bytes()));
-            let new = Series::new(id, old.display_name().to_owned(), old.covered_ms);
-            self.series.insert(key, Series { schedules: old.schedules, ..new });
-        }
+        self.series.retain(|_, _| false);
     }
 }

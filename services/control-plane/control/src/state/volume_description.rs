@@ -42,7 +42,7 @@ pub struct VolumeDescription {
     pub allows_any_host: bool,
     /// By host NQN.
     pub grants: BTreeMap<String, Grant>,
-    /// The policies and schedules that cover it.
+    /// The policies that cover it.
     pub policies: Vec<Policy>,
     /// The name by which they refer to the target that has this description.
     pub target: String,

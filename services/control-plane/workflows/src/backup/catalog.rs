@@ -162,7 +162,7 @@ impl<'a> OwnBackup<'a> {
             full: upload.is_some_and(|upload| upload.base.is_none()),
             snapshot_uid: backup.snapshot.snapshot.to_string(),
             group_size: backup.group_size,
-            schedule: backup.schedule.clone().unwrap_or_default(),
+            policy: backup.policy.clone().unwrap_or_default(),
             verify_time: backup.verified_ms.map(|time_ms| time(time_ms).into()),
             ..identify(&self.key.target, &self.name, self.failure)
         }
@@ -309,7 +309,7 @@ pub(super) fn stored_to_proto(
         full: manifest.full,
         snapshot_uid: manifest.snapshot.to_string(),
         group_size: manifest.group_size,
-        schedule: manifest.schedule.clone().unwrap_or_default(),
+        policy: manifest.schedule.clone().unwrap_or_default(),
         ..backup
     }
 }

@@ -8,7 +8,7 @@
 //! | `targets` | adding and opening targets |
 //! | [`catalog`] | finding and listing backups |
 //! | `projects` | the project of a series, and what names mean to a caller |
-//! | `requests` | creating, deleting and restoring backups; schedules |
+//! | `requests` | creating, deleting and restoring backups |
 //! | `restore_source` | finding the backup to restore, also without its manifest |
 //! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; garbage collection |

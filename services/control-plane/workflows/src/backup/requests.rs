@@ -1,4 +1,4 @@
-//! Creates, deletes and restores backups, and sets their schedules.
+//! Creates, deletes and restores backups.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,7 @@ use ashlar_control::calendar::Calendar;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
-use ashlar_control::state::{
-    Assignment, Authority, BACKUP_PREFIX, Population, Restore, SchedulePolicy, SeriesKey, SnapshotRef, State,
-};
+use ashlar_control::state::{Authority, BACKUP_PREFIX, Population, Restore, SnapshotRef, State};
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
@@ -22,25 +20,9 @@ use super::targets::select_writable;
 use crate::client::{DataClient, Workflows};
 use crate::copies::CopyRequest;
 use crate::execution::rejection_status;
-use crate::lookup::{resolve_in, resource_id};
 use crate::scope::Scope;
 use crate::snapshot_catalog::{Entry, Selector};
 use crate::snapshot_creation::resolve_group;
-
-/// Returns the target of the schedule `name` among `schedules`. `selector` is a target's name, or `-` for any. The
-/// target need not exist, because a restored control plane learns of schedules that are newer than its targets.
-fn scheduled_target(schedules: &[Assignment], name: &str, selector: &str) -> Result<String, Status> {
-    let named = schedules.iter().filter(|schedule| schedule.policy.name == name);
-    let targets = named.filter_map(|schedule| schedule.policy.target.as_deref());
-    match Vec::from_iter(targets.filter(|target| selector == "-" || *target == selector))[..] {
-        [target] => Ok(target.to_owned()),
-        [] => Err(Reason::NoSuchResource
-            .status(format!("backup schedule {name} not found; see `ashlar backup schedule list`"))),
-        ref all => {
-            Err(Reason::InvalidField.status(format!("specify --target with one of {}", all.join(", "))))
-        }
-    }
-}
 
 fn check_name(name: &str) -> Result<(), Status> {
     check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
@@ -85,7 +67,7 @@ impl<C: DataClient> Workflows<'_, C> {
             target: target.to_owned(),
             name: name.to_owned(),
             members,
-            schedule: None,
+            policy: None,
             intervals_s,
         })
         .await
@@ -242,64 +224,5 @@ impl<C: DataClient> Workflows<'_, C> {
         spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
         self.execute(Request::CreateVolume { volume, spec }).await?;
         Ok(volume)
-    }
-
-    /// Sets a schedule of the volume and target with these resource names, or with `None` deletes it.
-    ///
-    /// # Errors
-    /// Fails if the volume, the target to use or the schedule to delete does not exist, or the policy is invalid.
-    pub async fn set_backup_schedule(
-        &self,
-        volume: &str,
-        target: &str,
-        name: String,
-        policy: Option<SchedulePolicy>,
-    ) -> Result<(), Status> {
-        check_name(&name)?;
-        let state = self.0.read().await?;
-        let volume = resolve_in(&state, self.0.scope(), resource_id("volumes", volume)?)?;
-        let target = if policy.is_some() {
-            select_writable(&state, self.0.scope(), target)?
-        } else {
-            let schedules = state.volumes.get(&volume).map(|record| state.schedules_of(volume, record));
-            scheduled_target(&schedules.unwrap_or_default(), &name, resource_id("backupTargets", target)?)?
-        };
-        let key = SeriesKey { volume, target };
-        self.change_backups(BackupChange::SetSchedule {
-            key,
-            new_series: SeriesId(self.0.new_id()),
-            name,
-            policy,
-        })
-        .await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use ashlar_control::state::Policy;
-    use tonic::Code;
-
-    use super::*;
-
-    #[test]
-    fn schedule_to_delete_is_found_without_its_target() {
-        let schedule = |name: &str, target: Option<&str>| {
-            let policy = Policy::schedule(name, target, SchedulePolicy { interval_s: 60, keep: 1 });
-            Assignment { policy: policy.into(), since_ms: 0, last_ms: 0 }
-        };
-        let schedules = [
-            schedule("daily", None),
-            schedule("daily", Some("a")),
-            schedule("hourly", Some("a")),
-            schedule("hourly", Some("b")),
-        ];
-        let find = |name: &str, selector: &str| {
-            scheduled_target(&schedules, name, selector).map_err(|error| error.code())
-        };
-        assert_eq!(find("daily", "-"), Ok("a".to_owned()));
-        assert_eq!(find("hourly", "b"), Ok("b".to_owned()));
-        assert_eq!(find("hourly", "-"), Err(Code::InvalidArgument));
-        assert_eq!(find("daily", "b"), Err(Code::NotFound));
     }
 }

@@ -396,7 +396,7 @@ impl<C: DataClient> Workflows<'_, C> {
             replica_count,
             labels,
             filesystem,
-            schedule: backup.schedule,
+            schedule: backup.policy,
             interval_s,
             full: upload.base.is_none(),
             stored_bytes: upload.stored_bytes,

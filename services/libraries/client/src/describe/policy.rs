@@ -6,6 +6,9 @@ use crate::display::format_interval;
 
 /// Returns the name by which any caller can select a policy.
 pub fn full_name(policy: &Policy) -> String {
+    if !policy.owner_volume.is_empty() {
+        return format!("{}@{}", policy.owner_volume, policy.display_name);
+    }
     if policy.project.is_empty() {
         return policy.display_name.clone();
     }
@@ -13,13 +16,15 @@ pub fn full_name(policy: &Policy) -> String {
 }
 
 pub fn scope(policy: &Policy) -> String {
+    if !policy.owner_volume.is_empty() {
+        return policy.owner_volume.clone();
+    }
     if policy.cluster_default {
         return "default".to_owned();
     }
     let mut labels = Vec::from_iter(policy.labels.iter().map(|(key, value)| format!("{key}={value}")));
     labels.sort();
-    let text = [policy.volumes.clone(), labels].concat().join(", ");
-    if policy.schedule { format!("{text} (schedule)") } else { text }
+    [policy.volumes.clone(), labels].concat().join(", ")
 }
 
 pub fn action(policy: &Policy) -> String {

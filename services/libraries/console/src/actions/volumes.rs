@@ -282,7 +282,7 @@ impl Action for Undelete {
         let volume = &self.volume;
         let new_name = values.get("name");
         let mut summary = format!(
-            "The volume was deleted at {}. It returns with its data, settings and schedules, but has to be attached \
+            "The volume was deleted at {}. It returns with its data, settings and policies, but has to be attached \
              again.",
             format_time(volume.delete_time)
         );

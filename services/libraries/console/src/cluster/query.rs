@@ -326,7 +326,7 @@ impl Query for Policies {
     const PACE: Pace = SETTLED;
 
     async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let request = v1::ListPoliciesRequest { allow_stale: true };
+        let request = v1::ListPoliciesRequest { allow_stale: true, ..Default::default() };
         let response = PolicyServiceClient::new(channel).list_policies(request).await?.into_inner();
         Ok(Basis::from_stale(response.stale).of(response))
     }

@@ -127,7 +127,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("type", complete(describe::backup::kind(backup).to_owned())),
         ("restore downloads", complete(format_bytes(backup.restore_bytes))),
         ("group", if backup.group_size > 1 { group } else { String::new() }),
-        ("policy or schedule", backup.schedule.clone()),
+        ("policy", backup.policy.clone()),
         ("last verified", if backup.foreign { String::new() } else { complete(age(backup.verify_time)) }),
     ];
     let mut text = render(std::slice::from_ref(backup), &Naming::within(&backup.project));

@@ -10,7 +10,6 @@ mod offline;
 mod recover;
 mod recovery_plan;
 pub(crate) mod restore;
-mod schedule;
 mod target;
 
 use ashlar_client::api::ApiArgs;
@@ -44,9 +43,6 @@ pub(crate) enum BackupCommand {
     Show(NamedArgs),
     /// Back up one volume, or several at the same instant. Only changed blocks are uploaded
     Create(CreateArgs),
-    /// Make backups periodically
-    #[command(subcommand)]
-    Schedule(schedule::ScheduleCommand),
     /// Download and verify everything that a backup needs
     Verify(NamedArgs),
     /// Create a volume or a standby from a backup, or restore one into an existing volume
@@ -132,7 +128,6 @@ pub(crate) fn run(command: &BackupCommand, format: Format) -> Outcome {
             output::print(&format.render(&found, list::render_one)?)
         }
         BackupCommand::Create(args) => create(args),
-        BackupCommand::Schedule(command) => schedule::run(command, format),
         BackupCommand::Verify(args) => verify(args),
         BackupCommand::Restore(args) => restore::restore(args),
         BackupCommand::Recover(args) => recover::recover(args, format),

@@ -59,7 +59,7 @@ pub(crate) struct RecoverArgs {
     /// Give no host access
     #[arg(long)]
     skip_grants: bool,
-    /// Create no policies or schedules
+    /// Create no policies
     #[arg(long)]
     skip_policies: bool,
     /// Show the plan, and change nothing

@@ -123,7 +123,7 @@ pub(crate) struct RemoveArgs {
     /// Target name
     #[arg(value_name = "TARGET")]
     name: String,
-    /// Also delete its policies and schedules, and forget its backups. Those can be restored after adding it again
+    /// Also delete its policies, and forget its backups. Those can be restored after adding it again
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::contexts::Contexts;
+use ashlar_client::describe;
 use ashlar_client::naming::{Naming, named_volumes};
 use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes, fetch_projects};
 use ashlar_proto::credential::Channel;
@@ -153,8 +154,7 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
         }
         Kind::Policy => {
             let all = PolicyServiceClient::new(channel).list_policies(ListPoliciesRequest::default()).await?;
-            let policies = all.into_inner().policies.into_iter().filter(|policy| !policy.schedule);
-            policies.map(|policy| policy.display_name).collect()
+            all.get_ref().policies.iter().map(describe::policy::full_name).collect()
         }
         Kind::Target => {
             let all = BackupServiceClient::new(channel)

@@ -119,7 +119,7 @@ fn render_details(snapshot: &Snapshot) -> String {
         ("exclusive", exclusive),
         ("shared", shared),
         ("group", group),
-        ("schedule", snapshot.schedule.clone()),
+        ("policy", snapshot.policy.clone()),
         ("file system", snapshot.filesystem.clone()),
         ("clones", snapshot.clones.join(", ")),
     ];

@@ -3,7 +3,6 @@
 mod diff;
 mod list;
 pub(crate) mod names;
-pub(crate) mod schedule;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Failure, Outcome};
@@ -16,7 +15,7 @@ use self::names::{members, resource_name};
 use crate::qualified::Group;
 use crate::wait::WaitArgs;
 
-/// Manage snapshots and their schedules
+/// Manage snapshots
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// List snapshots with their exclusive and shared space
@@ -27,9 +26,6 @@ pub(crate) enum SnapshotCommand {
     Create(CreateArgs),
     /// List the byte ranges that a snapshot has allocated, or that differ from another
     Diff(diff::DiffArgs),
-    /// Take snapshots periodically
-    #[command(subcommand)]
-    Schedule(schedule::ScheduleCommand),
     /// Permanently delete a snapshot. Its clones keep their data
     Delete(DeleteArgs),
 }
@@ -64,7 +60,6 @@ pub(crate) fn run(command: &SnapshotCommand, format: Format) -> Outcome {
         SnapshotCommand::Show(args) => list::show(args, format),
         SnapshotCommand::Create(args) => create(args),
         SnapshotCommand::Diff(args) => diff::run(args, format),
-        SnapshotCommand::Schedule(command) => schedule::run(command, format),
         SnapshotCommand::Delete(args) => delete(args),
     }
 }

@@ -80,7 +80,8 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
         assert!(
             OperationServiceClient::new(channel.clone()).list_operations(request).await?.into_inner().stale
         );
-        let request = GetPolicyRequest { name: "policies/missing".to_owned(), allow_stale: true };
+        let request =
+            GetPolicyRequest { name: "policies/missing".to_owned(), allow_stale: true, target: None };
         let error = PolicyServiceClient::new(channel).get_policy(request).await.expect_err("no such policy");
         assert_eq!(Reason::from_status(&error), Some(Reason::NoLeader), "absence needs a quorum: {error}");
         Ok(())

@@ -51,7 +51,7 @@ fn stored_series(term: u64) -> AdoptedSeries {
         created_ms: 0,
         bytes: 4096,
         group_size: 1,
-        schedule: None,
+        policy: None,
         upload: None,
         verified_ms: None,
     };

@@ -103,7 +103,7 @@ fn create_volume(state: &State, name: &str) -> Command {
 fn snapshot(number: u128, name: &str) -> Command {
     let snapshot = SnapshotId(id(number));
     let volumes = [volume(1)].into();
-    let change = SnapshotChange::Create { snapshot, name: name.to_owned(), volumes, schedule: None };
+    let change = SnapshotChange::Create { snapshot, name: name.to_owned(), volumes, policy: None };
     Command::ChangeSnapshots { change }
 }
 
@@ -190,11 +190,11 @@ fn project_over_its_quota_gets_one_pending_backup_per_volume_and_target() {
         created_ms: 0,
         bytes: SEGMENT_BYTES,
         group_size: 1,
-        schedule: None,
+        policy: None,
         upload: None,
         verified_ms: None,
     };
-    let mut series = Series::new(SeriesId(id(1)), "a/v1".to_owned(), 0);
+    let mut series = Series::new(SeriesId(id(1)), "a/v1".to_owned());
     series.pending.push(PendingBackup {
         number: 1,
         backup,
@@ -453,7 +453,7 @@ fn upgrade_moves_the_backups_of_claims_even_if_these_are_deleted() {
     let deleted = [(8, format!("pvc-{}", id(8))), (9, "payroll".to_owned())];
     for (number, name) in names.into_iter().chain(deleted) {
         let key = SeriesKey { volume: volume(number), target: "offsite".to_owned() };
-        state.backups.series.insert(key, Series::new(SeriesId(id(number)), name, 0));
+        state.backups.series.insert(key, Series::new(SeriesId(id(number)), name));
     }
     state.feature_level = FeatureLevel::NEWEST;
     crate::apply::old_claims::convert(&mut state);

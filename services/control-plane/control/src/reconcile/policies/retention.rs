@@ -104,11 +104,11 @@ impl Expiry {
 
 /// Returns what a policy has made of a volume, oldest first. That is not the order of the dates if a clock was wrong.
 fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) -> Vec<Item> {
-    let is_own = |schedule: &Option<String>| schedule.as_ref() == Some(&policy.name);
+    let is_own = |maker: &Option<String>| maker.as_ref() == Some(&policy.name);
     if policy.target.is_none() {
         let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
         let own = member.volume.history.listed().map(|(_, snapshot)| snapshot).filter(|snapshot| {
-            is_own(&snapshot.schedule)
+            is_own(&snapshot.policy)
                 && !snapshot.name.starts_with(BACKUP_PREFIX)
                 && (snapshot.state == SnapshotState::Ready || counts_pending)
         });
@@ -121,7 +121,7 @@ fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) ->
         }));
     }
     let Some(series) = state.series_for(member.id, policy) else { return Vec::new() };
-    let own = state.backups.of(series.id).filter(|(_, backup)| is_own(&backup.schedule));
+    let own = state.backups.of(series.id).filter(|(_, backup)| is_own(&backup.policy));
     Vec::from_iter(own.map(|(number, backup)| Item {
         run: backup.snapshot.snapshot,
         date: calendar::local_date(zone, backup.created_ms),
@@ -222,16 +222,18 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{apply_ok, cluster, id};
+    use crate::fixture::{apply_ok, cluster, id, minutely_policy};
     use crate::reconcile::policies::groups;
-    use crate::state::{PolicyScope, SchedulePolicy};
+    use crate::state::PolicyScope;
 
     #[test]
     fn pass_examines_a_limited_number_of_volumes_and_the_next_continues() {
         let mut state = cluster(100);
-        let schedule = Policy::schedule("all", None, SchedulePolicy { interval_s: 60, keep: 1 });
-        let policy = Policy { scope: PolicyScope::Default, ..schedule };
-        apply_ok(&mut state, Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy }) });
+        let policy = Policy { scope: PolicyScope::Default, ..minutely_policy("all", None) };
+        apply_ok(
+            &mut state,
+            Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy, volume: None }) },
+        );
         let groups = groups::all(&state);
         let keys = |groups: &[Group<'_>]| BTreeSet::from_iter(groups.iter().map(Group::key));
         let mut expiry = Expiry::default();

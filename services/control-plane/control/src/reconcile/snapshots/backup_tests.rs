@@ -43,7 +43,7 @@ fn cluster_with_target() -> (Model, VolumeId) {
 fn take_backup_snapshot(model: &mut Model, volume: VolumeId, number: u128) -> Result<SnapshotRef, Rejection> {
     let snapshot = SnapshotId(id(1000 + number));
     let name = format!("backup:{number}");
-    model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })?;
+    model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None })?;
     model.seal(volume);
     Ok(SnapshotRef { volume, snapshot })
 }
@@ -57,7 +57,7 @@ fn start_backup(model: &mut Model, snapshot: SnapshotRef) {
             target: TARGET.to_owned(),
             name,
             members,
-            schedule: None,
+            policy: None,
             intervals_s: [].into(),
         },
     )

@@ -43,7 +43,7 @@ pub(super) fn check_retention(before: &State, after: &State) -> Result<(), Strin
             let name = &policy.name;
             let ready = |state: &State| {
                 let all = state.volumes.get(&id).into_iter().flat_map(|volume| volume.history.listed());
-                let own = all.filter(|(_, item)| item.schedule.as_ref() == Some(name));
+                let own = all.filter(|(_, item)| item.policy.as_ref() == Some(name));
                 own.filter(|(_, item)| item.state == SnapshotState::Ready).count()
             };
             if ready(after) < ready(before).min(policy.retention.last as usize) {

@@ -177,12 +177,7 @@ impl Model {
     pub(super) fn request(&mut self, volumes: &[VolumeId]) -> Result<SnapshotId, Rejection> {
         let snapshot = SnapshotId(self.ids.generate());
         let volumes = volumes.iter().copied().collect();
-        self.change(SnapshotChange::Create {
-            snapshot,
-            name: snapshot.to_string(),
-            volumes,
-            schedule: None,
-        })?;
+        self.change(SnapshotChange::Create { snapshot, name: snapshot.to_string(), volumes, policy: None })?;
         Ok(snapshot)
     }
 

@@ -6,23 +6,22 @@ use std::time::Duration;
 use ashlar_io::Bugs;
 
 use super::model::Model;
-use crate::command::{BackupChange, PolicyChange, ProjectChange, SeriesChange, SnapshotChange};
-use crate::fixture::id;
+use crate::command::{BackupChange, PolicyChange, PolicyRef, ProjectChange, SeriesChange};
+use crate::fixture::{id, minutely_policy, set_own_policy};
 use crate::health::{Condition, Kind, policy_condition};
 use crate::ids::{NodeId, SeriesId, VolumeId};
 use crate::operator::Request;
 use crate::state::{
     BackupTarget, Chain, Policy, PolicyScope, Population, Restore, RestoreGoal, Retention, RunLink,
-    SchedulePolicy, SeriesKey, Timing, Upload,
+    SeriesKey, Timing, Upload,
 };
-use crate::{Command, FeatureLevel, Rejection, State, calendar};
+use crate::{Command, Rejection, State, calendar};
 
 const TARGET: &str = "offsite";
 const DAY: Duration = Duration::from_secs(86_400);
-const MINUTELY: SchedulePolicy = SchedulePolicy { interval_s: 60, keep: 1 };
 
 fn minutely(name: &str, target: Option<&str>, scope: PolicyScope) -> Policy {
-    Policy { scope, group_by: Some("app".to_owned()), ..Policy::schedule(name, target, MINUTELY) }
+    Policy { scope, group_by: Some("app".to_owned()), ..minutely_policy(name, target) }
 }
 
 fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -57,22 +56,15 @@ impl Model {
     }
 
     fn set_policy(&mut self, policy: Policy) {
-        self.change_policies(PolicyChange::Set { policy }).expect("set policy");
+        self.change_policies(PolicyChange::Set { policy, volume: None }).expect("set policy");
     }
 
-    fn schedule_backups(&mut self, volume: VolumeId, name: &str) {
-        let change = BackupChange::SetSchedule {
-            key: key(volume),
-            new_series: SeriesId(volume.0),
-            name: name.to_owned(),
-            policy: Some(MINUTELY),
-        };
-        self.change_backups(change).expect("set schedule");
+    fn set_own_policy(&mut self, volume: VolumeId, name: &str, target: Option<&str>) {
+        self.apply(set_own_policy(volume, minutely_policy(name, target))).expect("set policy");
     }
 
-    fn schedule_snapshots(&mut self, volume: VolumeId, name: &str) {
-        let change = SnapshotChange::SetSchedule { volume, name: name.to_owned(), policy: Some(MINUTELY) };
-        self.change(change).expect("set schedule");
+    fn delete_policy(&mut self, policy: PolicyRef) {
+        self.change_policies(PolicyChange::Delete { policy }).expect("delete policy");
     }
 
     fn label(&mut self, volume: VolumeId, pairs: &[(&str, &str)]) {
@@ -117,7 +109,12 @@ impl Model {
     }
 
     fn policies_of(&self, volume: VolumeId) -> Vec<String> {
-        self.state.volumes[&volume].history.policies.iter().map(|item| item.policy.title()).collect()
+        let volume = &self.state.volumes[&volume];
+        volume.history.policies.iter().map(|item| item.policy.full_name(&volume.name)).collect()
+    }
+
+    fn snapshot_count(&self, policy: &str) -> usize {
+        self.state.snapshots().filter(|(.., snapshot)| snapshot.policy.as_deref() == Some(policy)).count()
     }
 
     fn backups(&self, volume: VolumeId) -> Vec<u64> {
@@ -144,15 +141,15 @@ fn default_yields_to_other_policies_for_the_same_target_and_covers_future_volume
     model.set_policy(minutely("named", None, PolicyScope::Volumes(names.into())));
     let future = model.create(1, 1).expect("create volume");
     model.apply(Command::RenameVolume { volume: named, name: "new".to_owned() }).expect("rename volume");
-    assert_eq!(model.policies_of(plain), ["policy all"]);
-    assert_eq!(model.policies_of(future), ["policy all"]);
-    assert_eq!(model.policies_of(gold), ["policy gold"]);
-    assert_eq!(model.policies_of(named), ["policy all", "policy named"]);
-    assert_eq!(model.policies_of(scratch), ["policy named"]);
-    model.schedule_backups(gold, "gold");
+    assert_eq!(model.policies_of(plain), ["all"]);
+    assert_eq!(model.policies_of(future), ["all"]);
+    assert_eq!(model.policies_of(gold), ["gold"]);
+    assert_eq!(model.policies_of(named), ["all", "named"]);
+    assert_eq!(model.policies_of(scratch), ["named"]);
+    model.set_own_policy(gold, "gold", Some(TARGET));
     model.label(plain, &[("tier", "gold")]);
-    assert_eq!(model.policies_of(gold), ["schedule gold"]);
-    assert_eq!(model.policies_of(plain), ["policy gold"]);
+    assert_eq!(model.policies_of(gold), [format!("{gold}@gold")]);
+    assert_eq!(model.policies_of(plain), ["gold"]);
     let remove = |force| BackupChange::RemoveTarget { name: TARGET.to_owned(), force };
     assert!(matches!(model.change_backups(remove(false)), Err(Rejection::InUse(_))));
     model.change_backups(remove(true)).expect("remove target");
@@ -179,7 +176,7 @@ fn backups_outlive_their_policy_and_missed_runs_expire_nothing() {
     model.run(20, &[volume]);
     assert_eq!(model.backups(volume), [3, 4, 5]);
     assert_eq!(model.condition(volume), None);
-    model.change_policies(PolicyChange::Delete { name: "nightly".to_owned() }).expect("delete policy");
+    model.delete_policy(PolicyRef::Shared("nightly".to_owned()));
     model.elapsed += DAY;
     model.run(3, &[volume]);
     assert_eq!(model.backups(volume), [3, 4, 5]);
@@ -188,7 +185,7 @@ fn backups_outlive_their_policy_and_missed_runs_expire_nothing() {
 #[test]
 fn backups_continue_after_the_clock_has_been_far_ahead() {
     let (mut model, [volume]) = cluster();
-    model.schedule_backups(volume, "often");
+    model.set_own_policy(volume, "often", Some(TARGET));
     model.elapsed += 400 * DAY;
     model.run(3, &[volume]);
     assert_eq!(model.backups(volume), [1]);
@@ -202,7 +199,7 @@ fn backups_continue_after_the_clock_has_been_far_ahead() {
 #[test]
 fn new_leader_starts_the_backup_of_a_snapshot_that_is_ready() {
     let (mut model, [volume]) = cluster();
-    model.schedule_backups(volume, "often");
+    model.set_own_policy(volume, "often", Some(TARGET));
     model.run(6, &[]);
     let (.., snapshot) = model.state.snapshots().next().expect("a snapshot has been taken");
     let taken = snapshot.id;
@@ -215,13 +212,13 @@ fn new_leader_starts_the_backup_of_a_snapshot_that_is_ready() {
     model.run(6, &[]);
     assert_eq!(model.state.snapshots().count(), 1, "no run starts during an upload");
     let cause = model.condition(volume).expect("the first backup is overdue").cause;
-    assert!(cause.starts_with("schedule often is behind: there is no backup in target offsite"), "{cause}");
+    assert!(cause.contains("@often is behind: there is no backup in target offsite"), "{cause}");
 }
 
 #[test]
 fn damaged_backup_displaces_no_good_one() {
     let (mut model, [volume]) = cluster();
-    model.schedule_backups(volume, "often");
+    model.set_own_policy(volume, "often", Some(TARGET));
     model.run(13, &[volume]);
     model.change_series(volume, SeriesChange::MarkDamaged { number: 2, position: None });
     let id = model.state.backups.series[&key(volume)].id;
@@ -229,13 +226,8 @@ fn damaged_backup_displaces_no_good_one() {
     assert!(matches!(late, Err(Rejection::InUse(_))), "{late:?}");
     let retention = Retention { last: 2, ..Retention::default() };
     model.set_policy(Policy { retention, ..minutely("often", Some(TARGET), PolicyScope::Default) });
-    let change = BackupChange::SetSchedule {
-        key: key(volume),
-        new_series: id,
-        name: "often".to_owned(),
-        policy: None,
-    };
-    model.change_backups(change).expect("hand the backups over to the policy");
+    // The shared policy takes over the backups that were made under its name.
+    model.delete_policy(PolicyRef::Own { volume, name: "often".to_owned(), target: Some(TARGET.to_owned()) });
     model.run(7, &[volume]);
     assert_eq!(model.backups(volume), [1, 2, 3]);
     model.run(6, &[volume]);
@@ -383,12 +375,15 @@ fn policies_come_back_from_the_records_of_volumes() {
     let older = model.state.clone();
     let retention = Retention { monthly: 12, ..Retention::default() };
     model.set_policy(Policy { retention, ..minutely("all", None, PolicyScope::Labels(BTreeMap::new())) });
-    model.schedule_backups(volume, "mine");
-    model.schedule_snapshots(volume, "often");
+    model.set_own_policy(volume, "mine", Some(TARGET));
+    model.set_own_policy(volume, "often", None);
     for backup in [older, empty] {
         let records = model.state.clone();
         model.restore(&backup, |_| records.clone());
-        assert_eq!(model.policies_of(volume), ["policy all", "schedule mine", "schedule often"]);
+        assert_eq!(
+            model.policies_of(volume),
+            ["all".to_owned(), format!("{volume}@mine"), format!("{volume}@often")]
+        );
         assert_eq!(model.state.policies["all"].retention, retention);
     }
     let condition = model.condition(volume).expect("the target is unknown");
@@ -396,24 +391,24 @@ fn policies_come_back_from_the_records_of_volumes() {
 }
 
 #[test]
-fn recovered_schedule_cannot_join_the_group_of_a_policy_with_its_name() {
+fn own_policy_cannot_join_the_group_of_a_shared_one_with_its_name() {
     let (mut model, [volume]) = cluster();
     let policy = minutely("all", None, PolicyScope::Own);
     let grouped = model.change_policies(PolicyChange::Recover { volume, policy: policy.clone() });
     assert!(matches!(grouped, Err(Rejection::Invalid(_))), "{grouped:?}");
     let policy = Policy { group_by: None, ..policy };
-    model.change_policies(PolicyChange::Recover { volume, policy }).expect("recover schedule");
+    model.change_policies(PolicyChange::Recover { volume, policy }).expect("recover policy");
 }
 
 #[test]
-fn dismissal_deletes_schedules_for_lost_targets_and_names_a_shared_policy() {
+fn dismissal_deletes_own_policies_for_lost_targets_and_names_a_shared_one() {
     let (mut model, [volume, other]) = cluster();
     let mut empty = State::new(id(0));
     empty.pools = model.state.pools.clone();
     empty.feature_level = model.state.feature_level;
     model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
-    model.schedule_backups(volume, "mine");
-    model.schedule_snapshots(volume, "often");
+    model.set_own_policy(volume, "mine", Some(TARGET));
+    model.set_own_policy(volume, "often", None);
     model.run(8, &[volume, other]);
     let records = model.state.clone();
     model.restore(&empty, |_| records.clone());
@@ -424,35 +419,57 @@ fn dismissal_deletes_schedules_for_lost_targets_and_names_a_shared_policy() {
         matches!(&refused, Err(Rejection::InUse(text)) if text.contains("policy delete all")),
         "{refused:?}"
     );
-    model.change_policies(PolicyChange::Delete { name: "all".to_owned() }).expect("delete policy");
+    model.delete_policy(PolicyRef::Shared("all".to_owned()));
     assert_eq!(model.condition(volume).map(|condition| condition.kind), Some(Kind::BackupFailing));
     model.change_backups(dismiss()).expect("dismiss backups");
-    assert_eq!(model.policies_of(volume), ["schedule often"]);
+    assert_eq!(model.policies_of(volume), [format!("{volume}@often")]);
     assert_eq!(model.condition(volume), None);
     assert!(model.state.lost_backup_targets(volume).is_empty());
     assert_eq!(model.state.lost_backup_targets(other), [TARGET]);
 }
 
 #[test]
-fn schedules_of_version_0_4_become_policies() {
-    let (mut model, [volume]) = cluster();
-    model.state.feature_level = FeatureLevel::OLDEST;
-    model.schedule_snapshots(volume, "often");
-    let records = model.state.clone();
-    model.schedule_backups(volume, "often");
-    let before = model.state.schedules_of(volume, &model.state.volumes[&volume]);
-    assert!(before.len() == 2 && model.policies_of(volume).is_empty());
-    let early =
-        model.change_policies(PolicyChange::Set { policy: minutely("all", None, PolicyScope::Default) });
-    assert!(matches!(early, Err(Rejection::Invalid(_))), "{early:?}");
-    model.apply(Command::SetFeatureLevel { level: FeatureLevel::NEWEST }).expect("finalize upgrade");
-    assert_eq!(model.state.volumes[&volume].history.policies, before);
-    assert_eq!(model.state.schedules_of(volume, &model.state.volumes[&volume]), before);
+fn own_policy_follows_its_volume_and_not_its_name() {
+    let (mut model, [volume, successor]) = cluster();
+    model.create_project("shop");
+    model.rename(volume, "db");
+    model.set_own_policy(volume, "often", None);
+    model.rename(volume, "shop/orders");
+    model.rename(successor, "db");
+    assert_eq!(model.policies_of(volume), ["shop/orders@often"]);
+    assert!(model.policies_of(successor).is_empty());
+}
 
-    let mut empty = State::new(id(0));
-    empty.pools = model.state.pools.clone();
-    model.restore(&empty, |_| records.clone());
-    assert_eq!(model.state.volumes[&volume].history.policies, before[..1], "from a record of version 0.4");
+#[test]
+fn each_volume_has_its_own_names_and_limit() {
+    let (mut model, [first, second]) = cluster();
+    for volume in [first, second] {
+        for target in [None, Some(TARGET)] {
+            let accepted = (0..64).take_while(|number| {
+                model.apply(set_own_policy(volume, minutely_policy(&format!("p{number}"), target))).is_ok()
+            });
+            assert_eq!(accepted.count(), 8);
+        }
+    }
+    assert!(model.state.policies.is_empty(), "the limit of the cluster is untouched");
+    model.delete_policy(PolicyRef::Own { volume: first, name: "p0".to_owned(), target: None });
+    assert_eq!([first, second].map(|volume| model.policies_of(volume).len()), [15, 16]);
+    assert!(model.state.volumes[&first].history.policies[0].policy.is("p0", Some(TARGET)));
+}
+
+#[test]
+fn lower_retention_applies_at_once_and_only_to_the_snapshots_of_its_policy() {
+    let (mut model, [volume]) = cluster();
+    let retention = Retention { last: 3, ..Retention::default() };
+    for name in ["long", "short"] {
+        let policy = Policy { retention, ..minutely_policy(name, None) };
+        model.apply(set_own_policy(volume, policy)).expect("set policy");
+    }
+    model.run(27, &[]);
+    assert_eq!(["long", "short"].map(|name| model.snapshot_count(name)), [3, 3]);
+    model.set_own_policy(volume, "short", None);
+    model.run(1, &[]);
+    assert_eq!(["long", "short"].map(|name| model.snapshot_count(name)), [3, 1]);
 }
 
 #[test]
@@ -464,18 +481,18 @@ fn policy_of_a_project_covers_only_its_volumes_and_has_its_own_limit() {
         |name: &str, scope| Policy { project: Some("shop".to_owned()), ..minutely(name, None, scope) };
     model.set_policy(minutely("all", None, PolicyScope::Default));
     model.set_policy(of_shop("all", PolicyScope::Default));
-    assert_eq!(model.policies_of(outside), ["policy all"]);
-    assert_eq!(model.policies_of(inside), ["policy shop/all"]);
+    assert_eq!(model.policies_of(outside), ["all"]);
+    assert_eq!(model.policies_of(inside), ["shop/all"]);
 
     model.set_policy(of_shop("named", PolicyScope::Volumes(["shop/db".to_owned()].into())));
-    assert_eq!(model.policies_of(inside), ["policy shop/named"]);
+    assert_eq!(model.policies_of(inside), ["shop/named"]);
     model.rename(inside, "db");
-    assert_eq!(model.policies_of(inside), ["policy all"]);
+    assert_eq!(model.policies_of(inside), ["all"]);
     assert_eq!(model.state.policies["shop/named"].scope, PolicyScope::Volumes(BTreeSet::new()));
 
     let accepted = (0..64).take_while(|number| {
         let policy = of_shop(&format!("p{number}"), PolicyScope::Default);
-        model.change_policies(PolicyChange::Set { policy }).is_ok()
+        model.change_policies(PolicyChange::Set { policy, volume: None }).is_ok()
     });
     assert_eq!(accepted.count(), 14);
     model.set_policy(minutely("more", None, PolicyScope::Default));

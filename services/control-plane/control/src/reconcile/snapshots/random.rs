@@ -9,13 +9,13 @@ use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::model::Model;
-use crate::command::SnapshotChange;
-use crate::fixture::{SEGMENT_BYTES, id, view};
+use crate::command::{PolicyChange, PolicyRef, SnapshotChange};
+use crate::fixture::{SEGMENT_BYTES, id, minutely_policy, set_own_policy, view};
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{Request, VolumeUpdate, layout_copy};
 use crate::scheduler::pending_segments;
 use crate::state::{
-    AbortCause, Access, PathPolicy, Provisioning, Row, SchedulePolicy, SchedulingState, SnapshotRef,
+    AbortCause, Access, PathPolicy, Policy, Provisioning, Retention, Row, SchedulingState, SnapshotRef,
 };
 use crate::{Command, State};
 
@@ -113,7 +113,7 @@ impl Run {
                 let layer = self.model.state.volumes[&volume].history.cut.as_ref()?.layer;
                 self.model.change(SnapshotChange::Abort { volume, layer, cause: AbortCause::Failed }).ok()
             }
-            15 => self.set_schedule(volume, Some(SchedulePolicy { interval_s: 60, keep: 1 + count % 2 })),
+            15 => self.set_policy(volume, 1 + count % 2),
             16 => self.advance_host(volume),
             17 => {
                 let provisioning = if segments == 1 { Provisioning::Thin } else { Provisioning::Thick };
@@ -135,8 +135,14 @@ impl Run {
         }
     }
 
-    fn set_schedule(&mut self, volume: VolumeId, policy: Option<SchedulePolicy>) -> Option<()> {
-        self.model.change(SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy }).ok()
+    fn set_policy(&mut self, volume: VolumeId, keep: u32) -> Option<()> {
+        let retention = Retention { last: keep, ..Retention::default() };
+        self.model.apply(set_own_policy(volume, Policy { retention, ..minutely_policy("often", None) })).ok()
+    }
+
+    fn delete_policy(&mut self, volume: VolumeId) -> Option<()> {
+        let policy = PolicyRef::Own { volume, name: "often".to_owned(), target: None };
+        self.model.apply(Command::ChangePolicies { change: Box::new(PolicyChange::Delete { policy }) }).ok()
     }
 
     /// Takes the next step in granting and revoking the access of a host.
@@ -312,7 +318,7 @@ impl Run {
 
     fn wind_down(&mut self) -> Result<(), String> {
         for volume in Vec::from_iter(self.model.state.volumes.keys().copied()) {
-            self.set_schedule(volume, None);
+            self.delete_policy(volume);
         }
         self.store_changes();
         self.evacuate()?;

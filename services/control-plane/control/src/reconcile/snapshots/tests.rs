@@ -8,14 +8,14 @@ use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::apply::SnapshotError;
 use crate::command::PrimaryChange;
-use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, view};
+use crate::fixture::{SEGMENT_BYTES, apply_ok, id, minutely_policy, new_volume, set_own_policy, view};
 use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId, SnapshotId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::revision::HistoryRevision;
 use crate::state::{
-    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, PrimaryChangeCause,
-    SNAPSHOTS_MAX, SchedulePolicy, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
+    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Policy, PrimaryChangeCause,
+    Retention, SNAPSHOTS_MAX, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, Timing, VolumeRecord,
 };
 use crate::{Entry, Rejection, apply};
 
@@ -105,7 +105,7 @@ fn creation_is_idempotent_by_name() {
     let again = |model: &mut Model, volume| {
         let snapshot = SnapshotId(id(9));
         let name = source.snapshot.to_string();
-        model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })
+        model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None })
     };
     assert_eq!(again(&mut model, volume), Ok(()));
     assert_eq!(states(&model, volume).len(), 1);
@@ -115,7 +115,7 @@ fn creation_is_idempotent_by_name() {
     let snapshot = SnapshotId(id(10));
     let name = source.snapshot.to_string();
     let volumes = [volume, other].into();
-    let group = model.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
+    let group = model.change(SnapshotChange::Create { snapshot, name, volumes, policy: None });
     assert!(matches!(group, Err(Rejection::AlreadyExists(_))), "two snapshots do not make a group");
 }
 
@@ -478,16 +478,20 @@ fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
 }
 
 #[test]
-fn schedule_keeps_its_newest_snapshots_across_a_revert() {
+fn policy_keeps_its_newest_snapshots_across_a_revert() {
     let (mut model, volume) = cluster(&[20], 1);
     let set = |model: &mut Model, interval_s, keep| {
-        let policy = Some(SchedulePolicy { interval_s, keep });
-        model.change(SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy })
+        let policy = Policy {
+            timing: Timing::Interval(interval_s),
+            retention: Retention { last: keep, ..Retention::default() },
+            ..minutely_policy("often", None)
+        };
+        model.apply(set_own_policy(volume, policy))
     };
     for (interval_s, keep) in [(59, 1), (60, 0), (60, 1024)] {
         assert!(set(&mut model, interval_s, keep).is_err());
     }
-    set(&mut model, 60, 2).expect("set schedule");
+    set(&mut model, 60, 2).expect("set policy");
     let manual = model.snapshot(volume);
     let times = |model: &mut Model, steps| {
         for _ in 0..steps {
@@ -500,7 +504,7 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     assert_eq!(times(&mut model, 6), [0, 180, 240].into());
     model.set_capacity(1, 2);
     assert_eq!(times(&mut model, 12), [0, 180, 240].into(), "nothing expires without a successor");
-    assert!(model.blocked[&volume].starts_with("schedule often cannot take a snapshot: volume"));
+    assert!(model.blocked[&volume].contains("@often cannot take a snapshot: volume"));
     model.set_capacity(1, 20);
     assert_eq!(times(&mut model, 4), [0, 240, 380].into());
     assert_eq!(model.blocked.len(), 0);
@@ -512,7 +516,7 @@ fn leader_deletes_an_abandoned_temporary_snapshot() {
     model.snapshot(volume);
     let snapshot = SnapshotId(id(1));
     let name = format!("{TEMPORARY_PREFIX}1");
-    let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
+    let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None };
     model.change(create).expect("request snapshot");
     model.seal(volume);
     for _ in 0..6 {

@@ -173,7 +173,7 @@ fn purged_volume_remains_for_its_snapshots() {
     apply_ok(&mut state, Command::ChangePrimaries { moves: vec![assignment] });
     let volumes = [volume(1)].into();
     let create =
-        SnapshotChange::Create { snapshot: SnapshotId(id(5)), name: "s".into(), volumes, schedule: None };
+        SnapshotChange::Create { snapshot: SnapshotId(id(5)), name: "s".into(), volumes, policy: None };
     apply_ok(&mut state, Command::ChangeSnapshots { change: create });
     crate::apply::assume_sealed(&mut state, volume(1));
     delete(&mut state, 1);

@@ -23,7 +23,7 @@ impl State {
         // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C26).
         self.member_keys.retain(|disk, _| self.members.values().all(|member| member.disk != *disk));
         self.members.retain(|_, _| false);
-        self.backups.disown(member.disk.0);
+        self.backups.disown();
         self.members.insert(id, member);
         self.last_member = self.last_member.max(id);
         self.replica_moves.retain(|_, _| false);

@@ -1,20 +1,9 @@
 //! The policies of a volume, and what keeps them from running (BACKUP B19).
 
 use crate::ids::VolumeId;
-use crate::state::{Assignment, Policy, PolicyScope, Series, SeriesKey, State, Volume};
+use crate::state::{Assignment, Policy, Series, SeriesKey, State, Volume};
 
 impl State {
-    /// Returns the schedules of a volume, including those that the finalization of an upgrade has yet to convert.
-    pub fn schedules_of(&self, id: VolumeId, volume: &Volume) -> Vec<Assignment> {
-        let own = volume.history.policies.iter().filter(|item| item.policy.scope == PolicyScope::Own);
-        let mut all = Vec::from_iter(own.cloned());
-        all.extend(volume.history.schedules.iter().map(|(name, old)| old.to_assignment(name, None)));
-        for (key, series) in self.backups.series_of(id) {
-            all.extend(series.schedules.iter().map(|(name, old)| old.to_assignment(name, Some(&key.target))));
-        }
-        all
-    }
-
     /// Returns the series to which a backup policy adds the backups of a volume, once it has begun.
     pub(crate) fn series_for(&self, volume: VolumeId, policy: &Policy) -> Option<&Series> {
         self.backups.series.get(&SeriesKey { volume, target: policy.target.clone()? })

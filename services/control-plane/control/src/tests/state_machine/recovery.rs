@@ -7,11 +7,10 @@ use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use crate::backup::{Backup, BackupError};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{DiskId, SeriesId};
+use crate::ids::DiskId;
 use crate::revision::StateRevision;
 use crate::state::{
-    ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Series, SeriesKey, Volume,
-    VolumeRecord,
+    ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Volume, VolumeRecord,
 };
 
 use super::*;
@@ -259,20 +258,6 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     assert_eq!(state.tombstones.len(), 1, "a tombstone remains in case the node returns");
     let late = apply(&mut state, &entry(report(second)));
     assert!(matches!(late, Err(Rejection::Invalid(_))), "{late:?}");
-}
-
-#[test]
-fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
-    let StaleBackup { backup: mut state, last, nodes, volume } = stale_backup();
-    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
-    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
-    let key = SeriesKey { volume, target: "offsite".to_owned() };
-    state.backups.series.insert(key.clone(), Series::new(SeriesId(uuid(7, 0)), "former".to_owned(), 0));
-    for node in [0, 1].map(|number| NodeId(uuid(1, number))) {
-        let report = Command::ReportVolumes { node, volumes: nodes.reports(node, Bug::None), is_last: true };
-        assert_eq!(apply(&mut state, &entry(report)), Ok(Outcome::Done));
-    }
-    assert_eq!(state.backups.series[&key].display_name(), last.volumes[&volume].name);
 }
 
 /// One replica moved off a drained node and the other off a dead node, which returns with stale data. Only the drained

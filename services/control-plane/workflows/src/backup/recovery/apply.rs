@@ -43,7 +43,7 @@ pub(in crate::backup) fn adopted_backup(
             created_ms: 0,
             bytes: 0,
             group_size: 1,
-            schedule: None,
+            policy: None,
             upload: None,
             verified_ms: None,
         };
@@ -61,7 +61,7 @@ pub(in crate::backup) fn adopted_backup(
         bytes: manifest.size_bytes,
         group_size: manifest.group_size,
         verified_ms: None,
-        schedule: manifest.schedule.filter(|name| check_snapshot_name(name).is_ok()),
+        policy: manifest.schedule.filter(|name| check_snapshot_name(name).is_ok()),
         upload: Some(Upload {
             base,
             offset: manifest.size_bytes,

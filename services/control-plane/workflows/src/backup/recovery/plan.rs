@@ -278,7 +278,7 @@ impl<C: DataClient> Planner<'_, C> {
             self.notes.problems.add(name, message);
         } else if source.settings().is_none() {
             let message = "backups of version 0.4 lack grants, required security, I/O limits, the failure domain, \
-                the pool class, snapshot provisioning and schedules, and do not say if a volume was deleted; set \
+                the pool class, snapshot provisioning and policies, and do not say if a volume was deleted; set \
                 these again";
             self.notes.warnings.add(name, message);
         }
@@ -370,7 +370,7 @@ impl<C: DataClient> Planner<'_, C> {
                     .add(name, "its backup policies are left out, because the target is read-only");
                 continue;
             }
-            let shown = policy_to_proto(&policy);
+            let shown = policy_to_proto(&policy, name);
             let applied = entry::policy_command(&shown, &key, self.workflows.0.now_ms())
                 .and_then(|command| self.workflows.simulate_command(&mut self.planned, command));
             if let Err(status) = applied {
@@ -378,8 +378,10 @@ impl<C: DataClient> Planner<'_, C> {
                     .problems
                     .add(name, format!("policy {:?} is not restored: {}", policy.name, status.message()));
             } else if !policies::covers(&self.planned, volume, &policy) {
-                let message =
-                    format!("{} does not cover it in this cluster; see `ashlar policy list`", policy.title());
+                let message = format!(
+                    "policy {} does not cover it in this cluster; see `ashlar policy list`",
+                    policy.full_name(name)
+                );
                 self.notes.problems.add(name, message);
             } else if policies::is_missing(self.state, volume, &policy) {
                 entry.policies.push(shown);

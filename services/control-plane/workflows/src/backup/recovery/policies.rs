@@ -73,15 +73,27 @@ pub(super) fn is_missing(state: &State, volume: VolumeId, policy: &Policy) -> bo
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::SchedulePolicy;
+    use ashlar_control::state::{Retention, Timing};
 
     use super::*;
 
+    fn policy(name: &str, keep: u32) -> Policy {
+        Policy {
+            name: name.to_owned(),
+            project: None,
+            scope: PolicyScope::Own,
+            target: Some("offsite".to_owned()),
+            timing: Timing::Interval(60),
+            time_zone: "UTC".to_owned(),
+            window_s: 0,
+            retention: Retention { last: keep, ..Retention::default() },
+            group_by: None,
+            updated_ms: 0,
+        }
+    }
+
     #[test]
     fn only_a_policy_of_the_same_name_that_keeps_less_endangers_adopted_backups() {
-        let policy = |name: &str, keep| {
-            Policy::schedule(name, Some("offsite"), SchedulePolicy { interval_s: 60, keep })
-        };
         let assigned = [Assignment { policy: policy("nightly", 7).into(), since_ms: 0, last_ms: 0 }];
         assert!(is_replaced_by_stricter(&assigned, &policy("nightly", 8)));
         assert!(!is_replaced_by_stricter(&assigned, &policy("nightly", 7)));

@@ -1,4 +1,4 @@
-//! The policies and schedules, and the volumes that none of them backs up.
+//! The policies, and the volumes that none of them backs up.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ fn writable_target(targets: &Reading<Vec<BackupTarget>>) -> Option<&str> {
 fn default_policy_command(all: &ListPoliciesResponse, target: &str) -> String {
     let mut name = "nightly".to_owned();
     let mut number = 1;
-    while all.policies.iter().any(|policy| !policy.schedule && policy.display_name == name) {
+    while all.policies.iter().any(|policy| policy.owner_volume.is_empty() && policy.display_name == name) {
         number += 1;
         name = format!("nightly-{number}");
     }
@@ -74,9 +74,9 @@ pub(super) fn section(
                 }
             }
         };
-        html! { (table("Policies and schedules", head, body)) (rows.footer(sorted.len())) }
+        html! { (table("Policies", head, body)) (rows.footer(sorted.len())) }
     });
-    html! { div id=(rows.id) { (card("Policies and schedules", body)) } }
+    html! { div id=(rows.id) { (card("Policies", body)) } }
 }
 
 fn state_badge(policy: &Policy, freshness: Freshness) -> Markup {
@@ -114,7 +114,7 @@ pub(super) fn unprotected(
 ) -> Markup {
     let body = reading(policies, "policies", |all, _| {
         if all.volumes_without_backups == 0 {
-            return html! { p.muted { "None. A policy or schedule backs up every writable volume." } };
+            return html! { p.muted { "None. A policy backs up every writable volume." } };
         }
         let volumes = sources.volumes_by_uid();
         let newest =
@@ -148,7 +148,7 @@ pub(super) fn unprotected(
             }
         };
         html! {
-            (table("Volumes that no policy or schedule backs up", head, body))
+            (table("Volumes that no policy backs up", head, body))
             (rows.footer(all.volumes_without_backups as usize))
             @if let Some(target) = target {
                 p.muted.small {

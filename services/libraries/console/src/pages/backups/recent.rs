@@ -136,7 +136,7 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
                     }
                     div.muted {
                         (backup.display_name)
-                        @if !backup.display_name.starts_with(&backup.schedule) { ", by policy " (backup.schedule) }
+                        @if !backup.display_name.starts_with(&backup.policy) { ", by policy " (backup.policy) }
                     }
                 }
                 td {

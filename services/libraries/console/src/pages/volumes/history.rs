@@ -175,7 +175,7 @@ fn snapshot_table(
                     @if let Some(backup) = backups.iter().find(|backup| backup.snapshot_uid == snapshot.uid) {
                         span.volume-note { "the snapshot from which backup " (backup.display_name) " is made" }
                     } @else {
-                        (schedule(&snapshot.schedule))
+                        (policy_note(&snapshot.policy))
                     }
                 }
                 td { (view::badge(tone, describe::volume::snapshot_state(snapshot), freshness)) }
@@ -224,7 +224,7 @@ fn backup_table(
         @for backup in &shown {
             @let is_complete = backup.state() == BackupState::Complete;
             tr id={ "backup-" (backup.target) "-" (backup.uid) } {
-                th scope="row" { (backup.display_name) (schedule(&backup.schedule)) }
+                th scope="row" { (backup.display_name) (policy_note(&backup.policy)) }
                 td {
                     (view::backup_badge(backup, freshness))
                     @if !backup.error.is_empty() { span.volume-note { (backup.error) } }
@@ -258,6 +258,6 @@ fn backup_table(
     }
 }
 
-fn schedule(name: &str) -> Markup {
-    html! { @if !name.is_empty() { span.volume-note { "scheduled by " (name) } } }
+fn policy_note(name: &str) -> Markup {
+    html! { @if !name.is_empty() { span.volume-note { "by policy " (name) } } }
 }

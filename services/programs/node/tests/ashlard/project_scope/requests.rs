@@ -70,8 +70,6 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("SnapshotService/ListSnapshots", r#"{"snapshot": "$snap"}"#),
     ("SnapshotService/GetSnapshot", r#"{"name": "volumes/$db/snapshots/$snap"}"#),
     ("SnapshotService/ListChangedRanges", r#"{"name": "volumes/-/snapshots/$snap"}"#),
-    ("SnapshotService/SetSnapshotSchedule", r#"{"volume": "volumes/$db", "schedule": {$daily}}"#),
-    ("SnapshotService/DeleteSnapshotSchedule", r#"{"volume": "volumes/$db", "display_name": "daily"}"#),
     ("ImageService/ExportImage", r#"{"source": "volumes/$db/snapshots/$snap"}"#),
     ("ImageService/ImportImage", r#"{"volume": {"display_name": "$project/image", $small}, "last": true}"#),
     ("BackupService/ListBackupTargets", "{}"),
@@ -91,15 +89,17 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("BackupService/PromoteStandby", r#"{"name": "volumes/$db"}"#),
     ("BackupService/DismissStoppedBackups", r#"{"volume": "volumes/$db"}"#),
     ("BackupService/DismissStoppedBackups", r#"{"volume": "volumes/-"}"#),
-    ("BackupService/SetBackupSchedule",
-        r#"{"schedule": {"volume": "volumes/$db", "target": "backupTargets/t", "policy": {$daily}}}"#),
-    ("BackupService/ListBackupSchedules", "{}"),
-    ("BackupService/DeleteBackupSchedule",
-        r#"{"volume": "volumes/$db", "target": "backupTargets/t", "display_name": "daily"}"#),
     ("BackupService/DeleteBackup", r#"{"name": "backupTargets/t/backups/$backup"}"#),
     ("PolicyService/SetPolicy", r#"{"policy": {"display_name": "one", "volumes": ["$db"], $yearly}}"#),
     ("PolicyService/SetPolicy", r#"{"policy": {"display_name": "all", "cluster_default": true, $yearly}}"#),
+    ("PolicyService/SetPolicy", r#"{"policy": {"display_name": "own", "owner_volume": "$db", $yearly}}"#),
+    ("PolicyService/SetPolicy",
+        r#"{"policy": {"display_name": "own", "owner_volume": "$db", "target": "backupTargets/t", $yearly}}"#),
     ("PolicyService/ListPolicies", "{}"),
+    ("PolicyService/ListPolicies", r#"{"volume": "$db"}"#),
+    ("PolicyService/GetPolicy", r#"{"name": "policies/$db@own", "target": ""}"#),
+    ("PolicyService/DeletePolicy", r#"{"name": "policies/$db@own", "target": "backupTargets/t"}"#),
+    ("PolicyService/DeletePolicy", r#"{"name": "policies/$db@own"}"#),
     ("PolicyService/GetPolicy", r#"{"name": "policies/$policy"}"#),
     ("PolicyService/DeletePolicy", r#"{"name": "policies/$policy"}"#),
     ("VolumeService/RevertVolume", r#"{"name": "volumes/$db", "snapshot": "$snap"}"#),
@@ -117,10 +117,9 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
 pub(super) const CLIENT_NQN: &str = "nqn.2026-01.test:client";
 
 /// Parts of requests that are the same for all tenants.
-const FRAGMENTS: [(&str, &str); 4] = [
+const FRAGMENTS: [(&str, &str); 3] = [
     ("$client", CLIENT_NQN),
     ("$small", r#""size_bytes": 4194304, "replica_count": 1"#),
-    ("$daily", r#""display_name": "daily", "interval_seconds": 86400, "keep": 1"#),
     ("$yearly", r#""cron": "0 0 1 1 *", "keep": {"last": 1}"#),
 ];
 

@@ -35,7 +35,6 @@ const INVENTORY: &[(&str, &str)] = &[
     ("HostService/ListHosts", "{}"),
     ("CredentialService/ListCredentials", "{}"),
     ("BackupService/ListBackups", r#"{"target": "backupTargets/t"}"#),
-    ("BackupService/ListBackupSchedules", "{}"),
     ("PolicyService/ListPolicies", "{}"),
 ];
 
