@@ -272,7 +272,9 @@ impl Cluster {
     /// # Panics
     /// On timeout.
     pub fn snapshot(&self, name: &str, volumes: &[&str]) {
-        let create = [&["snapshot", "create", name], volumes].concat();
+        let names = Vec::from_iter(volumes.iter().map(|volume| format!("{volume}@{name}")));
+        let mut create = vec!["snapshot", "create"];
+        create.extend(names.iter().map(String::as_str));
         let succeeds = |node: &Node| node.cli(&create).status().is_ok_and(|status| status.success());
         wait_until("the snapshot is ready", || self.nodes.iter().any(succeeds));
     }

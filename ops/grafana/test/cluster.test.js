@@ -290,11 +290,11 @@ test('every expression returns data', async () => {
   await eventually('the volume is healthy again', isHealthy);
   ashlar('volume', 'move', 'db', dead);
   await eventually('the volume is scrubbed', () => value('sum(ashlar_volume_last_scrub_timestamp_seconds)'));
-  await eventually('a snapshot is taken', () => ashlar('snapshot', 'create', 'nightly', 'scratch'));
+  await eventually('a snapshot is taken', () => ashlar('snapshot', 'create', 'scratch@nightly'));
   await eventually('the snapshot is counted', async () => (await value('sum(ashlar_volume_snapshots)')) === 1);
   ashlar('backup', 'target', 'add', 'offsite', tempDir());
-  ashlar('backup', 'create', 'first', 'scratch', '--target', 'offsite');
-  ashlar('backup', 'target', 'update', 'offsite', '--verify-every', '5s');
+  ashlar('backup', 'create', 'scratch@first', '--target', 'offsite');
+  ashlar('backup', 'target', 'set', 'offsite', '--verify-every', '5s');
   ashlar('backup', 'restore', 'scratch', 'spare', '--standby', '--replicas', '1');
   await eventually('the standby has applied the backup', () => value('max(ashlar_volume_standby_timestamp_seconds)'));
   ashlar('volume', 'delete', 'spare', '--yes');

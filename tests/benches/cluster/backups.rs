@@ -81,7 +81,7 @@ impl Bench {
         let options = format!("--order random --size 4k --rate {RATE} --time {}ms", count * 1000 / RATE);
         let written =
             json(&mut self.command(&format!("io verify --volume db --phase write {options} --yes -o json")));
-        let created = json(&mut self.command(&format!("backup create b{} db -o json", self.backups)));
+        let created = json(&mut self.command(&format!("backup create db@b{} -o json", self.backups)));
         let number = |value: &serde_json::Value| value.as_f64().expect("value is a number");
         BackupBytes {
             changed: number(&written["write"]["bytes"]),
@@ -117,7 +117,7 @@ impl Bench {
                 self.seconds("backup delete db@full --yes");
             }
             let upload = self.rclone_seconds("image", &object);
-            let backup = self.seconds("backup create full db");
+            let backup = self.seconds("backup create db@full");
             let download = self.rclone_seconds(&object, "download");
             // A restore is durable when it ends.
             let copy = File::open(self.cluster.nodes[0].directory().join("download")).expect("open download");
@@ -151,7 +151,7 @@ pub(crate) fn run(settings: Settings) {
         "| measurement | result |\n|---|---|\n| import | {:.0} MiB/s |",
         (VOLUME_BYTES >> 20) as f64 / import
     );
-    let backup = bench.memory_growth(|| bench.seconds("backup create full db"));
+    let backup = bench.memory_growth(|| bench.seconds("backup create db@full"));
     let restore = bench.memory_growth(|| bench.restore_seconds("full"));
     println!(
         "| added memory of all nodes: first backup; restore after it | {backup:.0} MiB; {restore:.0} MiB |"

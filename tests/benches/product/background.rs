@@ -48,7 +48,7 @@ impl Fixture {
         let volume = server.create_volume("db", &format!("--size {mib}m --replicas 1"));
         volume.fill(mib);
         if job == Job::Reclamation {
-            succeed(&mut server.cli("snapshot create old db"));
+            succeed(&mut server.cli("snapshot create db@old"));
             volume.fill(mib);
         }
         if job == Job::Rebuild {

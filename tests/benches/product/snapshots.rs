@@ -48,7 +48,7 @@ fn describe(server: &Server, volume: &str) -> Value {
 }
 
 fn snapshot(server: &Server, volume: &str, number: u64) {
-    succeed(&mut server.cli(&format!("snapshot create {volume}-{number} {volume}")));
+    succeed(&mut server.cli(&format!("snapshot create {volume}@{volume}-{number}")));
 }
 
 /// Returns `count` distinct random blocks below `end`.
@@ -251,9 +251,12 @@ fn write_pause() {
         // The members of a group pause for different times, so the host alternates between them every round.
         let writer = &writers[if index == 1 { sequence.len() / 2 % 2 } else { 0 }];
         let longest = writer.longest_write(|| {
-            let Some(volumes) = ["db", "db log"].get(index) else { return thread::sleep(duration) };
+            let Some(volumes) = [&["db"][..], &["db", "log"]].get(index).copied() else {
+                return thread::sleep(duration);
+            };
+            let names = Vec::from_iter(volumes.iter().map(|volume| format!("{volume}@s{}", sequence.len())));
             let start = Instant::now();
-            run_on(cluster, &format!("snapshot create s{} {volumes}", sequence.len()));
+            run_on(cluster, &format!("snapshot create {}", names.join(" ")));
             duration = start.elapsed();
             sequence.push(index);
         });
@@ -294,12 +297,12 @@ fn durations(settings: &Settings) {
         let details = format!("at most {longest:.2}; two nodes, one extent in {EXTENT_STRIDE} allocated");
         row(&format!("seconds to {operation} 1 TiB"), seconds.median(), Goal::AtMost(1.0), &details);
     };
-    measure("snapshot", &|round| run_on(cluster, &format!("snapshot create large-{round} large")));
+    measure("snapshot", &|round| run_on(cluster, &format!("snapshot create large@large-{round}")));
     measure("clone", &|round| {
-        run_on(cluster, &format!("volume clone copy-{round} --snapshot large-{round} --host {HOST}"));
+        run_on(cluster, &format!("volume clone large@large-{round} copy-{round} --host {HOST}"));
         run_on(cluster, &format!("volume wait copy-{round} --for available"));
     });
     measure("revert an unchanged", &|round| {
-        run_on(cluster, &format!("volume revert large large-{round} --yes"))
+        run_on(cluster, &format!("volume revert large@large-{round} --yes"))
     });
 }

@@ -54,11 +54,11 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     }
     let mut contents = vec![0; 8 * MIB];
     old.write(&mut contents, MIB, &[1; 8192]);
-    old.run("backup create first db app gone");
-    old.run("backup create complete app log");
-    old.run("backup create torn app log");
+    old.run("backup create db@first app@first gone@first");
+    old.run("backup create app@complete log@complete");
+    old.run("backup create app@torn log@torn");
     remove_manifest(&target, "log", "torn");
-    old.run("backup create solo db");
+    old.run("backup create db@solo");
     old.run("policy set app@daily --target old-name --every 1d --keep 7");
     old.run("volume delete gone --yes");
     old.run(&format!("volume revoke app {REVOKED}"));
@@ -71,7 +71,7 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     let id = planned["plan_id"].as_str().expect("the plan has an ID");
     expect_error(&mut new.command("backup recover --yes"), 2, "--old-cluster-gone");
     old.write(&mut contents, 2 * MIB, &[2; 4096]);
-    old.run("backup create late db");
+    old.run("backup create db@late");
     expect_error(&mut new.command(&format!("{RECOVER} --plan {id}")), 4, "no longer");
     let report = output(&new, RECOVER, 0);
     for expected in
@@ -91,9 +91,9 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
 
     new.run("volume grant db --allow-any-host");
     new.write(&mut contents, 3 * MIB, &[3; 4096]);
-    assert!(new.run("backup create next db").contains("incremental"));
+    assert!(new.run("backup create db@next").contains("incremental"));
     new.run("backup delete db@first --yes");
-    expect_error(&mut old.command("backup create zombie db"), 1, "adopted its backups");
+    expect_error(&mut old.command("backup create db@zombie"), 1, "adopted its backups");
     for backup in ["first", "solo", "late"] {
         old.run(&format!("backup delete db@{backup} --yes"));
     }

@@ -81,10 +81,10 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
     let mut contents = vec![0; 32 * MIB];
     main.run("volume create db --size 32M --replicas 1 --allow-any-host");
     main.write(&mut contents, MIB, &random_bytes(&mut random, 10 * MIB));
-    main.run("backup create first db");
+    main.run("backup create db@first");
     remote.run("backup restore db standby --standby --poll 1s --allow-any-host");
-    expect_error(&mut remote.command("snapshot create early standby"), 5, "is a standby");
-    expect_error(&mut remote.command("backup create early standby"), 5, "read-only");
+    expect_error(&mut remote.command("snapshot create standby@early"), 5, "is a standby");
+    expect_error(&mut remote.command("backup create standby@early"), 5, "read-only");
     expect_error(&mut remote.command("volume connect standby"), 5, "standby at backup db@first");
     let listed = json(&mut remote.command("snapshot list -o json"));
     let kept = listed["snapshots"][0]["uid"].as_str().expect("standby has a snapshot");
@@ -92,7 +92,7 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
 
     main.write(&mut contents, 2 * MIB, &random_bytes(&mut random, 4096));
     main.write(&mut contents, 5 * MIB, &[0; MIB]);
-    let second = json(&mut main.command("backup create second db -o json"));
+    let second = json(&mut main.command("backup create db@second -o json"));
     let stored = second["backups"][0]["stored_bytes"].as_u64().expect("backup has a size");
     assert!((4096..4400).contains(&stored), "{stored}");
     remote.wait_for_output("volume show standby", "standby at backup db@second");
@@ -102,7 +102,7 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
     expect_error(&mut remote.command("volume promote standby"), 6, "--force");
     remote.run("volume promote standby --force");
     assert!(remote.cluster.read("standby") == contents);
-    expect_error(&mut main.command("backup create third db"), 6, "target s3");
+    expect_error(&mut main.command("backup create db@third"), 6, "target s3");
     minio.restart();
 
     main.run("backup delete db@first --yes");
@@ -137,12 +137,12 @@ fn damaged_backup_is_restored_only_on_request_and_the_next_one_is_full() {
     site.run(&add);
     site.run("volume create db --size 8M --replicas 1 --allow-any-host");
     site.write(&mut contents, 0, &random_bytes(&mut random, MIB));
-    site.run("snapshot create old db");
-    site.run("backup create first db");
+    site.run("snapshot create db@old");
+    site.run("backup create db@first");
     expect_error(&mut site.command("backup create late --snapshot db@old"), 2, "older than backup db@first");
     let chunk = files(&target).into_iter().find(|path| path.ends_with("0")).expect("backup has a chunk");
     site.write(&mut contents, 4 * MIB, &[1; 4096]);
-    assert!(site.run("backup create second db").contains("incremental"));
+    assert!(site.run("backup create db@second").contains("incremental"));
 
     let mut bytes = fs::read(&chunk).expect("read chunk");
     bytes[1000] ^= 1;
@@ -177,7 +177,7 @@ fn damaged_backup_is_restored_only_on_request_and_the_next_one_is_full() {
     site.run("volume acknowledge-damage part");
     assert!(!site.run("volume show part").contains("zeroed"));
 
-    assert!(site.run("backup create third db").contains("full"));
+    assert!(site.run("backup create db@third").contains("full"));
     site.run("backup restore db copy --allow-any-host");
     assert!(site.cluster.read("copy") == contents);
     bytes[1000] ^= 1;
@@ -207,12 +207,12 @@ fn damaged_manifest_and_incremental_chunk_cost_little_and_are_noticed_at_an_adop
     old.run("volume create db --size 8M --replicas 1 --allow-any-host");
     let mut contents = vec![0; 8 * MIB];
     old.write(&mut contents, 0, &[1; 65536]);
-    old.run("backup create first db");
+    old.run("backup create db@first");
     old.write(&mut contents, MIB, &[2; 4096]);
-    old.run("backup create second db");
+    old.run("backup create db@second");
     let second = contents.clone();
     old.write(&mut contents, 8192, &[3; 4096]);
-    old.run("backup create third db");
+    old.run("backup create db@third");
 
     let manifest = find("second.json");
     let original = fs::read(&manifest).expect("read manifest");
@@ -263,7 +263,7 @@ fn cluster_restores_its_backup_from_a_copy_of_a_lost_target() {
     site.run(&format!("backup target add original {}", original.display()));
     site.run("volume create db --size 16M --replicas 1 --allow-any-host");
     site.write(&mut contents, MIB, &[7; 4096]);
-    site.run("backup create first db");
+    site.run("backup create db@first");
 
     fs::rename(&original, &copy).expect("move target");
     site.run(&format!("backup target add copy {} --read-only", copy.display()));

@@ -61,11 +61,11 @@ fn use_locked_bucket(cluster: &Cluster, endpoint: &str) {
     cluster.wait_until_healthy("db");
     run("io write --yes --volume db --from input");
     let start = Instant::now();
-    run("backup create first db");
+    run("backup create db@first");
     assert!(start.elapsed() >= Duration::from_millis(850), "{:?}", start.elapsed());
     run("backup target set s3 --bandwidth-limit 0");
     assert!(!run("backup target list").contains("MiB/s"));
-    run("backup create second db");
+    run("backup create db@second");
     run("backup delete db@first --yes");
     run("backup restore db copy --allow-any-host");
     cluster.wait_until_healthy("copy");
@@ -126,7 +126,7 @@ fn minio_with_object_lock_takes_backups_and_every_kind_of_credentials() {
     update.envs([("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)]);
     expect_error(update.env("AWS_SESSION_TOKEN", "old"), 5, "probably expired");
     succeed(update.env("AWS_SESSION_TOKEN", token));
-    cluster.run(&["backup", "create", "third", "db"]);
+    cluster.run(&["backup", "create", "db@third"]);
     assert!(!cluster.nodes[0].log().contains(token));
 
     let list = |variables: &[(&str, &str)]| {

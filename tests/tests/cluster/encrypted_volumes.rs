@@ -209,9 +209,9 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
     site.write("db", 0, SECRET);
     site.cluster.snapshot("first", &["db"]);
     site.write("db", 8192, SECRET);
-    site.run("volume clone copy --snapshot db@first --allow-any-host");
+    site.run("volume clone db@first copy --allow-any-host");
     site.write("copy", MIB, SECRET);
-    site.run("backup create monday db");
+    site.run("backup create db@monday");
     site.run("backup restore db@monday restored --allow-any-host");
     site.run("volume set db --replicas 3");
     site.rotate();
@@ -299,7 +299,7 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     site.rotate();
     site.run(create);
     let contents = [site.write("db", 0, SECRET), vec![0; 4 * MIB - (64 << 10)]].concat();
-    expect_error(&mut site.command("volume clone copy --volume db --encrypted=false"), 2, "is encrypted");
+    expect_error(&mut site.command("volume clone db copy --encrypted=false"), 2, "is encrypted");
     fs::write(site.path("backup.key"), "3c".repeat(32)).expect("write key");
     let add = |name: &str| {
         fs::create_dir_all(site.path(name)).expect("create directory");
@@ -308,11 +308,11 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     let open = add("open");
     let safe = add("safe") + " --key-file backup.key";
     site.run(&open);
-    expect_error(&mut site.command("backup create monday db"), 2, "backup target open is not");
+    expect_error(&mut site.command("backup create db@monday"), 2, "backup target open is not");
     assert!(!site.run("snapshot list").contains("backup:"));
     site.run("backup target remove open");
     site.run(&safe);
-    site.run("backup create monday db");
+    site.run("backup create db@monday");
 
     site.install(0, "other");
     site.wait_for_output("cluster check", "is only in memory");

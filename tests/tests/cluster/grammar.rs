@@ -42,7 +42,7 @@ fn snapshots_have_one_spelling_and_objects_have_short_ids_and_completion() {
     run("volume create logs --size 16M --replicas 1");
     assert!(run("volume resize db 32.3M").contains("32.3 MiB"));
     assert!(run("snapshot create db@daily logs@daily").contains("snapshot daily of db, logs created"));
-    run("snapshot create weekly db");
+    run("snapshot create db@weekly");
     assert!(!run("snapshot ls db@weekly").contains("daily"));
     assert!(run("volume revert db@daily --yes").contains("volume db reverted to snapshot daily"));
     run("volume clone db@daily copy");

@@ -87,7 +87,7 @@ fn unfinished_import_cannot_be_used() {
     };
     let check_unusable = |cluster: &Cluster| {
         assert!(cluster.run(&["volume", "list"]).contains("importing"));
-        expect_error(&mut cluster.command(&["snapshot", "create", "early", "db"]), 5, "has not finished");
+        expect_error(&mut cluster.command(&["snapshot", "create", "db@early"]), 5, "has not finished");
         let read =
             cluster.command(&["io", "read", "--volume", "db", "--length", "4k", "--timeout", "2s"]).output();
         assert!(!read.expect("run command").status.success());

@@ -27,7 +27,7 @@ fn kill_primary_during_snapshot(cluster: &mut Cluster, name: &str) -> usize {
     cluster.wait_until_healthy("db");
     let primary = cluster.primary("db");
     let other = (primary + 1) % cluster.nodes.len();
-    let mut create = cluster.command_on(other, &["snapshot", "create", name, "db"]);
+    let mut create = cluster.command_on(other, &["snapshot", "create", &format!("db@{name}")]);
     let mut create = create.stdout(Stdio::null()).spawn().expect("run command");
     wait_until("the snapshot is listed", || {
         let list = cluster.command_on(other, &["snapshot", "list"]).output().expect("run command");

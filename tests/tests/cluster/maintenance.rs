@@ -62,7 +62,7 @@ fn of_two_concurrent_maintenances_the_second_waits_for_the_first_to_end() {
     assert_eq!(cluster.primary("db"), second);
     expect_verdict(&cluster, NAMES[second], 5, &[&format!("node {} is in maintenance", NAMES[first])]);
     assert_eq!(cluster.run(&["node", "list"]).matches("maintenance").count(), 1);
-    cluster.run(&["volume", "clone", "copy", "--volume", "db", "--replicas", "1"]);
+    cluster.run(&["volume", "clone", "db", "copy", "--replicas", "1"]);
     assert!(!cluster.run(&["replica", "list", "--node", NAMES[first]]).contains("copy"));
     cluster.run(&["volume", "delete", "copy", "--yes", "--force", "--purge"]);
     assert!(commands[second].try_wait().expect("poll ashlar").is_none());

@@ -14,7 +14,7 @@ fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
     run("io verify --volume db --length 8m");
     cluster.snapshot("monday", &["db"]);
     run(&format!("backup target add offsite {}", target.path().display()));
-    run("backup create first db --target offsite");
+    run("backup create db@first --target offsite");
     let before = cluster.volume("db");
     let contents = cluster.read("db");
 
@@ -35,14 +35,14 @@ fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
     let identify = ["nvme", "identify", "namespace", "--address", address, "--subsystem", nqn];
     wait_until("hosts see the new name", || succeed(ashlar().args(identify)).contains("shop"));
 
-    run("volume clone copy --snapshot shop@monday --allow-any-host");
+    run("volume clone shop@monday copy --allow-any-host");
 
     // The backups follow their volume, even after its deletion, and not the name under which they were made.
     run("volume rename other db");
     cluster.expect_failure(&["backup", "restore", "db", "wrong"], 3);
     cluster.expect_failure(&["backup", "delete", "db@first", "--yes"], 3);
     assert!(!run("backup list db").contains("first"));
-    run("backup create second db --target offsite");
+    run("backup create db@second --target offsite");
     wait_until("the target alone has the new names", || {
         let listed = succeed(ashlar().args(["backup", "list", "--from"]).arg(target.path()));
         listed.contains("shop@first") && listed.contains("db@second")

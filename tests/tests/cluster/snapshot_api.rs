@@ -85,7 +85,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.run("volume create db --size 16m --allow-any-host");
     cli.change("db", 0, "one");
     cli.change("db", 2, "two");
-    assert_eq!(cli.query("snapshot create one db")["already_existed"], true);
+    assert_eq!(cli.query("snapshot create db@one")["already_existed"], true);
     // Both writes are in the first extent.
     wait_until("the space is measured", || {
         cli.query("snapshot show two")["space"] == json!({ "exclusive_bytes": 0, "shared_bytes": 4 * MIB })
@@ -105,7 +105,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.cluster.wait_until_healthy(hidden);
     cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
     cli.run("volume create db --size 16m --allow-any-host");
-    cli.refuses("volume revert db one --yes", 3, "belongs to a deleted volume");
+    cli.refuses("volume revert db@one --yes", 3, "belongs to a deleted volume");
     cli.run("volume delete db --yes --force --purge");
     cli.run("volume delete large --yes --force --purge");
     for name in ["one", "two", "three", "four"] {
@@ -136,7 +136,7 @@ fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
     let cli = Cli { cluster: Cluster::start(1) };
     cli.run("volume create db --size 512m --replicas 1 --allow-any-host --snapshot-provisioning thick");
     cli.cluster.wait_until_healthy("db");
-    cli.refuses("snapshot create one db", 5, "overcommit");
+    cli.refuses("snapshot create db@one", 5, "overcommit");
     assert!(cli.names("snapshot list db", "snapshots").is_empty());
     assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["thick_snapshots"], false);
     cli.cluster.snapshot("one", &["db"]);
@@ -150,7 +150,7 @@ fn long_chain_of_clones_needs_no_manual_flatten() {
     cli.run("pool set a/fast --overcommit 500");
     for depth in 0..20 {
         cli.change(&format!("v{depth}"), depth, &format!("s{depth}"));
-        cli.run(&format!("volume clone v{} --snapshot s{depth} --allow-any-host", depth + 1));
+        cli.run(&format!("volume clone v{depth}@s{depth} v{} --allow-any-host", depth + 1));
     }
     cli.cluster.wait_until_healthy("v20");
     for offset in 0..20 {
@@ -160,11 +160,11 @@ fn long_chain_of_clones_needs_no_manual_flatten() {
 
 fn check_revert(cli: &Cli) {
     let before = cli.cluster.volume("db");
-    cli.refuses("volume revert db one --yes", 5, "ashlar volume revoke db --all");
-    cli.refuses("volume revert db one --yes", 5, "any host has access");
+    cli.refuses("volume revert db@one --yes", 5, "ashlar volume revoke db --all");
+    cli.refuses("volume revert db@one --yes", 5, "any host has access");
     cli.retry("volume revoke db --all");
-    cli.refuses("volume revert db none --yes", 3, "snapshot none of volume db not found");
-    let after = cli.query("volume revert db one --yes");
+    cli.refuses("volume revert db@none --yes", 3, "snapshot none of volume db not found");
+    let after = cli.query("volume revert db@one --yes");
     for field in ["name", "uid", "subsystem_nqn"] {
         assert_eq!(after[field], before[field]);
     }
@@ -187,25 +187,25 @@ fn check_revert(cli: &Cli) {
 }
 
 fn check_clones(cli: &Cli) {
-    let clone = "volume clone large --allow-any-host";
-    cli.refuses(&format!("{clone} --snapshot two --size 8m"), 2, "at least 16 MiB");
-    cli.refuses(&format!("{clone} --snapshot two --replicas 3 --read-only"), 5, "cannot have more replicas");
-    cli.refuses(&format!("{clone} --volume db --size 30g"), 5, "add a device");
-    cli.run(&format!("{clone} --snapshot three --size 32m"));
-    cli.refuses(&format!("{clone} --snapshot one"), 4, "volume large already exists");
+    let clone = "volume clone --allow-any-host";
+    cli.refuses(&format!("{clone} db@two large --size 8m"), 2, "at least 16 MiB");
+    cli.refuses(&format!("{clone} db@two large --replicas 3 --read-only"), 5, "cannot have more replicas");
+    cli.refuses(&format!("{clone} db large --size 30g"), 5, "add a device");
+    cli.run(&format!("{clone} db@three large --size 32m"));
+    cli.refuses(&format!("{clone} db@one large"), 4, "volume large already exists");
     cli.change("large", 20, "four");
     cli.assert_diff("four --base two", &[2, 4, 20]);
     cli.assert_diff("two --base four", &[2, 4]);
     assert_eq!(cli.query("volume flatten large")["origin"]["dependent"], false);
     assert!(cli.run("volume flatten large").contains("nothing to flatten"));
     cli.assert_diff("four", &[0, 4, 20]);
-    cli.run("volume clone view --snapshot two --read-only --allow-any-host");
-    cli.refuses("snapshot create five view", 5, "read-only clone");
+    cli.run("volume clone db@two view --read-only --allow-any-host");
+    cli.refuses("snapshot create view@five", 5, "read-only clone");
     cli.run("volume delete view --yes --force --purge");
 }
 
 fn check_groups_and_policies(cli: &Cli) {
-    cli.refuses("snapshot create one db large", 4, "choose another name");
+    cli.refuses("snapshot create db@one large@one", 4, "choose another name");
     cli.cluster.snapshot("one", &["large"]);
     cli.refuses("snapshot delete one --yes", 2, "is ambiguous; specify one of db@one");
     cli.run("snapshot delete large@one --yes");
@@ -213,7 +213,7 @@ fn check_groups_and_policies(cli: &Cli) {
     cli.refuses("snapshot show both", 2, "db@both");
     cli.refuses("snapshot delete both", 2, "volumes db, large");
     cli.assert_diff("three --base both", &[]);
-    assert!(cli.run("snapshot create one db db").contains("of db already exists"));
+    assert!(cli.run("snapshot create db@one db@one").contains("of db already exists"));
     cli.run("snapshot delete db@both --yes");
     assert_eq!(cli.query("snapshot show both")["volume"], "large");
     cli.run("snapshot delete both --yes");

@@ -109,9 +109,9 @@ impl Fixture {
         let uid = volume["uid"].as_str().expect("field is set");
         let nqn = volume["subsystem_nqn"].as_str().expect("field is set");
         let identifiers = self.identifiers(nqn);
-        self.cluster.expect_failure(&["volume", "revert", "db", snapshot, "--yes"], 5);
+        self.cluster.expect_failure(&["volume", "revert", &format!("db@{snapshot}"), "--yes"], 5);
         self.run("volume revoke db --all");
-        self.run(&format!("volume revert db {snapshot} --yes"));
+        self.run(&format!("volume revert db@{snapshot} --yes"));
         self.run("volume grant db --allow-any-host");
         assert_eq!(self.identifiers(nqn), identifiers);
         self.wait_for_series(&format!(
@@ -140,13 +140,12 @@ fn snapshots_and_clones_keep_their_data() {
     let db = fixture.overwrite("db", &db_group, 2 * MIB..5 * MIB);
     let log = fixture.overwrite("log", &log_group, MIB..5 * MIB);
 
-    fixture.run("volume clone view --snapshot db@group --read-only --allow-any-host");
+    fixture.run("volume clone db@group view --read-only --allow-any-host");
     fixture.check("view", &db_group);
     let refused = fixture.write_command("view", 0, &blank).output().expect("run command");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("Write Protected"), "{refused:?}");
 
-    fixture
-        .run(&format!("volume clone copy --snapshot log@group --size {} --allow-any-host", 2 * VOLUME_BYTES));
+    fixture.run(&format!("volume clone log@group copy --size {} --allow-any-host", 2 * VOLUME_BYTES));
     let copy = fixture.overwrite("copy", &[log_group, blank].concat(), 7 * MIB..9 * MIB);
     fixture.check("copy", &copy);
     fixture.check("log", &log);

@@ -27,13 +27,13 @@ check "unmounts" umount /mnt
 disconnect
 perform ashlar volume wait db
 
-perform ashlar volume clone view --snapshot snapshot-1 --read-only --allow-any-host
+perform ashlar volume clone db@snapshot-1 view --read-only --allow-any-host
 connect view
 equal "a read-only clone is a read-only disk" "$(blockdev --getro "$(disk 1)")" 1
 disconnect
 
 for number in $(seq "$SNAPSHOTS"); do
-    perform ashlar volume clone copy --snapshot snapshot-"$number" --allow-any-host
+    perform ashlar volume clone db@snapshot-"$number" copy --allow-any-host
     connect copy
     check "snapshot $number mounts" mount -t ext4 "$(disk 1)" /mnt
     equal "snapshot $number passes the integrity check" "$(sql 'PRAGMA integrity_check')" ok

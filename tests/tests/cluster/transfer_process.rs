@@ -87,7 +87,7 @@ impl Site {
         while Instant::now() < end {
             fs::write(self.directory().join("input"), random_bytes(&mut random, MIB)).expect("write file");
             self.run(&format!("io write --yes --volume db --from input --offset {}M", random.below(8)));
-            self.succeeds(&format!("backup create b{round} db --timeout 1s"));
+            self.succeeds(&format!("backup create db@b{round} --timeout 1s"));
             self.succeeds("backup verify db --timeout 1s");
             if round % 2 == 1 {
                 self.succeeds(&format!("backup delete db@b{} --yes --timeout 1s", round - 1));
@@ -103,7 +103,7 @@ impl Site {
         let mut number = 0;
         wait_until("a backup succeeds", || {
             number += 1;
-            self.succeeds(&format!("backup create last{number} db"))
+            self.succeeds(&format!("backup create db@last{number}"))
         });
         self.run(&format!("backup restore db@last{number} copy --allow-any-host"));
         assert!(self.0.read("copy") == self.0.read("db"));
@@ -244,7 +244,7 @@ fn transfer_process_is_confined_to_its_directory_and_dies_with_the_node() {
         expect_error(&mut site.command(&format!("backup target add bad {}", path.display())), 5, "overlaps");
     }
     site.add_directory();
-    site.run("backup create first db");
+    site.run("backup create db@first");
 
     // Landlock would deny the copy to the first process.
     let target = site.directory().join("target");

@@ -121,7 +121,7 @@ fn pages_escape_hostile_text_and_show_no_secret() {
     let target = directory.join(attack("path"));
     fs::create_dir(&target).expect("create directory");
     run(&cluster, &format!("backup target add local {}", target.display()));
-    run(&cluster, "backup create first db");
+    run(&cluster, "backup create db@first");
     forge_manifests(&target);
     let backup_key = "3c".repeat(32);
     fs::write(directory.join("key"), &backup_key).expect("write key");

@@ -53,7 +53,7 @@ old_cluster_backs_up_claims() {
             parameters { key: 'csi.storage.k8s.io/pvc/name' value: '$claim' }
             parameters { key: 'csi.storage.k8s.io/pvc/namespace' value: '$NAMESPACE' }
             volume_capabilities { ${CAPABILITIES[$claim]} }" | grep volume_id | cut -d '"' -f 2)
-        ashlar backup create first "pvc-$claim" > /dev/null
+        ashlar backup create "pvc-$claim@first" > /dev/null
     done
     kill "$storage_pid"
     wait "$storage_pid"

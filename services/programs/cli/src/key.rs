@@ -34,7 +34,6 @@ pub(crate) enum KeyCommand {
     /// List the master keys, what they protect, and the nodes that lack them
     List(ApiArgs),
     /// Make a master key current once all nodes have it, and wait until it has replaced the others
-    #[command(alias = "rotate")]
     Activate(ActivateArgs),
     /// Change whether new volumes are encrypted by default
     Set(SetArgs),

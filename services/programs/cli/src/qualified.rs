@@ -1,7 +1,4 @@
 //! `VOLUME@NAME`, the spelling of snapshots, backups and the policies of one volume.
-//!
-//! Version 0.4 took the parts as separate arguments, which still works. No name contains `@`, so the two forms cannot
-//! be mistaken for each other.
 
 use ashlar_client::exit::{Failure, Outcome};
 
@@ -26,20 +23,6 @@ impl<'a> Qualified<'a> {
                 .hint("join the volume and the name, as in db@daily")),
         }
     }
-
-    /// Parses `VOLUME@NAME`, or the two arguments `VOLUME NAME`.
-    pub(crate) fn parse_pair(first: &'a str, second: Option<&'a str>) -> Outcome<Self> {
-        match second {
-            None => Self::parse(first),
-            Some(extra) if first.contains('@') => {
-                Err(Failure::usage(ACTION, format!("unexpected argument {extra:?} after {first}")))
-            }
-            Some(name) => {
-                let own = name.strip_prefix(first).and_then(|rest| rest.strip_prefix('@'));
-                Ok(Self { volume: first, name: own.unwrap_or(name) })
-            }
-        }
-    }
 }
 
 /// The name that a new snapshot or backup has on each of several volumes.
@@ -51,12 +34,9 @@ pub(crate) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// Parses `VOLUME@NAME...`, or `NAME VOLUME...`. `words` must not be empty.
+    /// Parses `VOLUME@NAME...`. `words` must not be empty.
     pub(crate) fn parse(words: &'a [String]) -> Outcome<Self> {
-        let (first, rest) = words.split_first().expect("clap requires an argument");
-        if !rest.is_empty() && !words.iter().any(|word| word.contains('@')) {
-            return Ok(Self { name: first, volumes: rest.iter().map(String::as_str).collect() });
-        }
+        let first = words.first().expect("clap requires an argument");
         let name = Qualified::parse(first)?.name;
         let mut volumes = Vec::new();
         for word in words {
@@ -103,29 +83,15 @@ mod tests {
     }
 
     #[test]
-    fn both_spellings_of_a_group_mean_the_same() {
+    fn group_has_one_name_for_all_volumes() {
         let expected = Group { name: "daily", volumes: vec!["db", "logs"] };
-        for line in ["db@daily logs@daily", "daily db logs"] {
-            assert_eq!(Group::parse(&words(line)), Ok(expected.clone()), "{line}");
-        }
+        assert_eq!(Group::parse(&words("db@daily logs@daily")), Ok(expected));
     }
 
     #[test]
-    fn mixed_or_incomplete_spellings_are_refused() {
-        for line in
-            ["db", "db@", "@daily", "db@a@b", "db@daily logs", "daily db@daily", "db@daily logs@weekly"]
-        {
+    fn incomplete_or_differing_names_are_refused() {
+        for line in ["db", "db@", "@daily", "db@a@b", "db@daily logs", "daily db", "db@daily logs@weekly"] {
             assert!(Group::parse(&words(line)).is_err(), "{line}");
         }
-        assert!(Qualified::parse_pair("db", None).is_err());
-        assert!(Qualified::parse_pair("db@daily", Some("weekly")).is_err());
-    }
-
-    #[test]
-    fn all_spellings_of_a_pair_mean_the_same() {
-        let expected = Ok(Qualified { volume: "db", name: "daily" });
-        assert_eq!(Qualified::parse_pair("db@daily", None), expected);
-        assert_eq!(Qualified::parse_pair("db", Some("daily")), expected);
-        assert_eq!(Qualified::parse_pair("db", Some("db@daily")), expected);
     }
 }

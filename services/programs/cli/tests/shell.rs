@@ -21,7 +21,7 @@ fn every_shell_has_a_completion_script() {
 }
 
 #[test]
-fn completion_offers_commands_and_options_but_no_old_spellings() {
+fn completion_offers_commands_and_options() {
     let complete = |line: &str| {
         let text = succeed(ashlar().args(["complete", "--"]).args(line.split(' ')));
         Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next())).join(" ")

@@ -27,7 +27,6 @@ pub(crate) enum TargetCommand {
     /// $AWS_SESSION_TOKEN. Without them, each node uses its role
     Add(AddArgs),
     /// Change the bandwidth limit, the verification, the projects or the S3 credentials of a target
-    #[command(alias = "update")]
     Set(SetArgs),
     /// Remove a target from the cluster. Nothing in it is deleted
     Remove(RemoveArgs),

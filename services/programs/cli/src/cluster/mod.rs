@@ -35,7 +35,6 @@ pub(crate) enum ClusterCommand {
     /// Wait until this node is ready, or until control plane recovery is complete
     Wait(wait::ClusterWaitArgs),
     /// Show the control plane's nodes, leader and fault tolerance
-    #[command(alias = "members")]
     Status(ListArgs),
     /// Check the health of the control plane, nodes, clocks, devices and volumes
     Check(ApiArgs),

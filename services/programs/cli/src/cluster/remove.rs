@@ -35,7 +35,7 @@ pub(super) fn run(RemoveArgs { name, node }: &RemoveArgs) -> Outcome {
     output::print_success(&format!("node {} removed", super::node_name(member)))
 }
 
-/// Returns the member that `text` names. A number is always a member ID, as in version 0.4, and never a node's name.
+/// Returns the member that `text` names. A number is always a member ID, because a member may have no node yet.
 fn select<'a>(action: &str, text: &str, members: &'a [Member], nodes: &[Node]) -> Outcome<&'a Member> {
     let with_id = |id: u64| members.iter().find(|member| member.id == id);
     let not_in_cluster = || Failure::new(Exit::NotFound, action, "it is not in the control plane");

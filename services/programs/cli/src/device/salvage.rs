@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::offline::{BLOCK_BYTES, lock_failure, open_failure};
 use super::state_backup::{Backups, Selection};
 use crate::key::keyring_failure;
-use crate::qualified::Qualified;
+use crate::qualified;
 
 /// Options of `ashlar device salvage`.
 #[derive(Debug, Clone, Args)]
@@ -28,9 +28,6 @@ pub(crate) struct SalvageArgs {
     /// Name or ID of the volume, or one of its snapshots
     #[arg(long, value_name = "VOLUME[@SNAPSHOT]")]
     volume: String,
-    /// The snapshot, in the spelling `--volume VOLUME --snapshot NAME`
-    #[arg(long, hide = true)]
-    snapshot: Option<String>,
     /// Image file to create
     #[arg(long, value_name = "FILE")]
     image: PathBuf,
@@ -99,12 +96,7 @@ impl SalvageSummary {
 
 /// Runs `ashlar device salvage`.
 pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
-    let mut owned = args.clone();
-    if args.snapshot.is_some() || args.volume.contains('@') {
-        let Qualified { volume, name } = Qualified::parse_pair(&args.volume, args.snapshot.as_deref())?;
-        owned.volume = volume.to_owned();
-        owned.snapshot = Some(name.to_owned());
-    }
+    let owned = args.clone();
     let claim = |path: &PathBuf| {
         FileDevice::claim(path).map_err(|error| lock_failure(&format!("reading {}", path.display()), &error))
     };
@@ -153,6 +145,7 @@ fn unlock(args: &SalvageArgs, wrapped: &Wrapped, block_size: u32) -> Outcome<Blo
 }
 
 async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
+    let qualified::Selection { volume, name: snapshot } = qualified::Selection::parse(&args.volume)?;
     let mut salvage = Salvage::new(ReactorWorld);
     let mut backups = Backups::default();
     let mut warnings = Vec::new();
@@ -174,7 +167,7 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
             warnings.push(format!("{path}: failed to open lane {lane}: {error}"));
         }
     }
-    let selection = Selection { volume: &args.volume, snapshot: args.snapshot.as_deref(), bytes: args.size };
+    let selection = Selection { volume, snapshot, bytes: args.size };
     let plan = backups.plan(&selection, &salvage.volumes()).inspect_err(|_| {
         // There will be no summary, and the warnings may explain why the volume was not found.
         for warning in &warnings {

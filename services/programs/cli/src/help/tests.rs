@@ -104,7 +104,7 @@ fn every_positional_argument_completes_or_is_free_text() {
 }
 
 #[test]
-fn synonyms_and_old_verbs_work_unlisted() {
+fn synonyms_work_unlisted() {
     let mut root = definition();
     for (alias, listed) in [
         ("ashlar ls", "ashlar list"),
@@ -113,8 +113,6 @@ fn synonyms_and_old_verbs_work_unlisted() {
         ("ashlar volume rm db --yes", "ashlar volume delete db --yes"),
         ("ashlar snapshot remove db@daily", "ashlar snapshot delete db@daily"),
         ("ashlar node delete a", "ashlar node remove a"),
-        ("ashlar cluster members", "ashlar cluster status"),
-        ("ashlar backup target update s3 --credentials", "ashlar backup target set s3 --credentials"),
     ] {
         assert_eq!(parse(&mut root, alias), parse(&mut root, listed));
     }

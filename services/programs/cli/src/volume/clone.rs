@@ -19,8 +19,11 @@ use crate::wait::WaitArgs;
 /// Options of `ashlar volume clone`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CloneArgs {
-    #[command(flatten)]
-    names: NamesArgs,
+    /// Snapshot to clone, or a volume for its current contents
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    source: String,
+    /// Name of the clone, unique in the cluster
+    name: String,
     /// Volume size, at least that of the source [default: that of the source]
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
@@ -42,40 +45,6 @@ pub(crate) struct CloneArgs {
     wait: WaitArgs,
 }
 
-/// The source and the name of a clone: `SOURCE NAME`, or `NAME` with one of the hidden options.
-#[derive(Debug, Clone, Args)]
-struct NamesArgs {
-    /// Snapshot to clone, or a volume for its current contents
-    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
-    first: String,
-    /// Name of the clone, unique in the cluster
-    // An argument is not required in the presence of one that it conflicts with.
-    #[arg(required = true, conflicts_with_all = ["snapshot", "volume"])]
-    name: Option<String>,
-    /// Snapshot to clone: VOLUME@NAME, or its name or ID
-    #[arg(long, hide = true, conflicts_with = "volume")]
-    snapshot: Option<String>,
-    /// Volume whose current contents to clone
-    #[arg(long, hide = true)]
-    volume: Option<String>,
-}
-
-impl NamesArgs {
-    fn name(&self) -> &str {
-        self.name.as_deref().unwrap_or(&self.first)
-    }
-
-    /// Returns the resource name of the source.
-    fn source(&self) -> String {
-        match (&self.snapshot, &self.volume) {
-            (Some(name), _) => snapshot::names::resource_name(name),
-            (None, Some(name)) => format!("volumes/{name}"),
-            (None, None) if self.first.contains('@') => snapshot::names::resource_name(&self.first),
-            (None, None) => format!("volumes/{}", self.first),
-        }
-    }
-}
-
 /// Options of `ashlar volume flatten`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FlattenArgs {
@@ -95,9 +64,6 @@ pub(crate) struct RevertArgs {
     /// The volume and one of its snapshots
     #[arg(value_name = "VOLUME@SNAPSHOT")]
     name: String,
-    /// The snapshot, in the spelling `VOLUME SNAPSHOT`
-    #[arg(hide = true)]
-    snapshot: Option<String>,
     /// Confirm that the writes since the volume's last snapshot will be lost
     #[arg(long)]
     yes: bool,
@@ -110,9 +76,13 @@ pub(crate) struct RevertArgs {
 
 /// Runs `ashlar volume clone`.
 pub(super) fn clone(args: &CloneArgs) -> Outcome {
-    let name = args.names.name();
+    let name = &args.name;
     let action = format!("creating clone {name}");
-    let source = args.names.source();
+    let source = if args.source.contains('@') {
+        snapshot::names::resource_name(&args.source)
+    } else {
+        format!("volumes/{}", args.source)
+    };
     let volume = Some(CreateVolumeRequest {
         size_bytes: args.size.unwrap_or(0),
         replica_count: args.replicas.unwrap_or(0),
@@ -162,8 +132,8 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
 
 /// Runs `ashlar volume revert`.
 pub(super) fn revert(args: &RevertArgs) -> Outcome {
-    let RevertArgs { name, snapshot, yes, no_wait, wait } = args;
-    let Qualified { volume: name, name: snapshot } = Qualified::parse_pair(name, snapshot.as_deref())?;
+    let RevertArgs { name, yes, no_wait, wait } = args;
+    let Qualified { volume: name, name: snapshot } = Qualified::parse(name)?;
     let action = format!("reverting volume {name} to snapshot {snapshot}");
     if !yes {
         return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
@@ -181,38 +151,4 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let summary =
         format!("volume {name} reverted to snapshot {snapshot}; restore access with `ashlar volume grant`");
     output::print_updated(&volume, &summary)
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        args: CloneArgs,
-    }
-
-    fn parse(line: &str) -> Option<String> {
-        let names = Line::try_parse_from(line.split(' ')).ok()?.args.names;
-        Some(format!("{} from {}", names.name(), names.source()))
-    }
-
-    #[test]
-    fn both_spellings_of_a_clone_mean_the_same() {
-        for line in
-            ["clone db@daily copy", "clone db@daily --size 1.5G copy", "clone copy --snapshot db@daily"]
-        {
-            assert_eq!(parse(line).as_deref(), Some("copy from volumes/db/snapshots/daily"), "{line}");
-        }
-        for line in ["clone db copy", "clone copy --volume db"] {
-            assert_eq!(parse(line).as_deref(), Some("copy from volumes/db"), "{line}");
-        }
-        for line in ["clone db", "clone db copy --snapshot daily", "clone copy --volume db --snapshot daily"]
-        {
-            assert_eq!(parse(line), None, "{line}");
-        }
-    }
 }
