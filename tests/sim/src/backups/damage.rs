@@ -171,7 +171,13 @@ impl Operator {
     }
 
     async fn set_verify_interval(&self, interval_s: u32) {
-        self.change_backups(BackupChange::SetVerifyInterval { target: TARGET.to_owned(), interval_s }).await;
+        self.change_backups(BackupChange::UpdateTarget {
+            name: TARGET.to_owned(),
+            bandwidth_limit: None,
+            verify_interval_s: Some(interval_s),
+            projects: None,
+        })
+        .await;
     }
 }
 

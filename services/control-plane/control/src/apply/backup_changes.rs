@@ -1,31 +1,28 @@
 //! Dispatches the commands on backups, restores and imports.
 
+use std::num::NonZeroU64;
+
 use super::backups::{BackupRequest, find_target, remove_target, set_target, start, update_series};
 use super::{
     Rejection, backup_damage, backup_notes, backup_recovery, backup_space, population, restore_in_place,
 };
 use crate::command::BackupChange;
-use crate::state::{BackupTarget, State};
+use crate::state::State;
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
     match change {
         BackupChange::SetTarget { name, target } => set_target(state, name, target),
-        BackupChange::LimitBandwidth { target, bytes_per_second } => {
-            let limited =
-                BackupTarget { bandwidth_limit: *bytes_per_second, ..find_target(state, target)?.clone() };
-            state.backups.targets.insert(target.clone(), limited);
-            Ok(())
-        }
-        BackupChange::SetVerifyInterval { target, interval_s } => {
-            let changed =
-                BackupTarget { verify_interval_s: Some(*interval_s), ..find_target(state, target)?.clone() };
-            state.backups.targets.insert(target.clone(), changed);
-            Ok(())
-        }
-        BackupChange::SetProjects { target, projects } => {
-            let changed = BackupTarget { projects: projects.clone(), ..find_target(state, target)?.clone() };
-            state.backups.targets.insert(target.clone(), changed);
+        BackupChange::UpdateTarget { name, bandwidth_limit, verify_interval_s, projects } => {
+            let mut target = find_target(state, name)?.clone();
+            if let Some(limit) = bandwidth_limit {
+                target.bandwidth_limit = NonZeroU64::new(*limit);
+            }
+            target.verify_interval_s = verify_interval_s.or(target.verify_interval_s);
+            if let Some(projects) = projects {
+                target.projects.clone_from(projects);
+            }
+            state.backups.targets.insert(name.clone(), target);
             Ok(())
         }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),

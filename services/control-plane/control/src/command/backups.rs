@@ -1,7 +1,6 @@
 //! The commands for backups, restores and imports (`docs/design/backup.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
@@ -23,26 +22,15 @@ pub enum BackupChange {
         /// The settings.
         target: BackupTarget,
     },
-    /// Changes the bandwidth limit of a target, and leaves its secrets alone.
-    LimitBandwidth {
-        /// The name of the target.
-        target: String,
-        /// `None` removes the limit.
-        bytes_per_second: Option<NonZeroU64>,
-    },
-    /// Changes how often the backups in a target are verified, and leaves its secrets alone.
-    SetVerifyInterval {
-        /// The name of the target.
-        target: String,
-        /// 0 turns the verification off.
-        interval_s: u32,
-    },
-    /// Changes which projects may use a target, and leaves its secrets alone.
-    SetProjects {
-        /// The name of the target.
-        target: String,
-        /// Empty for all.
-        projects: BTreeSet<String>,
+    /// Changes the settings of a target that are given, and leaves its secrets alone.
+    UpdateTarget {
+        name: String,
+        /// In bytes per second. 0 removes the limit.
+        bandwidth_limit: Option<u64>,
+        /// How often its backups are verified. 0 turns the verification off.
+        verify_interval_s: Option<u32>,
+        /// The projects that may use it. Empty for all.
+        projects: Option<BTreeSet<String>>,
     },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
@@ -130,8 +118,9 @@ impl BackupChange {
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
-            Self::DismissStopped { .. } | Self::LimitBandwidth { .. } | Self::SetProjects { .. } => true,
-            Self::SetVerifyInterval { .. } | Self::AcknowledgeUnrestored { .. } => true,
+            Self::DismissStopped { .. } | Self::UpdateTarget { .. } | Self::AcknowledgeUnrestored { .. } => {
+                true
+            }
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
             Self::Start { policy, .. } => policy.is_some(),
             Self::RemoveTarget { .. }

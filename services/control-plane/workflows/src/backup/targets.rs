@@ -336,26 +336,13 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         match request.credentials {
             None => {
-                if request.projects.is_some() {
-                    let projects = target.projects.clone();
-                    self.change_backups(BackupChange::SetProjects { target: name.to_owned(), projects })
-                        .await?;
-                }
-                if request.bandwidth_limit_bytes_per_second.is_some() {
-                    let bytes_per_second = target.bandwidth_limit;
-                    self.change_backups(BackupChange::LimitBandwidth {
-                        target: name.to_owned(),
-                        bytes_per_second,
-                    })
-                    .await?;
-                }
-                if let Some(interval_s) = request.verify_interval_seconds {
-                    self.change_backups(BackupChange::SetVerifyInterval {
-                        target: name.to_owned(),
-                        interval_s,
-                    })
-                    .await?;
-                }
+                self.change_backups(BackupChange::UpdateTarget {
+                    name: name.to_owned(),
+                    bandwidth_limit: request.bandwidth_limit_bytes_per_second,
+                    verify_interval_s: request.verify_interval_seconds,
+                    projects: request.projects.is_some().then(|| target.projects.clone()),
+                })
+                .await?;
             }
             Some(credentials) => {
                 let new = parse_secrets(credentials)?;

@@ -520,10 +520,13 @@ fn policy_reports_a_target_that_is_for_other_projects() {
     let (mut model, [outside, inside]) = cluster();
     model.create_project("shop");
     model.rename(inside, "shop/db");
-    let projects = ["shop".to_owned()].into();
-    model
-        .change_backups(BackupChange::SetProjects { target: TARGET.to_owned(), projects })
-        .expect("set projects");
+    let update = BackupChange::UpdateTarget {
+        name: TARGET.to_owned(),
+        bandwidth_limit: None,
+        verify_interval_s: None,
+        projects: Some(["shop".to_owned()].into()),
+    };
+    model.change_backups(update).expect("set projects");
     model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
     model.run(12, &[outside, inside]);
     assert!(model.backups(outside).is_empty() && !model.backups(inside).is_empty());
