@@ -187,9 +187,6 @@ impl<E: Environment> Agent<E> {
             let mut backoff = Duration::ZERO;
             loop {
                 agent.node.platform().tick(MAINTENANCE_INTERVAL.max(backoff)).await;
-                if agent.node.check_upgraded().await.is_err() {
-                    continue;
-                }
                 backoff = agent.failures.record(task, reconcile(&agent).await).unwrap_or(Duration::ZERO);
             }
         });
@@ -357,7 +354,6 @@ impl<E: Environment> Agent<E> {
         pool: &str,
         on_other_pool: OnOtherPool,
     ) -> Result<DeviceId, AgentError> {
-        self.node.check_upgraded().await?;
         self.devices.add_device(path, pool, on_other_pool).await
     }
 
@@ -367,7 +363,6 @@ impl<E: Environment> Agent<E> {
     /// Fails if the device is unknown or holds a last in-sync replica, if capacity is insufficient, or without a
     /// quorum.
     pub async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
-        self.node.check_upgraded().await?;
         self.devices.remove_device(device).await
     }
 
@@ -380,7 +375,6 @@ impl<E: Environment> Agent<E> {
         paths: &[PathBuf],
         options: ImportOptions,
     ) -> Result<Vec<DeviceId>, AgentError> {
-        self.node.check_upgraded().await?;
         self.importer.import_devices(paths, options).await
     }
 

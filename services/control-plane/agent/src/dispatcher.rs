@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
@@ -50,7 +49,6 @@ struct Availability {
 /// The parts of the cluster state that affect the registration.
 #[derive(Clone, Copy, PartialEq)]
 struct RegistrationInputs {
-    feature_level: FeatureLevel,
     member: Option<MemberId>,
     /// The instance that is registered for this node.
     instance: Option<Instance>,
@@ -169,16 +167,12 @@ impl<E: Environment> Dispatcher<E> {
         let state = Rc::new(versioned.state.clone());
         let node = self.node.id();
         let inputs = RegistrationInputs {
-            feature_level: state.feature_level,
             member: self.node.env().identity().map(|identity| identity.id),
             instance: state.nodes.get(&node).map(|node| node.instance),
             draining_devices: state.devices.values().filter(|device| device.draining.is_some()).count(),
         };
         if self.registration_inputs.replace(inputs) != Some(inputs) {
             self.registration.request_check();
-        }
-        if !state.feature_level.allows_io() {
-            return Ok(());
         }
         enter_cluster(&self.node, state.cluster).await?;
         if state.awaits_report(node) {

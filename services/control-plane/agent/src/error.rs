@@ -128,12 +128,6 @@ pub enum AgentError {
         /// The name under which the node stays registered, if any.
         kept: Option<String>,
     },
-    /// The cluster can still go back to version 0.4, or the node has yet to learn that it cannot.
-    #[error(
-        "devices and volumes stay closed until the upgrade from version 0.4 is finalized; run `ashlar cluster \
-         finalize-upgrade`"
-    )]
-    UpgradePending,
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,

@@ -213,7 +213,6 @@ impl AttachmentService for Api {
         let AttachVolumeRequest { name, host_nqn, host_name, shared, read_only, authenticate } =
             request.get_ref();
         let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
-        self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
         let id = match subject.credential {
             Some(credential) => {

@@ -313,11 +313,7 @@ impl Api {
     }
 }
 
-async fn add_learner(raft: &RaftHandle, mut member: ControlMember) -> Result<AddMemberResponse, Status> {
-    // Version 0.4 could not read the entry. The member registers these addresses after the upgrade.
-    if !raft.read_local(|leader| leader.state().feature_level.allows_io()).await.map_err(raft_error_status)? {
-        member.fallback_addresses.clear();
-    }
+async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemberResponse, Status> {
     let id = match raft.change(MemberChange::Add(vec![member])).await {
         Ok(new) => new.first().copied(),
         // This is a retry after a lost response.

@@ -104,15 +104,6 @@ impl Api {
         }
     }
 
-    /// Fails while a member may run version 0.4, which halts at the commands of this version.
-    pub(crate) async fn check_upgrade_is_finalized(&self) -> Result<(), Status> {
-        if self.plane.read(|state| state.feature_level.allows_io()).await? {
-            return Ok(());
-        }
-        let text = "the upgrade from version 0.4 is not finalized; run `ashlar cluster finalize-upgrade`";
-        Err(Reason::NotReady.status(text))
-    }
-
     /// Commits a command and converts a rejection to a gRPC status.
     pub(crate) async fn commit(&self, command: Command) -> Result<Outcome, Status> {
         self.plane.propose(command).await?.map_err(|rejection| {

@@ -29,7 +29,6 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
         AgentError::Control(ControlError::Unavailable(_)) => Reason::NoLeader,
         AgentError::Rebuild(RebuildBlocker::NotReported)
         | AgentError::Engine(EngineError::Stopped(_) | EngineError::Busy)
-        | AgentError::UpgradePending
         | AgentError::Stopped => Reason::NotReady,
         other => return Status::internal(other.to_string()),
     };
@@ -78,7 +77,6 @@ mod tests {
     #[test]
     fn clients_and_state_machine_agree_on_reserved_names() {
         assert_eq!(ashlar_proto::project::DEFAULT_PROJECT, ashlar_control::state::DEFAULT_PROJECT);
-        assert_eq!(ashlar_proto::PVC_NAME_LABEL, ashlar_control::state::PVC_NAME_LABEL);
         assert_eq!(ashlar_proto::SPREAD_GROUP_LABEL, ashlar_control::scheduler::SPREAD_GROUP_LABEL);
     }
 

@@ -131,22 +131,13 @@ fn parse_host(
 }
 
 /// Returns the project to which a new credential is limited. It is never wider than that of its creator.
-fn parse_project(
-    state: &State,
-    scope: &Scope,
-    role: CredentialRole,
-    requested: &str,
-) -> Result<Option<String>, Status> {
+fn parse_project(scope: &Scope, role: CredentialRole, requested: &str) -> Result<Option<String>, Status> {
     let requested = (!requested.is_empty()).then_some(requested);
     let Some(project) = requested.or(scope.project()).or(role.default_project()) else { return Ok(None) };
     if !is_project_name(project) {
         return Err(Reason::InvalidField.status(format!("project: invalid name {project:?}")));
     }
     scope.check_project(project)?;
-    // Version 0.4 has no projects. The finalization of the upgrade limits the credential (CONTROL C68).
-    if role.default_project() == Some(project) && !state.feature_level.allows_io() {
-        return Ok(None);
-    }
     Ok(Some(project.to_owned()))
 }
 
@@ -185,13 +176,13 @@ fn parse_request(
         return Err(invalid(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s")));
     }
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-    let project = parse_project(state, scope, role, &request.project)?;
+    let project = parse_project(scope, role, &request.project)?;
     let host = parse_host(state, &volume_scope(scope, project.as_ref()), request)?;
     Ok(state::Credential {
         certificate: fingerprint(&request.certificate),
         role,
         expires_at_ms,
-        ttl_s: state.feature_level.allows_io().then_some(seconds.unsigned_abs()),
+        ttl_s: seconds.unsigned_abs(),
         host,
         project,
     })
@@ -235,12 +226,6 @@ impl CredentialService for Api {
         let request = request.into_inner();
         let state = self.plane.read(State::clone).await?;
         let credential = parse_request(&state, &self.scope, &request)?;
-        if credential.host.is_some()
-            || credential.project.is_some()
-            || credential.role == CredentialRole::Console
-        {
-            self.check_upgrade_is_finalized().await?;
-        }
         self.plane.wait_for_certificate().await?;
         let name = stored_name(&state, &self.scope, &request.display_name, &credential)?;
         let created = to_proto(&state, &name, &credential);
@@ -262,7 +247,6 @@ impl CredentialService for Api {
         self.check_caller(request.metadata()).await?;
         let UpdateCredentialRequest { name, add_volumes, remove_volumes } = request.get_ref();
         let name = resource_id("credentials", name)?;
-        self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
         let (name, credential) = find(&state, &self.scope, name)?;
         let scope = volume_scope(&self.scope, credential.project.as_ref());
@@ -380,7 +364,7 @@ mod tests {
             certificate: String::new(),
             role: CredentialRole::Host,
             expires_at_ms: 0,
-            ttl_s: None,
+            ttl_s: 0,
             host: Some(HostScope { nqn: String::new(), volumes: [DELETED].into(), allowance_full_ms: 0 }),
         };
         let listed = to_proto(&state, "web1", &credential).volumes;

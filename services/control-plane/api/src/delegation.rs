@@ -176,7 +176,7 @@ mod tests {
             certificate: String::new(),
             role,
             expires_at_ms: 0,
-            ttl_s: None,
+            ttl_s: 0,
             host: None,
             project: project.map(str::to_owned),
         };

@@ -30,12 +30,6 @@ impl Api {
         node.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
     }
 
-    /// Commits a command that members of version 0.4 would halt at.
-    async fn commit_after_upgrade(&self, command: Command) -> Result<(), Status> {
-        self.check_upgrade_is_finalized().await?;
-        self.commit(command).await.map(drop)
-    }
-
     async fn set_scheduling(&self, name: &str, scheduling: SchedulingState) -> Result<(), Status> {
         let node = self.resolve_node(name).await?;
         self.commit(Command::SetScheduling { node, scheduling }).await.map(drop)
@@ -132,7 +126,7 @@ impl NodeService for Api {
     ) -> Result<Response<ReleaseNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit_after_upgrade(Command::ReleaseNode { node }).await?;
+        self.commit(Command::ReleaseNode { node }).await?;
         Ok(Response::new(ReleaseNodeResponse {}))
     }
 
@@ -142,7 +136,7 @@ impl NodeService for Api {
     ) -> Result<Response<RebuildNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit_after_upgrade(Command::RebuildNode { node }).await?;
+        self.commit(Command::RebuildNode { node }).await?;
         Ok(Response::new(RebuildNodeResponse {}))
     }
 

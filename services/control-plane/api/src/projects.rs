@@ -35,7 +35,6 @@ impl Api {
     }
 
     async fn change_project(&self, name: &str, change: ProjectChange) -> Result<(), Status> {
-        self.check_upgrade_is_finalized().await?;
         self.workflows().submit(Command::ChangeProject { name: name.to_owned(), change }).await
     }
 }

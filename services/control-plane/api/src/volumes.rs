@@ -284,7 +284,6 @@ impl VolumeService for Api {
         let volume = self.resolve_for_host(&name).await?;
         let keys = if is_keyed { generate_keys(DEFAULT_KEY_TYPES)? } else { KeySet::new() };
         let command = if unbound {
-            self.check_upgrade_is_finalized().await?;
             Command::GrantUnboundHost { grant: UnboundGrant { volume, host, exclusive, read_only, keys } }
         } else if is_keyed {
             Command::ChangeHost {
@@ -308,7 +307,6 @@ impl VolumeService for Api {
         let caller = request.remote_addr();
         let request = request.into_inner();
         check_nqn(&request.host_nqn)?;
-        self.check_upgrade_is_finalized().await?;
         let name = resource_id("volumes", &request.name)?;
         let volume = self.resolve_mutable(name).await?;
         let state = self.plane.read_local(State::clone).await?;

@@ -44,14 +44,13 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
     loop {
         timers::tick(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
-        let observed = raft.read_local(|member| {
-            (member.state().members.clone(), member.state().feature_level, member.status().leader.is_some())
-        });
-        let Ok((members, level, has_leader)) = observed.await else { continue };
+        let observed =
+            raft.read_local(|member| (member.state().members.clone(), member.status().leader.is_some()));
+        let Ok((members, has_leader)) = observed.await else { continue };
         // A new member has no entry until it has applied its own addition.
         let Some(local) = members.get(&identity.id) else { continue };
         let registered = local.address.as_str();
-        let fallbacks = if level.allows_io() { plane.fallback_addresses() } else { Vec::new() };
+        let fallbacks = plane.fallback_addresses();
         leaderless_polls = if has_leader { 0 } else { leaderless_polls + 1 };
         let current = plane.address();
         let has_moved = registered != current;

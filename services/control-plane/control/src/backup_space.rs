@@ -74,7 +74,7 @@ impl ClusterView<'_> {
         let state = self.state;
         let short = state.pools.keys().filter_map(|pool| Some((*pool, self.shortage(*pool)?)));
         let short = BTreeMap::from_iter(short);
-        if short.is_empty() || !state.feature_level.allows_io() {
+        if short.is_empty() {
             return Vec::new();
         }
         let release = |snapshot: SnapshotRef| {

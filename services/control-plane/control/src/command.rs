@@ -118,7 +118,7 @@ pub struct PathChange {
     pub host: String,
     /// The new state, or `None` to remove the path.
     pub state: Option<PathState>,
-    /// See [`crate::state::HostPath::origin`]. Nodes report no paths below feature level 14.
+    /// See [`crate::state::HostPath::origin`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<NodeId>,
 }
@@ -285,7 +285,7 @@ pub enum Command {
         /// Whether the node is down.
         is_down: bool,
     },
-    /// Rebuilds the replicas of a node that is down, without delay or limit (CONTROL C11). Needs feature level 14.
+    /// Rebuilds the replicas of a node that is down, without delay or limit (CONTROL C11).
     RebuildNode { node: NodeId },
     /// Makes primaries stop using the replicas of a node that is about to exit, until it registers a new instance.
     AnnounceShutdown {
@@ -299,9 +299,9 @@ pub enum Command {
         /// The cause, or `None` if the node has recovered.
         impairment: Option<Impairment>,
     },
-    /// Ends the hold of a node that has stopped flapping (CONTROL C54). Needs feature level 14.
+    /// Ends the hold of a node that has stopped flapping (CONTROL C54).
     EndHold { node: NodeId },
-    /// Ends any hold of a node, and forgets its dropouts. Needs feature level 14.
+    /// Ends any hold of a node, and forgets its dropouts.
     ReleaseNode { node: NodeId },
     /// Records that a device has become slow or has recovered (CONTROL C19).
     SetDeviceSlow {
@@ -332,7 +332,6 @@ pub enum Command {
         /// Logical block size presented to hosts.
         #[serde(default, skip_serializing_if = "BlockSize::is_default")]
         block_size: BlockSize,
-        /// Write-through needs feature level 14.
         #[serde(default, skip_serializing_if = "crate::state::is_default")]
         write_cache: WriteCache,
         /// Topology labels of the preferred location for the primary.
@@ -362,7 +361,7 @@ pub enum Command {
         /// The certificate fingerprint, role and expiry.
         credential: Credential,
     },
-    /// Changes the volumes that a host's credential may attach (CONTROL C60). Needs feature level 14.
+    /// Changes the volumes that a host's credential may attach (CONTROL C60).
     UpdateCredential { name: String, add: BTreeSet<VolumeId>, remove: BTreeSet<VolumeId> },
     /// Revokes a credential.
     RemoveCredential {
@@ -389,7 +388,7 @@ pub enum Command {
         /// Required pool class, or `None` for any.
         class: Option<String>,
     },
-    /// Pins a volume to a node, or releases it. The leader migrates replicas asynchronously. Needs feature level 14.
+    /// Pins a volume to a node, or releases it. The leader migrates replicas asynchronously.
     PinVolume {
         volume: VolumeId,
         /// The name of the node, or `None` for any.
@@ -408,9 +407,9 @@ pub enum Command {
         update: IoLimitsUpdate,
     },
     /// Changes the write cache mode of a volume to which no host has access, and raises its primary epoch. A change to
-    /// write-back is rejected (NVME N16). Needs feature level 14.
+    /// write-back is rejected (NVME N16).
     SetWriteCache { volume: VolumeId, mode: WriteCache },
-    /// Sets whether a volume follows its host, and ends an operator's choice of its primary. Needs feature level 14.
+    /// Sets whether a volume follows its host, and ends an operator's choice of its primary.
     SetLocality { volume: VolumeId, locality: Locality },
     /// Raises the cluster's feature level.
     SetFeatureLevel {
@@ -440,11 +439,11 @@ pub enum Command {
         /// Reject the grant if another host has access or is still being revoked.
         exclusive: bool,
     },
-    /// Attaches a volume to a host. Needs feature level 14.
+    /// Attaches a volume to a host.
     AttachVolume { attachment: NewAttachment },
-    /// Grants access to a CSI attachment that cannot connect until [`Self::BindHost`]. Needs feature level 14.
+    /// Grants access to a CSI attachment that cannot connect until [`Self::BindHost`].
     GrantUnboundHost { grant: UnboundGrant },
-    /// Sets from where a CSI attachment may connect (CONTROL C71). Needs feature level 14.
+    /// Sets from where a CSI attachment may connect (CONTROL C71).
     BindHost {
         volume: VolumeId,
         /// The attachment's NQN.

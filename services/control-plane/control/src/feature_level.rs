@@ -4,18 +4,13 @@
 //! side, and an upgrade can be rolled back, until `ashlar cluster finalize-upgrade` raises the level. After that,
 //! members of the older version stop with an error.
 //!
-//! Version 0.5 is an exception, because it shares neither devices nor the data path with 0.4. Below level 14, a node
-//! only runs its member, registers, and reports whether its devices can be converted. Finalization requires that all
-//! can, and the nodes then convert them and open their volumes.
-//!
 //! Each version adds at most one level.
-//!
-//! | level | version |
-//! |---|---|
-//! | 13 | 0.4 |
-//! | 14 | 0.5 |
 
 use serde::{Deserialize, Serialize};
+
+/// Ends each refusal of a cluster that is older than [`FeatureLevel::OLDEST`].
+pub const OLD_CLUSTER_REMEDY: &str = "back up its volumes with the version that it runs, create a new cluster, and \
+    run `ashlar backup recover` there (docs/how-to/upgrade.md)";
 
 /// Identifies the set of commands and state fields that every member supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -24,15 +19,10 @@ pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
     /// The lowest level that this version supports.
-    pub const OLDEST: Self = Self(13);
+    pub const OLDEST: Self = Self(15);
 
     /// The highest level that this version supports, and that of a new cluster.
-    pub const NEWEST: Self = Self(14);
-
-    /// Returns whether this version may open devices and volumes, which ends the way back to version 0.4.
-    pub fn allows_io(self) -> bool {
-        self >= Self(14)
-    }
+    pub const NEWEST: Self = Self(15);
 
     /// Checks that this version supports the level.
     ///
@@ -40,7 +30,7 @@ impl FeatureLevel {
     /// Fails if the level is below [`Self::OLDEST`] or above [`Self::NEWEST`].
     pub fn check(self) -> Result<(), UnsupportedFeatureLevel> {
         if self < Self::OLDEST {
-            return Err(UnsupportedFeatureLevel::TooOld(self));
+            return Err(UnsupportedFeatureLevel::TooOld);
         }
         if self > Self::NEWEST {
             return Err(UnsupportedFeatureLevel::TooNew(self));
@@ -60,12 +50,9 @@ impl std::fmt::Display for FeatureLevel {
 pub enum UnsupportedFeatureLevel {
     /// The level is below [`FeatureLevel::OLDEST`].
     #[error(
-        "the cluster predates Ashlar 0.4 (feature level {0}; this binary needs at least {oldest}); run it with \
-         version 0.4, finalize that upgrade, and copy its volumes to a new cluster with `ashlar volume export` \
-         and `import`",
-        oldest = FeatureLevel::OLDEST
+        "the cluster is of Ashlar 0.5 or earlier, which this version does not support; {OLD_CLUSTER_REMEDY}"
     )]
-    TooOld(FeatureLevel),
+    TooOld,
     /// The level is above [`FeatureLevel::NEWEST`].
     #[error(
         "the cluster was upgraded to a newer version of Ashlar (feature level {0}; this binary supports up to \

@@ -61,9 +61,6 @@ pub struct NodeSummary {
     pub resyncs: ResyncReport,
     /// The master keys.
     pub keyring: KeyringReport,
-    /// Why the upgrade must not be finalized: one message for each device that cannot be converted.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub upgrade_blockers: Vec<String>,
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfined_transfers: bool,

@@ -145,8 +145,7 @@ impl<C: Client> Workflows<'_, C> {
                  clones",
             ));
         }
-        // Version 0.4 has no trash.
-        if deletion == Deletion::Permanent || !state.feature_level.allows_io() {
+        if deletion == Deletion::Permanent {
             return self.execute(Request::DeleteVolume { volume }).await.map(|()| None);
         }
         self.change_trash(TrashChange::Delete { volume }).await?;

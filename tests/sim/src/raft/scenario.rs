@@ -314,7 +314,7 @@ impl Group {
                 certificate,
                 role,
                 expires_at_ms: u64::MAX,
-                ttl_s: None,
+                ttl_s: 0,
                 host: None,
                 project: None,
             };

@@ -132,10 +132,7 @@ impl<E: Environment> Registration<E> {
     pub(super) async fn register(&self) -> Result<(), AgentError> {
         let info = self.info.lock().await;
         let Some(info) = info.as_ref() else { return Ok(()) };
-        let is_upgraded = self.node.check_upgraded().await.is_ok();
-        if is_upgraded {
-            self.reconcile_pool_owners().await?;
-        }
+        self.reconcile_pool_owners().await?;
         // The local state is enough to see that nothing needs doing, but it can be far behind after a start or join.
         let mut state = self.node.env().read_local().await?.state;
         if !self.plan_registration(&state, info)?.is_empty() {
@@ -144,9 +141,7 @@ impl<E: Environment> Registration<E> {
                 self.node.commit(command).await?;
             }
         }
-        if is_upgraded {
-            self.caches.report().await?;
-        }
+        self.caches.report().await?;
         match self.effective_name(&state, info)? {
             name if name == info.name => Ok(()),
             kept => Err(AgentError::NameInUse { name: info.name.clone(), kept: Some(kept) }),
@@ -179,9 +174,7 @@ impl<E: Environment> Registration<E> {
         if !is_current {
             commands.push(Command::RegisterNode { node, name, instance, member, addresses, topology });
         }
-        if state.feature_level.allows_io() {
-            commands.extend(self.plan_storage(state)?);
-        }
+        commands.extend(self.plan_storage(state)?);
         Ok(commands)
     }
 

@@ -69,16 +69,6 @@ impl<E: Environment> LocalNode<E> {
             && self.pools().is_ok_and(|pools| pools.iter().all(|pool| state.node_of(*pool) == Some(self.id)))
     }
 
-    /// Fails while the node must leave its devices and volumes as version 0.4 has left them.
-    pub(crate) async fn check_upgraded(&self) -> Result<(), AgentError> {
-        let is_old_cluster =
-            self.env.read_local().await.is_ok_and(|versioned| !versioned.state.feature_level.allows_io());
-        if is_old_cluster {
-            return Err(AgentError::UpgradePending);
-        }
-        Ok(())
-    }
-
     pub(crate) async fn timeout<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
         until(self.platform().sleep(limit), future).await
     }

@@ -150,7 +150,6 @@ impl<E: Environment> Reporter<E> {
         }
         self.update(|report| {
             report.summary.resource_shortage = shortage;
-            report.summary.upgrade_blockers.clear();
             report.summary.index_percent = index_percent;
             report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();
             report.summary.devices =

@@ -243,7 +243,6 @@ mod tests {
             primary_epoch: PrimaryEpoch(1),
             primary: None,
             blocked_nodes: BTreeSet::new(),
-            feature_level: ashlar_control::FeatureLevel::NEWEST,
             reservations: Default::default(),
             integrity: Default::default(),
             history: Default::default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::SegmentIndex;
-use ashlar_volume::{Assignment, Clones, OpenedReplicas, Platform};
+use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use tokio::sync::RwLock;
 
 use crate::conversions::layout;
@@ -19,11 +19,6 @@ use crate::state::volume_table::VolumeTable;
 
 /// How long to wait for a new volume to appear in the local cluster state, which can lag behind the primary's.
 const STATE_LAG_MAX: Duration = Duration::from_millis(500);
-
-/// How long a request waits for the conversion of this node's devices, which is as long as another node waits for it.
-const UPGRADE_WAIT_MAX: Duration = Duration::from_secs(1);
-
-const UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the clones of each replica of a volume that has any, including clones that await adoption.
 pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<ReplicaId, Clones> {
@@ -90,14 +85,6 @@ impl<E: Environment> LocalReplicas<E> {
 
     /// Implements [`crate::Agent::open_replicas`].
     pub(crate) async fn open(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
-        let deadline = self.node.platform().now() + UPGRADE_WAIT_MAX;
-        // All nodes convert their devices at the same time. The primary should not go ahead without a slower one.
-        while self.node.check_upgraded().await.is_err() {
-            if self.node.platform().now() >= deadline {
-                return Err(AgentError::UpgradePending);
-            }
-            self.node.platform().sleep(UPGRADE_POLL_INTERVAL).await;
-        }
         let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
         // During a control plane recovery, only the volume's task has its description.
         let current = match self.node.env().read_local().await {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{Rejection, encryption, host_keys, old_claims, policies, population, snapshot_adoption};
+use super::{Rejection, encryption, host_keys, policies, population, projects, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -115,7 +115,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         encryption::adopt_rotation(state, reported);
     }
     let known = state.adoptions.get(volume).cloned();
-    let mut adoption = match (known, record) {
+    let adoption = match (known, record) {
         (None, None) => return,
         (None, Some(record)) => {
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
@@ -132,7 +132,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         }
         (Some(known), _) => known,
     };
-    old_claims::convert_volume(state, *volume, &mut adoption.newest.volume);
+    projects::restore(state, adoption.newest.volume.project());
     let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
     let stored_replicas = adoption.stored_replicas.into_iter().chain(stored_replicas.clone()).collect();
     let fence = adoption.fence.max(*fence);
@@ -253,7 +253,7 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     }
     // The record of a standby may not know of the last backup that it began to apply (BACKUP B15).
     let is_standby = volume.history.restore().is_some_and(|restore| restore.poll_s.is_some());
-    if is_standby && volume.history.is_populating() && state.feature_level.allows_io() {
+    if is_standby && volume.history.is_populating() {
         population::forget_progress(&mut volume);
     }
     state.volumes.insert(id, volume);

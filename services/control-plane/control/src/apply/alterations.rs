@@ -12,10 +12,6 @@ use crate::state::{Alteration, State, Volume};
 
 /// Records that the layers of a volume from `first` on may have changed, also in the clones that inherit them.
 pub(super) fn record(state: &mut State, id: VolumeId, first: Layer) {
-    // Version 0.4 applied its log without this rule.
-    if !state.feature_level.allows_io() {
-        return;
-    }
     let inherits = |clone: &Volume| {
         clone.ancestors().iter().any(|ancestor| ancestor.volume == id && ancestor.layer >= first)
     };

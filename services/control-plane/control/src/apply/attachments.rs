@@ -145,7 +145,7 @@ mod tests {
                 certificate: name.to_owned(),
                 role: CredentialRole::Host,
                 expires_at_ms: u64::MAX,
-                ttl_s: None,
+                ttl_s: 0,
                 host: Some(HostScope {
                     nqn: own_nqn(name),
                     volumes: [volume(1)].into(),

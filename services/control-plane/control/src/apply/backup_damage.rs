@@ -10,7 +10,7 @@ fn needs_run(backup: &VolumeBackup, chain: u64, position: u64) -> bool {
 }
 
 /// Marks the complete backups that need a run.
-pub(super) fn mark_dependents(state: &State, series: &mut Series, chain: u64, position: u64) {
+fn mark_dependents(state: &State, series: &mut Series, chain: u64, position: u64) {
     let dependents = state.backups.of(series.id).filter(|(_, backup)| needs_run(backup, chain, position));
     series.damaged.extend(dependents.map(|(number, _)| number));
 }

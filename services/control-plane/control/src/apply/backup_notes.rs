@@ -15,8 +15,7 @@ use crate::state::{Policy, PolicyScope, State, Volume};
 
 /// Updates the notes that a command may have outdated.
 pub(super) fn update(before: &State, state: &mut State) {
-    // Version 0.4 cannot read notes.
-    if !state.feature_level.allows_io() || state.has_bug(Bug::ForgetBackupTargets) {
+    if state.has_bug(Bug::ForgetBackupTargets) {
         return;
     }
     let mut affected = BTreeSet::new();
@@ -25,9 +24,7 @@ pub(super) fn update(before: &State, state: &mut State) {
             affected.insert(key.volume);
         }
     }
-    if before.feature_level != state.feature_level
-        || before.backups.targets.len() != state.backups.targets.len()
-    {
+    if before.backups.targets.len() != state.backups.targets.len() {
         affected.extend(state.volumes.keys().copied());
     }
     for id in affected {

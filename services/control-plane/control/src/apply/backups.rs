@@ -8,7 +8,7 @@ use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
-    State, Upload, VolumeBackup, is_claim_name,
+    State, Upload, VolumeBackup,
 };
 
 /// Maximum number of targets in a cluster.
@@ -115,12 +115,7 @@ pub(super) fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) 
         return Ok(series.clone());
     }
     let volume = volume.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))?;
-    let mut series = Series::new(new_id, volume.name.clone());
-    // Without a name record, it would pass for a claim of version 0.4 in its target (BACKUP B21).
-    if state.feature_level.allows_io() && is_claim_name(&volume.name) {
-        series.renamed_to = Some(volume.name.clone());
-    }
-    Ok(series)
+    Ok(Series::new(new_id, volume.name.clone()))
 }
 
 /// What the backups of all members of a group have in common.
@@ -350,15 +345,6 @@ fn change_series(
             backup_damage::record_verified(state, series, numbers, *time_ms)
         }
         SeriesChange::SetVerification { verification } => series.verification = Some(verification.clone()),
-        SeriesChange::MarkDamaged { number, position } => {
-            let head = state.backups.complete.get(&(series.id, *number)).and_then(VolumeBackup::head);
-            let chain = head.ok_or_else(|| not_found(number))?.chain;
-            if let Some(position) = position {
-                backup_damage::mark_dependents(state, series, chain, *position);
-            }
-            series.damaged.insert(*number);
-            abandon_chain(series, chain);
-        }
         SeriesChange::MarkIntact { number } => {
             series.damaged.remove(number);
         }

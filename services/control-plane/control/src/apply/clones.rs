@@ -71,7 +71,6 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
     }
     Ok(Volume {
         name: name.to_owned(),
-        feature_level: state.feature_level,
         labels: BTreeMap::new(),
         is_protected: false,
         bytes,

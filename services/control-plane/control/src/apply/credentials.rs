@@ -20,7 +20,7 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
         check_volume_count(&scope.volumes)?;
     }
     let mut credential = credential.clone();
-    if credential.project.is_none() && state.feature_level.allows_io() {
+    if credential.project.is_none() {
         credential.project = credential.role.default_project().map(str::to_owned);
     }
     let now_ms = state.now_ms;
@@ -35,7 +35,6 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
         return Err(Rejection::Invalid(text));
     }
     if let Some(project) = &credential.project {
-        projects::check_level(state)?;
         projects::check_room(state, SharedTable::Credentials, project)?;
         projects::require(state, project)?;
     }
@@ -104,7 +103,7 @@ mod tests {
                 certificate: format!("hash of {name}"),
                 role: CredentialRole::Viewer,
                 expires_at_ms,
-                ttl_s: None,
+                ttl_s: 0,
                 host: None,
                 project: None,
             },

@@ -28,7 +28,7 @@ fn update(state: &mut State, id: NodeId, change: impl FnOnce(&mut Dropouts)) {
 
 fn begin(state: &mut State, id: NodeId, lost_by: LostBy) {
     let is_planned = state.nodes.get(&id).is_some_and(|node| node.is_stopping || node.maintenance.is_some());
-    if !is_planned && state.feature_level.allows_io() && !state.has_bug(Bug::IgnoreFlapping) {
+    if !is_planned && !state.has_bug(Bug::IgnoreFlapping) {
         update(state, id, |dropouts| dropouts.begin(lost_by));
     }
 }

@@ -1,6 +1,6 @@
 //! The command that raises the feature level.
 
-use super::{Rejection, old_claims};
+use super::Rejection;
 use crate::feature_level::FeatureLevel;
 use crate::state::{ClusterChange, EventKind, State};
 
@@ -12,9 +12,6 @@ pub(super) fn set(state: &mut State, level: FeatureLevel) -> Result<(), Rejectio
     }
     if level > before {
         state.feature_level = level;
-        if !before.allows_io() {
-            old_claims::convert(state);
-        }
         state.record_event(EventKind::Cluster { change: ClusterChange::Upgraded });
     }
     Ok(())
@@ -29,8 +26,8 @@ mod tests {
 
     #[test]
     fn feature_level_never_decreases() {
-        let mut state = State { feature_level: FeatureLevel::OLDEST, ..State::new(Uuid::nil()) };
-        let next = FeatureLevel::NEWEST;
+        let mut state = State::new(Uuid::nil());
+        let next = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
         let mut set = |level| {
             let entry = Entry { now_ms: 1, request: None, command: Command::SetFeatureLevel { level } };
             let is_done = apply(&mut state, &entry).is_ok();
@@ -38,6 +35,6 @@ mod tests {
         };
         assert_eq!(set(next), (true, next, 1));
         assert_eq!(set(next), (true, next, 1), "repeating the command records no second event");
-        assert_eq!(set(FeatureLevel::OLDEST), (false, next, 1));
+        assert_eq!(set(FeatureLevel::NEWEST), (false, next, 1));
     }
 }

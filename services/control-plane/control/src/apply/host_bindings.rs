@@ -13,11 +13,7 @@ use crate::state::{ANY_HOST, HostBinding, HostChange, KeySet, QualifiedName, Sta
 /// Maximum number of addresses per attachment: one for each network of a worker, with room for changes.
 const ADDRESSES_MAX: usize = 16;
 
-fn check_can_bind(state: &State, nqn: &str) -> Result<(), Rejection> {
-    if !state.feature_level.allows_io() {
-        let text = "cannot bind an attachment before `ashlar cluster finalize-upgrade`";
-        return Err(Rejection::Invalid(text.to_owned()));
-    }
+fn check_can_bind(nqn: &str) -> Result<(), Rejection> {
     if !is_csi_attachment(nqn) {
         let host = redact_host_nqn(nqn);
         return Err(Rejection::Invalid(format!("cannot bind host {host}: it is not a CSI attachment")));
@@ -27,7 +23,7 @@ fn check_can_bind(state: &State, nqn: &str) -> Result<(), Rejection> {
 
 pub(super) fn grant(state: &mut State, grant: &UnboundGrant) -> Result<(), Rejection> {
     let UnboundGrant { volume, host, exclusive, read_only, keys } = grant.clone();
-    check_can_bind(state, &host)?;
+    check_can_bind(&host)?;
     let is_new = !records::visible(state, volume)?.hosts.contains(&host);
     if !keys.is_empty() {
         host_keys::change(state, &host, &HostChange::Attach { volume, exclusive, read_only, keys })?;
@@ -50,7 +46,7 @@ pub(super) fn bind(
     binding: &HostBinding,
     keys: &KeySet,
 ) -> Result<(), Rejection> {
-    check_can_bind(state, nqn)?;
+    check_can_bind(nqn)?;
     if let HostBinding::Addresses(addresses) = binding
         && !(1..=ADDRESSES_MAX).contains(&addresses.len())
     {
@@ -84,7 +80,6 @@ mod tests {
 
     use super::*;
     use crate::backup::Backup;
-    use crate::feature_level::FeatureLevel;
     use crate::fixture::{cluster, id};
     use crate::state::{Admission, KeyType, Keys, Secret};
 
@@ -137,7 +132,6 @@ mod tests {
     fn invalid_bindings_are_rejected() {
         const MANUAL: &str = "nqn.2014-08.org.example:host";
         let mut state = cluster(1);
-        assert!(publish(&mut State { feature_level: FeatureLevel::OLDEST, ..state.clone() }).is_err());
         publish(&mut state).expect("grant access");
         for count in [0, ADDRESSES_MAX as u8 + 1] {
             assert!(stage(&mut state, count, "secret").is_err(), "{count}");

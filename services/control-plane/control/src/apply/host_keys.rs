@@ -18,7 +18,7 @@ const REVOKED_KEYS_MAX: usize = 4096;
 /// Applies a change to the host with the qualified name `name`.
 pub(super) fn change(state: &mut State, name: &str, change: &HostChange) -> Result<(), Rejection> {
     let name = QualifiedName::parse(name);
-    let is_csi_node = state.feature_level.allows_io() && state.csi_node_renewed_ms(name).is_some();
+    let is_csi_node = state.csi_node_renewed_ms(name).is_some();
     if is_csi_node && *change == HostChange::Delete {
         state.registered_hosts.remove(&name.to_string());
         return Ok(());

@@ -3,9 +3,6 @@
 use super::{Rejection, projects};
 use crate::state::{Host, QualifiedName, REGISTRATION_EXPIRY_MS, Registration, SharedTable, State};
 
-/// The limit of version 0.4 for both kinds of registrations together, which applies until the upgrade is finalized.
-const OLD_REGISTRATIONS_MAX: usize = 16_384;
-
 /// Removes the registrations of CSI node plugins that have expired.
 fn expire(state: &mut State) {
     let now_ms = state.now_ms;
@@ -15,26 +12,8 @@ fn expire(state: &mut State) {
     });
 }
 
-/// Adds or replaces a registration as version 0.4 does (CONTROL C8).
-fn insert_before_upgrade(state: &mut State, name: &str, registration: Registration) -> Result<(), Rejection> {
-    super::atomically(state, |next| {
-        expire(next);
-        next.registered_hosts.insert(name.to_owned(), registration);
-        if next.registered_hosts.len() <= OLD_REGISTRATIONS_MAX {
-            return Ok(());
-        }
-        Err(Rejection::Invalid(format!(
-            "cannot register host {name}: the limit of {OLD_REGISTRATIONS_MAX} hosts is reached; the \
-             registrations of removed hosts expire after 7 days"
-        )))
-    })
-}
-
 /// Adds a host with keys.
 pub(super) fn add_host(state: &mut State, nqn: &str, host: Host) -> Result<(), Rejection> {
-    if !state.feature_level.allows_io() {
-        return insert_before_upgrade(state, nqn, Registration::Keyed(host));
-    }
     projects::check_room(state, SharedTable::Hosts, &host.project)?;
     projects::require(state, &host.project)?;
     state.registered_hosts.insert(nqn.to_owned(), Registration::Keyed(host));
@@ -46,15 +25,11 @@ pub(super) fn register(state: &mut State, name: &str) -> Result<(), Rejection> {
     if state.host(name).is_some() {
         return Err(Rejection::AlreadyExists(format!("host {name}")));
     }
-    let registration = Registration::CsiNode(state.now_ms);
-    if !state.feature_level.allows_io() {
-        return insert_before_upgrade(state, name, registration);
-    }
     let node = QualifiedName::parse(name);
     projects::require(state, node.project)?;
     expire(state);
     if state.csi_node_renewed_ms(node).is_some() || !state.knows_csi_node(node) {
-        state.registered_hosts.insert(node.to_string(), registration);
+        state.registered_hosts.insert(node.to_string(), Registration::CsiNode(state.now_ms));
     }
     Ok(())
 }

@@ -4,17 +4,8 @@ use super::{Rejection, family, paths, records};
 use crate::ids::VolumeId;
 use crate::state::{Locality, State, VolumeChange};
 
-pub(super) fn check_level(state: &State) -> Result<(), Rejection> {
-    if !state.feature_level.allows_io() {
-        let message = "cannot configure locality before `ashlar cluster finalize-upgrade`";
-        return Err(Rejection::Invalid(message.to_owned()));
-    }
-    Ok(())
-}
-
 /// Also ends the effect of `ashlar volume move`, which would otherwise outrank the setting.
 pub(super) fn set(state: &mut State, id: VolumeId, locality: Locality) -> Result<(), Rejection> {
-    check_level(state)?;
     records::find(state, id)?.locality = locality;
     paths::clear_request(state, id);
     Ok(())
@@ -22,6 +13,5 @@ pub(super) fn set(state: &mut State, id: VolumeId, locality: Locality) -> Result
 
 /// Sets the node that must have all replicas. The leader migrates those that are elsewhere.
 pub(super) fn pin(state: &mut State, id: VolumeId, node: Option<&String>) -> Result<(), Rejection> {
-    check_level(state)?;
     family::set_placement(state, id, VolumeChange::NodeChanged, |new| new.node = node.cloned())
 }

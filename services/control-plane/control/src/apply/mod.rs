@@ -30,7 +30,6 @@ mod integrity;
 mod join_tokens;
 mod locality;
 mod nodes;
-mod old_claims;
 mod paths;
 mod pki;
 mod policies;

@@ -48,8 +48,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
 pub(super) fn on_out_of_sync(state: &mut State, id: SegmentId, replica: ReplicaId) {
     let is_rewritten =
         |volume: &Volume| volume.history.population.is_some() || volume.history.reverting.is_some();
-    // Version 0.4 cannot read the mark.
-    if !state.feature_level.allows_io() || !state.volumes.get(&id.volume).is_some_and(is_rewritten) {
+    if !state.volumes.get(&id.volume).is_some_and(is_rewritten) {
         return;
     }
     let Some(volume) = state.volumes.get_mut(&id.volume) else { return };

@@ -63,7 +63,7 @@ fn demand(command: &Command) -> Demand {
 /// Checks what `command` has made of `before`. After a rejection, the caller discards `state`.
 pub(super) fn check(before: &State, state: &mut State, command: &Command) -> Result<(), Rejection> {
     let demand = demand(command);
-    if demand == Demand::None || !state.feature_level.allows_io() {
+    if demand == Demand::None {
         return Ok(());
     }
     let mut changed_projects = BTreeSet::new();

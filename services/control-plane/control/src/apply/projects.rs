@@ -10,7 +10,6 @@ use crate::state::{
 };
 
 pub(super) fn change(state: &mut State, name: &str, change: ProjectChange) -> Result<(), Rejection> {
-    check_level(state)?;
     match change {
         ProjectChange::Create { quota_bytes } => create(state, name, Project { quota_bytes }),
         ProjectChange::SetQuota { quota_bytes } => {
@@ -24,13 +23,6 @@ pub(super) fn change(state: &mut State, name: &str, change: ProjectChange) -> Re
         }
         ProjectChange::Delete => delete(state, name),
     }
-}
-
-pub(super) fn check_level(state: &State) -> Result<(), Rejection> {
-    if state.feature_level.allows_io() {
-        return Ok(());
-    }
-    invalid("cannot use projects before `ashlar cluster finalize-upgrade`".to_owned())
 }
 
 fn not_found(name: &str) -> Rejection {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::Rejection;
 use super::batches::check_count;
-use super::{Rejection, locality};
 use crate::ids::ReplicaId;
 use crate::state::{
     BackgroundPriority, ClusterChange, EventKind, RebalanceProgress, RebalanceSettings, RebalanceUpdate,
@@ -21,9 +21,6 @@ pub(super) fn update(state: &mut State, update: &RebalanceUpdate) -> Result<(), 
         value if (1..=max).contains(&value) => Ok(value),
         value => Err(Rejection::Invalid(format!("invalid {name} {value}: must be between 1 and {max}"))),
     };
-    if update.locality_delay_s.is_some() {
-        locality::check_level(state)?;
-    }
     let before = state.rebalance;
     state.rebalance = RebalanceSettings {
         is_paused: update.is_paused.unwrap_or(before.is_paused),

@@ -54,10 +54,6 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
 
 /// Repeats a revert that a newly authoritative replica may have missed, or ends it if that lacks its snapshot.
 pub(super) fn on_recovery(state: &mut State, id: VolumeId, first_missed: Option<Layer>) {
-    // Version 0.4 applied its log without this rule.
-    if !state.feature_level.allows_io() {
-        return;
-    }
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let Some(Revert { layer, .. }) = volume.history.reverting.take() else { return };
     if first_missed.is_none_or(|first| layer < first) {

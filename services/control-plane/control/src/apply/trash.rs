@@ -15,10 +15,6 @@ use crate::state::{
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejection> {
-    if !state.feature_level.allows_io() {
-        let text = "cannot use the trash or delete protection before `ashlar cluster finalize-upgrade`";
-        return invalid(text.to_owned());
-    }
     match change {
         TrashChange::Delete { volume } => delete(state, *volume)?,
         TrashChange::Undelete { volume, name } => undelete(state, *volume, name)?,

@@ -44,7 +44,6 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     hosts::check_count(allowed_hosts.len())?;
     let mut volume = Volume {
         name: name.clone(),
-        feature_level: state.feature_level,
         bytes: *bytes,
         segment_bytes: *segment_bytes,
         shards: *shards,
@@ -109,7 +108,7 @@ pub(super) fn rename(state: &mut State, id: VolumeId, name: &str) -> Result<(), 
         return Ok(());
     }
     check_name(state, name)?;
-    if state.feature_level.allows_io() && volume.project() != QualifiedName::parse(name).project {
+    if volume.project() != QualifiedName::parse(name).project {
         projects::check_move(volume)?;
         projects::on_move(state, id, name);
     }

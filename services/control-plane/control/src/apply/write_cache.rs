@@ -1,45 +1,24 @@
 //! The write cache mode of volumes (NVME N16).
 
 use super::{Rejection, records, snapshots};
-use crate::FeatureLevel;
 use crate::command::Placement;
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, State, WriteCache};
 
-/// The first level at which volumes have a mode. Below it, all are write-back.
-const LEVEL: FeatureLevel = FeatureLevel(14);
-
 /// Returns the mode for the command that creates a volume with the replicas in `segments`. Unless one is `requested`,
 /// that is write-through if none of their pools has a volatile cache.
-///
-/// # Errors
-/// Fails if write-through is requested while the cluster may have members that do not know it.
 pub(crate) fn choose(
     state: &State,
     requested: Option<WriteCache>,
     segments: &[Vec<Placement>],
-) -> Result<WriteCache, Rejection> {
+) -> WriteCache {
     let is_protected =
         |placement: &Placement| state.pools.get(&placement.pool).is_some_and(|pool| !pool.is_volatile);
-    let mode = match requested {
+    match requested {
         Some(mode) => mode,
-        None if state.feature_level >= LEVEL && segments.iter().flatten().all(is_protected) => {
-            WriteCache::WriteThrough
-        }
+        None if segments.iter().flatten().all(is_protected) => WriteCache::WriteThrough,
         None => WriteCache::WriteBack,
-    };
-    if mode == WriteCache::WriteThrough {
-        check_level(state)?;
     }
-    Ok(mode)
-}
-
-fn check_level(state: &State) -> Result<(), Rejection> {
-    if state.feature_level < LEVEL {
-        let message = "cannot set the write cache mode before `ashlar cluster finalize-upgrade`";
-        return Err(Rejection::Invalid(message.to_owned()));
-    }
-    Ok(())
 }
 
 /// Makes a volume write-through while no host has access. A later grant follows the change in the log, so a node that
@@ -48,7 +27,6 @@ fn check_level(state: &State) -> Result<(), Rejection> {
 /// The opposite change is always rejected. A block device that was created without a cache may never flush, and it
 /// outlasts reconnects and revocations. The target cannot tell when the last one is gone.
 pub(super) fn set(state: &mut State, id: VolumeId, mode: WriteCache) -> Result<(), Rejection> {
-    check_level(state)?;
     let volume = records::visible(state, id)?;
     if volume.write_cache == mode {
         return Ok(());

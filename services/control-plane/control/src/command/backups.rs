@@ -204,13 +204,6 @@ pub enum SeriesChange {
     },
     /// Records the progress of the scheduled verification. That of any node is valid, however late it arrives.
     SetVerification { verification: Verification },
-    /// The form of [`Self::RecordDamage`] in logs of version 0.4.
-    MarkDamaged {
-        /// The backup.
-        number: u64,
-        /// The position of the damaged run, which other backups may need too. `None` stands for the manifest.
-        position: Option<u64>,
-    },
     /// Records that a backup has been repaired.
     MarkIntact {
         /// The backup.

@@ -1,4 +1,4 @@
-//! Commands for projects. All need feature level 14.
+//! Commands for projects.
 
 use serde::{Deserialize, Serialize};
 

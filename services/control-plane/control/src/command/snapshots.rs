@@ -115,7 +115,6 @@ pub enum SnapshotChange {
         /// Topology labels of the preferred location for the primary.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         preferred_topology: BTreeMap<String, String>,
-        /// Write-through needs feature level 14.
         #[serde(default, skip_serializing_if = "crate::state::is_default")]
         write_cache: WriteCache,
     },

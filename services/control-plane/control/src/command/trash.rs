@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::VolumeId;
 use crate::state::{PurgeCause, TrashRef};
 
-/// A change to the trash. All need feature level 14.
+/// A change to the trash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TrashChange {

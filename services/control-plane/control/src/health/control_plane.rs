@@ -28,7 +28,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         found.push(Kind::ClockSkew.on(
             Object::Cluster,
             format!("the last change is dated {ahead_s} s in the future, which blocks policies and joins"),
-            "synchronize the clocks with NTP, and finalize any upgrade; the leader then corrects the date",
+            "synchronize the clocks with NTP; the leader then corrects the date",
         ));
     }
     let pending = Vec::from_iter(view.state.pending_nodes()).join(", ");
@@ -55,11 +55,11 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
 
 /// Returns why a credential should be replaced, if it should.
 fn describe_expiry(credential: &Credential, now_ms: u64) -> Option<String> {
-    let warning_ms = match credential.ttl_s.map(|ttl_s| ttl_s.saturating_mul(1000)) {
-        Some(lifetime_ms) if lifetime_ms <= SHORT_LIFETIME_MS_MAX => return None,
-        Some(lifetime_ms) => (lifetime_ms / 3).min(EXPIRY_WARNING_MS_MAX),
-        None => EXPIRY_WARNING_MS_MAX,
-    };
+    let lifetime_ms = credential.ttl_s.saturating_mul(1000);
+    if lifetime_ms <= SHORT_LIFETIME_MS_MAX {
+        return None;
+    }
+    let warning_ms = (lifetime_ms / 3).min(EXPIRY_WARNING_MS_MAX);
     let left_ms = credential.expires_at_ms.saturating_sub(now_ms);
     if left_ms == 0 {
         return Some("expired".to_owned());
@@ -147,13 +147,6 @@ fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, node) in &view.state.nodes {
         if let Some(report) = view.report(*id) {
             versions.entry(&report.summary.version).or_default().push(&node.name);
-            if !report.summary.upgrade_blockers.is_empty() {
-                found.push(Kind::UpgradePending.on(
-                    Object::Node(*id),
-                    report.summary.upgrade_blockers.join("; "),
-                    "the upgrade cannot be finalized until this node passes the check",
-                ));
-            }
         }
     }
     let remedy = "upgrade all nodes, then run `ashlar cluster finalize-upgrade`";
@@ -165,9 +158,6 @@ fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             format!("version mismatch: {}", each.join("; ")),
             remedy,
         ));
-    } else if !view.state.feature_level.allows_io() {
-        let cause = "all volumes are offline until the upgrade from version 0.4 is finalized";
-        found.push(Kind::UpgradePending.on(Object::Cluster, cause, remedy));
     } else if view.state.feature_level < FeatureLevel::NEWEST {
         found.push(Kind::UpgradePending.on(Object::Cluster, "upgrade is not finalized", remedy));
     }

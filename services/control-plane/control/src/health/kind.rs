@@ -54,7 +54,7 @@ kinds! {
     QuorumInOneDomain: Warning,
     /// A restored or recovered control plane is waiting for nodes to report their volumes.
     RecoveryPending: Warning,
-    /// Nodes run different versions, an upgrade has not been finalized, or a device of version 0.4 cannot be converted.
+    /// Nodes run different versions, or an upgrade has not been finalized.
     UpgradePending: Warning,
     /// An API credential made for more than a day has expired, or has at most 14 days and a third of its lifetime left.
     CredentialExpiring: Warning,

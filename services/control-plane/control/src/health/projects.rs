@@ -14,10 +14,6 @@ fn is_near(used: u64, limit: u64) -> bool {
 
 pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
-    // Version 0.4 could not read the record of such a condition.
-    if !state.feature_level.allows_io() {
-        return;
-    }
     let usages = state.usage_by_project();
     let tables = SharedTable::ALL.map(|table| (table, state.shares(table)));
     for (name, project) in state.all_projects() {

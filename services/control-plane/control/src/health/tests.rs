@@ -613,12 +613,12 @@ fn member_node_and_credential_problems_are_reported() {
     set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
     let day_s: u64 = 86_400;
     for (name, days_left, ttl_s) in [
-        ("old", 0, None),
-        ("soon", 3, Some(365 * day_s)),
-        ("late", 15, Some(365 * day_s)),
-        ("week", 2, Some(7 * day_s)),
-        ("new-week", 3, Some(7 * day_s)),
-        ("hours", 0, Some(7200)),
+        ("old", 0, 365 * day_s),
+        ("soon", 3, 365 * day_s),
+        ("late", 15, 365 * day_s),
+        ("week", 2, 7 * day_s),
+        ("new-week", 3, 7 * day_s),
+        ("hours", 0, 7200),
     ] {
         let credential = Credential {
             role: CredentialRole::Viewer,
@@ -703,12 +703,8 @@ fn zone_with_most_voters_is_reported_only_if_there_is_another() {
 }
 
 #[test]
-fn upgrade_from_0_4_names_the_devices_that_block_it() {
+fn upgrade_is_pending_below_the_newest_feature_level() {
     let mut seen = healthy();
-    seen.state.feature_level = crate::FeatureLevel(13);
-    expect(&seen, VolumeHealth::Healthy, &["offline until the upgrade from version 0.4"]);
-    report(&mut seen, 2, |report| {
-        report.summary.upgrade_blockers = vec!["device /dev/b: unclean".to_owned()]
-    });
-    expect(&seen, VolumeHealth::Healthy, &["offline until", "n2: device /dev/b: unclean"]);
+    seen.state.feature_level = crate::FeatureLevel(crate::FeatureLevel::NEWEST.0 - 1);
+    expect(&seen, VolumeHealth::Healthy, &["upgrade is not finalized"]);
 }

@@ -255,11 +255,6 @@ impl<'a> VolumeCheck<'a> {
 
     fn unavailable(&self, summary: &str) -> Condition {
         let state = self.view.state;
-        if !state.feature_level.allows_io() {
-            let summary = "offline until the upgrade from version 0.4 is finalized";
-            let remedy = "start all nodes, then run `ashlar cluster finalize-upgrade`";
-            return self.condition(Kind::VolumeUnavailable, summary, Faults::new(), remedy);
-        }
         let pools: BTreeSet<_> = self.volume.segments.iter().flat_map(in_sync_pools).collect();
         let mut faults: Faults = pools.iter().filter_map(|pool| self.fault(*pool)).collect();
         // Each new leader takes a while to declare a node down, so a series of elections can delay that indefinitely.

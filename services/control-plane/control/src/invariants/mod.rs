@@ -89,7 +89,7 @@ pub(crate) fn check_change(before: &State, after: &State) -> Result<(), Violatio
         touched.extend(Record::all(before));
     }
     for record in touched {
-        // A record that an earlier version has left inconsistent must not halt the members that have been upgraded.
+        // A record that was inconsistent before this entry, as one from a backup may be, must not halt every member.
         if let Err(violation) = record.check(after)
             && record.check(before).is_ok()
         {

@@ -95,7 +95,7 @@ pub(super) fn plan(
     let stays = wanted.can_follow(&original.placement());
     // The pools that the clone moves to are not chosen yet, and write-through could not be undone.
     let requested = if stays { spec.write_cache } else { spec.write_cache.or(Some(WriteCache::WriteBack)) };
-    let write_cache = write_cache::choose(view.state, requested, &layout.segments)?;
+    let write_cache = write_cache::choose(view.state, requested, &layout.segments);
     let change = SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache };
     let mut commands = vec![Command::ChangeSnapshots { change }];
     if !stays {

@@ -155,7 +155,7 @@ pub(super) fn plan(
     }
     let request = placement_request(state, spec, spec.bytes)?;
     let segments = place(view, &request, ids)?;
-    let write_cache = write_cache::choose(state, spec.write_cache, &segments)?;
+    let write_cache = write_cache::choose(state, spec.write_cache, &segments);
     let create = Command::CreateVolume {
         volume,
         name: spec.name.clone(),

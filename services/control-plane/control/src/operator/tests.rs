@@ -205,11 +205,9 @@ fn segments_are_pending_as_soon_as_a_placement_change_is_applied() {
 }
 
 #[test]
-fn new_volume_is_write_through_only_on_protected_pools_after_the_upgrade() {
+fn new_volume_is_write_through_only_on_protected_pools() {
     let mut state = cluster(0);
     assert_eq!(create(&mut state.clone(), 1, SEGMENT_BYTES).write_cache, WriteCache::WriteThrough);
-    let mut old = State { feature_level: crate::FeatureLevel::OLDEST, ..state.clone() };
-    assert_eq!(create(&mut old, 1, SEGMENT_BYTES).write_cache, WriteCache::WriteBack);
     for pool in 1..=2 {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
     }
@@ -217,7 +215,7 @@ fn new_volume_is_write_through_only_on_protected_pools_after_the_upgrade() {
 }
 
 #[test]
-fn requested_write_through_is_part_of_the_create_command_and_needs_the_upgrade() {
+fn requested_write_through_is_part_of_the_create_command() {
     let mut state = cluster(0);
     for pool in 1..=2 {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
@@ -229,10 +227,6 @@ fn requested_write_through_is_part_of_the_create_command_and_needs_the_upgrade()
         matches!(command, Command::CreateVolume { write_cache: WriteCache::WriteThrough, .. }),
         "{command:?}"
     );
-
-    state.feature_level = crate::FeatureLevel::OLDEST;
-    let error = try_plan(&state, &request).expect_err("version 0.4 cannot decode the mode");
-    assert!(error.to_string().contains("finalize-upgrade"), "{error}");
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub enum Object {
     Volume(VolumeId),
     /// An API credential, by name.
     Credential(String),
-    /// A project, by name. Needs feature level 14.
+    /// A project, by name.
     Project(String),
 }
 

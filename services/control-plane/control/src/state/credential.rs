@@ -31,9 +31,9 @@ pub enum CredentialRole {
     CsiController,
     /// For the CSI node plugin: stages the volumes attached to a host.
     CsiNode,
-    /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`]. Needs feature level 14.
+    /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`].
     Host,
-    /// For `ashlar console`: calls the API only with a user's delegation. Needs feature level 14.
+    /// For `ashlar console`: calls the API only with a user's delegation.
     Console,
 }
 
@@ -70,13 +70,12 @@ pub struct Credential {
     pub role: CredentialRole,
     /// Expiry time, in milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
-    /// The lifetime with which it was created. Unknown if that was before feature level 14.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ttl_s: Option<u64>,
+    /// The lifetime with which it was created, in seconds.
+    pub ttl_s: u64,
     /// Set if, and only if, the role is [`CredentialRole::Host`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostScope>,
-    /// The project to which the credential is limited, if any. Needs feature level 14.
+    /// The project to which the credential is limited, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
 }
@@ -90,6 +89,5 @@ pub struct HostScope {
     /// The volumes that it may attach. A name would pass to whichever volume gets it next.
     pub volumes: BTreeSet<VolumeId>,
     /// The cluster time at which the host has its full allowance of new attachments again.
-    #[serde(default)]
     pub allowance_full_ms: u64,
 }

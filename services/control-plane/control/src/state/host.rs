@@ -89,8 +89,7 @@ pub struct Host {
     /// Identifies `keys` without revealing them.
     pub version: KeyVersion,
     pub keys: Keys,
-    /// The owner. Needs feature level 14, unless it is the default project.
-    #[serde(default = "default_project", skip_serializing_if = "is_default_project")]
+    /// The owner.
     pub project: String,
 }
 
@@ -100,14 +99,6 @@ impl Host {
     pub fn serves(&self, project: &str) -> bool {
         self.project == project || (self.project == DEFAULT_PROJECT && !self.version.is_ephemeral)
     }
-}
-
-fn default_project() -> String {
-    DEFAULT_PROJECT.to_owned()
-}
-
-fn is_default_project(project: &str) -> bool {
-    project == DEFAULT_PROJECT
 }
 
 /// A change to a [`Host`].

@@ -22,7 +22,7 @@ pub struct ControlMember {
     pub disk: DiskId,
     /// The preferred peer address, as HOST:PORT. Callers name the member by it, whichever address is in use.
     pub address: String,
-    /// The addresses to use while that one fails, in order of preference (CONTROL C52). Empty below feature level 14.
+    /// The addresses to use while that one fails, in order of preference (CONTROL C52).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_addresses: Vec<String>,
 }

@@ -102,8 +102,7 @@ pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 pub use policy::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};
 pub use population::{Population, Restore, RestoreGoal};
 pub use project::{
-    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, PVC_NAME_LABEL, Project, ProjectUsage, QualifiedName,
-    is_claim_name, is_csi_snapshot_name, is_project_name,
+    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_project_name,
 };
 pub use protection::{Authority, CopyDestination, Protection, Weakening};
 pub(crate) use queries::REGISTRATION_EXPIRY_MS;

@@ -6,7 +6,6 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
 use super::Volume;
 
@@ -15,9 +14,6 @@ pub const DEFAULT_PROJECT: &str = "default";
 
 /// The project of CSI credentials, unless they name another. It is created when it is first needed.
 pub const KUBERNETES_PROJECT: &str = "kubernetes";
-
-/// The label that the CSI plugin gives the volume of a claim.
-pub const PVC_NAME_LABEL: &str = "pvc-name";
 
 /// Maximum number of projects besides the default one. Each has its own metrics.
 pub const PROJECTS_MAX: usize = 256;
@@ -32,20 +28,6 @@ pub fn is_project_name(name: &str) -> bool {
         && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
-}
-
-/// Returns whether Kubernetes or the CSI plugin has generated this name for the volume of a claim.
-pub fn is_claim_name(name: &str) -> bool {
-    is_generated(name, &["pvc-", "csi-"])
-}
-
-/// Returns whether Kubernetes or the CSI plugin has generated this name for a snapshot or a backup.
-pub fn is_csi_snapshot_name(name: &str) -> bool {
-    is_generated(name, &["snapshot-", "groupsnapshot-", "csi-"])
-}
-
-fn is_generated(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().filter_map(|prefix| name.strip_prefix(prefix)).any(|id| Uuid::try_parse(id).is_ok())
 }
 
 /// The settings of a project. The table key is its name.

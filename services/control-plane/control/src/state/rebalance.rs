@@ -21,18 +21,8 @@ pub struct RebalanceSettings {
     pub concurrency: u32,
     /// Seconds for which nodes and pools must be unchanged before anything moves between them.
     pub delay_s: u32,
-    /// Seconds for which a volume's only host must run on a node before replicas move there (CONTROL C73). Version 0.4
-    /// cannot read the field, so its default is not stored.
-    #[serde(default = "default_locality_delay_s", skip_serializing_if = "is_default_locality_delay")]
+    /// Seconds for which a volume's only host must run on a node before replicas move there (CONTROL C73).
     pub locality_delay_s: u32,
-}
-
-fn default_locality_delay_s() -> u32 {
-    LOCALITY_DELAY_DEFAULT_S
-}
-
-fn is_default_locality_delay(delay_s: &u32) -> bool {
-    *delay_s == LOCALITY_DELAY_DEFAULT_S
 }
 
 impl Default for RebalanceSettings {
@@ -59,8 +49,7 @@ pub struct RebalanceUpdate {
     pub concurrency: Option<u32>,
     /// One second to one day.
     pub delay_s: Option<u32>,
-    /// One second to one day. Needs feature level 14.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// One second to one day.
     pub locality_delay_s: Option<u32>,
 }
 

@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn unsupported_feature_level_is_reported_first() {
         for (level, remedy) in [
-            (FeatureLevel::OLDEST.0 - 1, "run it with version 0.4"),
+            (FeatureLevel::OLDEST.0 - 1, "`ashlar backup recover`"),
             (FeatureLevel::NEWEST.0 + 1, "install that version"),
         ] {
             let state = State { feature_level: FeatureLevel(level), ..State::new(Uuid::nil()) };

@@ -13,7 +13,6 @@ use super::{
     Mechanism, Node, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
     VolumeEncryption, WriteCache,
 };
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
@@ -33,9 +32,6 @@ pub fn subsystem(volume: VolumeId) -> String {
 pub struct Volume {
     /// The [qualified name](super::QualifiedName), unique in the cluster.
     pub name: String,
-    /// The level that the record has been converted to. A node may report an older one after a restore (CONTROL C68).
-    #[serde(default = "level_of_0_4", skip_serializing_if = "is_level_of_0_4")]
-    pub feature_level: FeatureLevel,
     /// The labels, by which policies select volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -121,15 +117,6 @@ pub struct Volume {
     pub segments: List<Segment>,
 }
 
-/// Version 0.4 does not record the level.
-fn level_of_0_4() -> FeatureLevel {
-    FeatureLevel(13)
-}
-
-fn is_level_of_0_4(level: &FeatureLevel) -> bool {
-    *level == level_of_0_4()
-}
-
 /// A volume's primary: a specific process instance on a node (PROTOCOL R1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -180,7 +167,6 @@ impl Volume {
     pub(super) fn without_segments(&self) -> Self {
         Self {
             name: self.name.clone(),
-            feature_level: self.feature_level,
             labels: self.labels.clone(),
             is_protected: self.is_protected,
             bytes: self.bytes,

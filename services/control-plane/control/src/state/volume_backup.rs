@@ -245,7 +245,7 @@ pub struct PendingBackup {
     pub filesystem: Option<String>,
     /// The seconds between the backups of the series, if it has a policy.
     pub interval_s: Option<u32>,
-    /// `None` if version 0.4 began the backup.
+    /// The volume's settings when the backup began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub description: Option<RecordedDescription>,
 }

@@ -124,8 +124,7 @@ impl State {
 
     /// Returns the description of the volume of a series with backups, if it differs from the recorded one.
     pub fn changed_description(&self, key: &SeriesKey, series: &Series) -> Option<VolumeDescription> {
-        // Version 0.4 applied its log without descriptions.
-        if !self.feature_level.allows_io() || self.backups.all_of(series).next().is_none() {
+        if self.backups.all_of(series).next().is_none() {
             return None;
         }
         let recorded = series.description.as_ref().map(|recorded| &recorded.description);

@@ -17,9 +17,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::damage::own_series;
-use super::projects::{
-    is_relative, lookup_project, project_of, stored_name, stored_selector, stored_series, upgraded,
-};
+use super::projects::{is_relative, lookup_project, project_of, stored_name, stored_selector};
 use super::targets::select;
 use super::{SeriesRef, job_failure, series_name, target_status};
 use crate::client::{DataClient, Workflows};
@@ -379,14 +377,13 @@ impl<C: DataClient> Workflows<'_, C> {
             let own_ids = own_series_ids(state, target);
             let mut stored = Vec::new();
             if scope.project().is_none() && is_relative(selector) {
-                stored = stored_series(&repository).await.map_err(target_status(target))?;
+                stored = repository.series().await.map_err(target_status(target))?;
                 stored.retain(|series| !own_ids.contains(&series.id));
             }
             let foreign_selector = stored_selector(selector, lookup_project(scope, state, &stored));
             let is_wanted =
                 |series: &SeriesName| !own_ids.contains(&series.id) && scope.contains(project_of(series));
-            let foreign =
-                repository.find(&foreign_selector, |series| Some(upgraded(series)).filter(is_wanted)).await;
+            let foreign = repository.find(&foreign_selector, |series| Some(series).filter(is_wanted)).await;
             let foreign = foreign.map_err(target_status(target))?;
             let candidates = newest_own(state, scope, target, &own_selector, |backup| {
                 backup.is_stored() && backup.name.is_candidate(&own_selector)
@@ -480,7 +477,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 return Ok((Vec::new(), None));
             }
             let repository = self.open_target(state, target).await?;
-            let stored = stored_series(&repository).await.map_err(target_status(target))?;
+            let stored = repository.series().await.map_err(target_status(target))?;
             Ok::<_, Status>((stored, Some(repository)))
         };
         let (stored, repository) = match opened.await {

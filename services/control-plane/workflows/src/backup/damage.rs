@@ -67,10 +67,6 @@ impl<C: DataClient> Workflows<'_, C> {
         cause: String,
     ) -> Result<(), Status> {
         tracing::warn!(target = series.key.target, series = %series.id, number, cause, "found a damaged backup");
-        // Version 0.4 could not apply the command.
-        if !self.0.read_local().await?.feature_level.allows_io() {
-            return Ok(());
-        }
         self.change_series(series, SeriesChange::RecordDamage { number, part, cause }).await
     }
 

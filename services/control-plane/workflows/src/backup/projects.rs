@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::{BackupError, Bucket, Repository, SeriesName};
+use ashlar_backup::SeriesName;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{DEFAULT_PROJECT, KUBERNETES_PROJECT, QualifiedName, State, is_claim_name};
+use ashlar_control::state::{DEFAULT_PROJECT, QualifiedName, State};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -32,22 +32,6 @@ pub(super) fn check_owner(scope: &Scope, owner: &str) -> Result<(), Status> {
         return Ok(());
     }
     scope.check_unlimited("restore a backup whose volume has moved to another project")
-}
-
-/// Gives a series in a target the name that an upgrade of its cluster would, if version 0.4 made it for a claim.
-pub(super) fn upgraded(series: SeriesName) -> SeriesName {
-    if series.renamed_to.is_some() || !is_claim_name(&series.volume) {
-        return series;
-    }
-    let renamed_to = Some(QualifiedName::new(KUBERNETES_PROJECT, &series.volume).to_string());
-    SeriesName { renamed_to, ..series }
-}
-
-/// Lists the series in a target. Their new names are not verified.
-pub(super) async fn stored_series<B: Bucket>(
-    repository: &Repository<B>,
-) -> Result<Vec<SeriesName>, BackupError> {
-    Ok(repository.series().await?.into_iter().map(upgraded).collect())
 }
 
 /// Returns the project of names that have none, as [`Scope::lookup_project`] does. Since backups outlive their volumes,
@@ -93,23 +77,6 @@ pub(super) fn stored_selector(selector: &str, implied: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const CLAIM: &str = "pvc-2f0a7c7e-9a1e-4a0c-8d9a-0a4d3e5f6a7b";
-
-    #[test]
-    fn of_the_series_without_a_project_only_claims_belong_to_kubernetes() {
-        let project = |volume: &str, renamed_to: Option<&str>| {
-            let renamed_to = renamed_to.map(str::to_owned);
-            project_of(&upgraded(SeriesName { volume: volume.to_owned(), id: Uuid::nil(), renamed_to }))
-                .to_owned()
-        };
-        assert_eq!(project(CLAIM, None), KUBERNETES_PROJECT);
-        assert_eq!(project("payroll", None), DEFAULT_PROJECT);
-        assert_eq!(project("pvc-payroll", None), DEFAULT_PROJECT);
-        assert_eq!(project(CLAIM, Some(CLAIM)), DEFAULT_PROJECT);
-        assert_eq!(project(&format!("shop/{CLAIM}"), None), "shop");
-        assert_eq!(project("shop/db", Some("blog/db")), "blog");
-    }
 
     #[test]
     fn names_get_the_lookup_project_and_uids_do_not() {

@@ -11,7 +11,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_volume::task::until;
 use tonic::Status;
 
-use super::projects::{project_of, stored_series};
+use super::projects::project_of;
 use super::target_status;
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{resolve_in, resource_id};
@@ -76,7 +76,7 @@ async fn find_successor<B: Bucket>(
     followed: &SeriesName,
     reached: &RestoreGoal,
 ) -> Result<Option<BackupName>, BackupError> {
-    let all = stored_series(repository).await?;
+    let all = repository.series().await?;
     let followed = all.iter().find(|series| series.id == followed.id).unwrap_or(followed);
     let is_namesake = |other: &&SeriesName| {
         other.id != followed.id

@@ -25,7 +25,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::damage::own_series;
-use super::projects::{project_of, upgraded};
+use super::projects::project_of;
 use super::{check_not_deleted, job_failure, recorded_link, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
@@ -98,7 +98,7 @@ async fn check_same_project<B: Bucket>(
     let is_shared = match state.backups.find_in(target, job.restore.series) {
         Some((_, series)) => series.project() == project,
         None => {
-            let found = repository.find(&backup.uid(), |series| Some(upgraded(series))).await;
+            let found = repository.find(&backup.uid(), Some).await;
             found.map_err(target_status(target))?.iter().any(|found| project_of(&found.series) == project)
         }
     };

@@ -145,15 +145,6 @@ fn parse_limit(bytes_per_second: u64) -> Result<Option<NonZeroU64>, Status> {
     Ok(NonZeroU64::new(bytes_per_second))
 }
 
-/// Members of version 0.4 could not decode the newer settings (CONTROL C8).
-fn check_upgraded(state: &State) -> Result<(), Status> {
-    if state.feature_level.allows_io() {
-        return Ok(());
-    }
-    Err(Reason::InvalidField
-        .status("cannot change this setting of a backup target before `ashlar cluster finalize-upgrade`"))
-}
-
 fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarget, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let addressing = match v1::BucketAddressing::try_from(target.addressing) {
@@ -270,15 +261,6 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = request.target.unwrap_or_default();
         let name = target.display_name.clone();
         let target = parse(target, request.secrets.unwrap_or_default())?;
-        let has_token = target.secrets.as_ref().is_some_and(|secrets| secrets.session_token.is_some());
-        if has_token
-            || target.addressing.is_some()
-            || target.bandwidth_limit.is_some()
-            || target.verify_interval_s.is_some()
-            || !target.projects.is_empty()
-        {
-            check_upgraded(&state)?;
-        }
         if !request.replace && state.backups.targets.contains_key(&name) {
             return Err(
                 Reason::NameTaken.status(format!("backup target {name} already exists; use --replace"))
@@ -315,7 +297,6 @@ impl<C: DataClient> Workflows<'_, C> {
         request: UpdateBackupTargetRequest,
     ) -> Result<v1::BackupTarget, Status> {
         let state = self.0.read().await?;
-        check_upgraded(&state)?;
         let name = resource_id("backupTargets", &request.name)?;
         let missing = || Reason::NoSuchResource.status(format!("backup target {name} not found"));
         let mut target = state.backups.targets.get(name).ok_or_else(missing)?.clone();

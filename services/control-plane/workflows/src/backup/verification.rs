@@ -73,10 +73,6 @@ pub(super) fn verifying_nodes(state: &State, target: &str) -> BTreeSet<NodeId> {
 /// `is_busy` means that the node is uploading or restoring.
 pub(super) fn due_verifications(state: &State, node: NodeId, now_ms: u64, is_busy: bool) -> DueVerifications {
     let mut due = DueVerifications { series: Vec::new(), delay: Duration::MAX };
-    // Version 0.4 could not apply the commands.
-    if !state.feature_level.allows_io() {
-        return due;
-    }
     let limited = state.backups.targets.iter().filter(|(_, target)| target.bandwidth_limit.is_some());
     let busy_targets =
         limited.map(|(name, _)| name).filter(|name| !transferring_nodes(state, name).is_empty());
@@ -217,10 +213,6 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         if series.find(state)?.damaged.contains(&number) {
             self.change_series(series, SeriesChange::MarkIntact { number }).await?;
-        }
-        // Version 0.4 could not apply the command.
-        if !state.feature_level.allows_io() {
-            return Ok(());
         }
         let change = SeriesChange::RecordVerified { numbers: vec![number], time_ms: self.0.now_ms() };
         self.change_series(series, change).await

@@ -174,13 +174,7 @@ impl Action for Delete {
     async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
         let subject = NamedVolume::load(source, values).await?;
         let trash = source.require(query::Trash).await?.settings.unwrap_or_default();
-        let mut consequences = deletion_consequences(&subject.volume, &subject.name, trash);
-        let cluster = source.require(query::Cluster).await?;
-        // Version 0.4 has no trash.
-        if cluster.feature_level < cluster.max_feature_level {
-            consequences
-                .push("Until the cluster's upgrade is finalized, any deletion may be permanent.".to_owned());
-        }
+        let consequences = deletion_consequences(&subject.volume, &subject.name, trash);
         Ok(Self { subject, consequences })
     }
 

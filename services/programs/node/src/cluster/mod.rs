@@ -115,12 +115,6 @@ pub enum ClusterError {
     /// The storage engine failed to start.
     #[error("failed to start storage engine: {0}")]
     Engine(#[from] EngineError),
-    /// These nodes are running version 0.4.
-    #[error(
-        "cannot run beside version 0.4, which is running on {}; a rolling upgrade from 0.4 is not supported. Start \
-         0.4 here again, or stop all nodes and follow docs/how-to/upgrade.md", .0.join(", ")
-    )]
-    RollingUpgrade(Vec<String>),
     /// The cluster address could not be bound.
     #[error("failed to listen on {0} for cluster traffic: {1}; free the port, or change [cluster] listen")]
     Listen(SocketAddr, #[source] io::Error),
@@ -263,12 +257,6 @@ impl Cluster {
         })
         .await;
         tokio::spawn(advertised.watch_seeds(Arc::clone(&plane)));
-        // Before connections are accepted, so that the other nodes never consider this one live.
-        let incompatible = plane.incompatible_nodes().await;
-        if !incompatible.is_empty() {
-            plane.stop().await;
-            return Err(ClusterError::RollingUpgrade(incompatible));
-        }
         connector.set_plane(&plane);
         tokio::spawn(path_probes::run(Arc::clone(&plane), Arc::clone(&addresses)));
         let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone(), settings));
@@ -340,11 +328,7 @@ impl Cluster {
             agent.wait_until_exported().await;
             let _ = target.set_incomplete(false).await;
         });
-        if self.plane.read_local(|state| !state.feature_level.allows_io()).await.unwrap_or(false) {
-            tracing::warn!(
-                "volumes stay offline until `ashlar cluster finalize-upgrade` ends the upgrade from 0.4"
-            );
-        } else if self.plane.identity().is_some()
+        if self.plane.identity().is_some()
             && tokio::time::timeout(EXPORT_TIMEOUT, self.agent.wait_until_exported()).await.is_err()
         {
             tracing::warn!("accepting host connections before all volumes are exported");

@@ -1,4 +1,4 @@
-//! Tests of projects, quotas, shares and the upgrade, through the commands that a cluster applies.
+//! Tests of projects, quotas and shares, through the commands that a cluster applies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, Snap
 use crate::operator::{self, NewVolume, Request, VolumeUpdate};
 use crate::revision::StateRevision;
 use crate::state::{
-    Adoption, ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, Format, HostChange,
-    KeySet, KeyType, Keys, PendingBackup, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey,
+    Adoption, ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, HostChange, KeySet,
+    KeyType, Keys, PendingBackup, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey,
     SnapshotRef, SnapshotUsage, VolumeBackup, VolumeChange, VolumeRecord,
 };
-use crate::{Command, Entry, FeatureLevel, apply};
+use crate::{Command, Entry, apply};
 
 const NQN: &str = "nqn.2014-08.org.example:host";
 
@@ -86,7 +86,7 @@ fn change_host(project: &str, change: HostChange) -> Command {
 fn add_credential(name: &str, role: CredentialRole, project: Option<&str>) -> Command {
     let project = project.map(str::to_owned);
     let credential =
-        Credential { certificate: name.to_owned(), role, expires_at_ms: 1, ttl_s: None, host: None, project };
+        Credential { certificate: name.to_owned(), role, expires_at_ms: 1, ttl_s: 0, host: None, project };
     Command::AddCredential { name: name.to_owned(), credential }
 }
 
@@ -368,32 +368,6 @@ fn project_displaces_its_own_events() {
     assert!(state.has_events_from(recent.expect("recent events are complete")));
 }
 
-/// Returns a cluster of version 0.4 in which volumes 1 to 4 belong to Kubernetes, and volume 5 does not.
-fn old_cluster() -> State {
-    let mut state = State { feature_level: FeatureLevel::OLDEST, ..cluster(5) };
-    for number in 1..=5 {
-        state.volumes.get_mut(&volume(number)).expect("volume exists").feature_level = FeatureLevel::OLDEST;
-    }
-    let format = Format { filesystem: "ext4".to_owned(), is_done: true };
-    state.volumes.get_mut(&volume(3)).expect("volume exists").format = Some(format);
-    let attach = HostChange::Attach { volume: volume(4), exclusive: true, read_only: false, keys: keys() };
-    for command in [
-        Command::SetLabels { volume: volume(1), labels: [("pvc-name".to_owned(), "db".to_owned())].into() },
-        rename(2, &format!("pvc-{}", id(2))),
-        Command::ChangeHost { nqn: "nqn.2026-01.io.ashlar:csi.worker.1".to_owned(), change: attach },
-        Command::RegisterHost { name: "worker".to_owned() },
-        add_credential("admin", CredentialRole::Admin, None),
-        add_credential("csi", CredentialRole::CsiController, None),
-    ] {
-        apply_ok(&mut state, command);
-    }
-    state
-}
-
-fn finalize(state: &mut State) {
-    apply_ok(state, Command::SetFeatureLevel { level: FeatureLevel::NEWEST });
-}
-
 fn projects_of_volumes(state: &State) -> Vec<&str> {
     let sorted = BTreeMap::from_iter(state.known_volumes());
     sorted.into_values().map(Volume::project).collect()
@@ -427,60 +401,24 @@ fn report(state: &mut State, newest: &State) {
 }
 
 #[test]
-fn upgrade_moves_what_belongs_to_kubernetes() {
-    let mut state = old_cluster();
-    assert!(submit(&mut state, change_project("a", ProjectChange::Create { quota_bytes: None })).is_err());
-    assert!(
-        submit(&mut state, add_credential("c", CredentialRole::Viewer, Some(KUBERNETES_PROJECT))).is_err()
-    );
-    assert!(state.projects.is_empty() && state.credentials["csi"].project.is_none());
-    finalize(&mut state);
-    assert_eq!(
-        projects_of_volumes(&state),
-        ["kubernetes", "kubernetes", "kubernetes", "kubernetes", "default"]
-    );
-    assert_eq!(Vec::from_iter(state.hosts().map(|(_, host)| host.project.as_str())), [KUBERNETES_PROJECT]);
-    assert!(state.knows_csi_node(QualifiedName::parse("kubernetes/worker")));
-    apply_ok(&mut state, add_credential("new", CredentialRole::CsiNode, None));
-    let limits = ["admin", "csi", "new"].map(|name| state.credentials[name].project.as_deref());
+fn csi_credentials_are_limited_to_the_project_of_kubernetes() {
+    let mut state = cluster(0);
+    apply_ok(&mut state, add_credential("admin", CredentialRole::Admin, None));
+    apply_ok(&mut state, add_credential("controller", CredentialRole::CsiController, None));
+    apply_ok(&mut state, add_credential("node", CredentialRole::CsiNode, None));
+    let limits = ["admin", "controller", "node"].map(|name| state.credentials[name].project.as_deref());
     assert_eq!(limits, [None, Some(KUBERNETES_PROJECT), Some(KUBERNETES_PROJECT)]);
 }
 
 #[test]
-fn upgrade_moves_the_backups_of_claims_even_if_these_are_deleted() {
-    let mut state = old_cluster();
-    let names = [(1, state.volume_name(volume(1))), (5, state.volume_name(volume(5)))];
-    let deleted = [(8, format!("pvc-{}", id(8))), (9, "payroll".to_owned())];
-    for (number, name) in names.into_iter().chain(deleted) {
-        let key = SeriesKey { volume: volume(number), target: "offsite".to_owned() };
-        state.backups.series.insert(key, Series::new(SeriesId(id(number)), name));
-    }
-    state.feature_level = FeatureLevel::NEWEST;
-    crate::apply::old_claims::convert(&mut state);
-    let projects = Vec::from_iter(state.backups.series.values().map(Series::project));
-    assert_eq!(projects, ["kubernetes", "default", "kubernetes", "default"]);
-}
-
-#[test]
-fn restored_backup_of_version_0_4_converts_only_records_of_that_version() {
-    let old = old_cluster();
-    let mut restored = old.clone();
+fn adoption_creates_the_projects_of_the_reported_volumes() {
+    let mut newest = cluster(2);
+    let mut restored = newest.clone();
+    apply_ok(&mut newest, change_project("a", ProjectChange::Create { quota_bytes: None }));
+    apply_ok(&mut newest, rename(2, "a/v2"));
     reset(&mut restored);
-    finalize(&mut restored);
-    let mut upgraded = old.clone();
-    finalize(&mut upgraded);
-    assert_eq!(projects_of_volumes(&restored), projects_of_volumes(&upgraded));
-
-    let mut from_old_records = restored.clone();
-    report(&mut from_old_records, &old);
-    assert_eq!(projects_of_volumes(&from_old_records), projects_of_volumes(&upgraded));
-
-    let create = change_project("a", ProjectChange::Create { quota_bytes: None });
-    for command in [rename(1, "v1"), create, rename(5, "a/v5")] {
-        apply_ok(&mut upgraded, command);
-    }
-    report(&mut restored, &upgraded);
-    assert_eq!(projects_of_volumes(&restored), ["default", "kubernetes", "kubernetes", "kubernetes", "a"]);
+    report(&mut restored, &newest);
+    assert_eq!(projects_of_volumes(&restored), ["default", "a"]);
     assert!(restored.project("a").is_some());
 }
 

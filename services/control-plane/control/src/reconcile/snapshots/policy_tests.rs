@@ -12,8 +12,8 @@ use crate::health::{Condition, Kind, policy_condition};
 use crate::ids::{NodeId, SeriesId, VolumeId};
 use crate::operator::Request;
 use crate::state::{
-    BackupTarget, Chain, Policy, PolicyScope, Population, Restore, RestoreGoal, Retention, RunLink,
-    SeriesKey, Timing, Upload,
+    BackupTarget, Chain, DamagedPart, Policy, PolicyScope, Population, Restore, RestoreGoal, Retention,
+    RunLink, SeriesKey, Timing, Upload,
 };
 use crate::{Command, Rejection, State, calendar};
 
@@ -220,7 +220,8 @@ fn damaged_backup_displaces_no_good_one() {
     let (mut model, [volume]) = cluster();
     model.set_own_policy(volume, "often", Some(TARGET));
     model.run(13, &[volume]);
-    model.change_series(volume, SeriesChange::MarkDamaged { number: 2, position: None });
+    let damage = SeriesChange::RecordDamage { number: 2, part: DamagedPart::Manifest, cause: String::new() };
+    model.change_series(volume, damage);
     let id = model.state.backups.series[&key(volume)].id;
     let late = model.change_policies(PolicyChange::Expire { key: key(volume), id, number: 1 });
     assert!(matches!(late, Err(Rejection::InUse(_))), "{late:?}");

@@ -31,8 +31,7 @@ impl State {
     /// Returns a volume that is being restored from a backup, or a standby that is applying it. Nothing may delete
     /// that backup meanwhile (BACKUP B4).
     pub(crate) fn user_of_backup(&self, series: SeriesId, number: u64) -> Option<&Volume> {
-        // Version 0.4 applied its log without this rule.
-        if !self.feature_level.allows_io() || self.has_bug(Bug::DeleteBackupInUse) {
+        if self.has_bug(Bug::DeleteBackupInUse) {
             return None;
         }
         let needs = |restore: &Restore| {
@@ -45,10 +44,6 @@ impl State {
     /// Returns whether this cluster has deleted a backup, whose manifest stays until a collection succeeds. Numbers
     /// that the series has not reached are those of a cluster that has adopted it (BACKUP B5).
     pub fn is_backup_deleted(&self, target: &str, id: SeriesId, number: u64) -> bool {
-        // Version 0.4 applied its log without this rule.
-        if !self.feature_level.allows_io() {
-            return false;
-        }
         self.backups.find_in(target, id).is_some_and(|(_, series)| {
             number < series.next_number && self.backups.all_of(series).all(|(other, _)| other != number)
         })

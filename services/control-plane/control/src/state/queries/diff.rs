@@ -39,7 +39,6 @@ mod tests {
     fn diff_reports_added_modified_and_removed_volumes() {
         let volume = Volume {
             name: "db".to_owned(),
-            feature_level: crate::FeatureLevel::NEWEST,
             bytes: 1,
             segment_bytes: 1,
             shards: 1,

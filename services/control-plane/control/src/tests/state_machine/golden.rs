@@ -1,7 +1,7 @@
 //! Golden samples of the Raft log and the resulting state. Members of different versions must encode and apply the
 //! same log identically (CONTROL C8).
 //!
-//! `golden/level-13.log` contains every command of the oldest feature level. Each later `level-N.log` continues it with
+//! `golden/level-15.log` contains every command of the oldest feature level. Each later `level-N.log` continues it with
 //! what that level adds. `level-N.rows` is the resulting state. `ASHLAR_WRITE_GOLDEN=1` regenerates the rows of the
 //! newest level, which is never allowed after its release.
 
@@ -10,7 +10,6 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
-use crate::backup::Backup;
 use crate::command::{Entry, UnknownCommand};
 use crate::ids::{DiskId, MemberId};
 use crate::state::{ControlMember, Row};
@@ -90,33 +89,4 @@ fn check_state(level: FeatureLevel) {
     assert_eq!(State::from_rows(&rows.collect::<Vec<_>>()).expect("load golden rows"), state);
     // Compare as text for a readable diff.
     assert_eq!(text, golden);
-}
-
-/// The cluster has snapshots, a clone, a reverted and an encrypted volume, and a backup of a volume.
-#[test]
-fn log_of_version_0_4_produces_the_state_in_its_backup() {
-    check_version("0.4", FeatureLevel(13));
-}
-
-/// The cluster has projects, policies, a trash, and backups that were verified and restored.
-#[test]
-fn log_of_version_0_5_produces_the_state_in_its_backup() {
-    check_version("0.5", FeatureLevel(14));
-}
-
-/// Checks the files that the binaries of `version` wrote: the whole Raft log of a new cluster, and a backup at its end.
-fn check_version(version: &str, feature_level: FeatureLevel) {
-    let text = read(&format!("version-{version}.backup"));
-    let stored = Backup::decode(text.as_bytes()).expect("decode backup");
-    let mut state = State { feature_level, ..State::new(stored.state.cluster) };
-    state.members = stored.state.members.clone();
-    state.last_member = stored.state.last_member;
-    for line in read(&format!("version-{version}.log")).lines() {
-        let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
-        assert_eq!(entry.encode().expect("encode log entry"), line.as_bytes(), "{line}");
-        // A rejection is part of the history too.
-        let _ = apply(&mut state, &entry);
-    }
-    let replayed = Backup { incarnation: stored.incarnation, state }.encode().expect("encode backup");
-    assert_eq!(String::from_utf8_lossy(&replayed), text);
 }

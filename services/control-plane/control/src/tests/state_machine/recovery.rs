@@ -412,5 +412,5 @@ fn backup_below_the_oldest_feature_level_is_refused_with_the_remedy() {
     let state = State { feature_level: FeatureLevel(FeatureLevel::OLDEST.0 - 1), ..State::new(Uuid::nil()) };
     let bytes = Backup { incarnation: 1, state }.encode().expect("encode backup");
     let error = Backup::decode(&bytes).expect_err("the backup is too old").to_string();
-    assert!(error.contains("run it with version 0.4"), "{error}");
+    assert!(error.contains("`ashlar backup recover`"), "{error}");
 }

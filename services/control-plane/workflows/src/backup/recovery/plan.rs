@@ -25,7 +25,7 @@ use super::policies::{self, PolicyCatalog};
 use super::selection::{self, Selected, Selectors};
 use super::sources::{Ownership, Source, read_sources, remembered_volumes};
 use super::{Notes, READS_MAX};
-use crate::backup::projects::{lookup_project, project_of, stored_selector, stored_series};
+use crate::backup::projects::{lookup_project, project_of, stored_selector};
 use crate::backup::{target_status, targets};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::resource_id;
@@ -469,7 +469,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = &only_target(state, scope, &request.target)?;
         let failed = target_status(target);
         let repository = self.open_target(state, target).await?;
-        let mut stored = stored_series(&repository).await.map_err(failed)?;
+        let mut stored = repository.series().await.map_err(failed)?;
         stored.retain(|series| scope.lists(project_of(series)));
         let request = &with_stored_names(request, lookup_project(scope, state, &stored));
         let mut notes = Notes::default();

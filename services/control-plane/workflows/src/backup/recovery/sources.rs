@@ -10,7 +10,6 @@ use uuid::Uuid;
 
 use super::entry::is_valid_description;
 use super::{Notes, READS_MAX};
-use crate::backup::projects::upgraded;
 
 /// A series that has at least one readable manifest.
 pub(super) struct Source {
@@ -176,8 +175,7 @@ pub(super) async fn read_sources<B: Bucket>(
     let misnamed = repository.misnamed_series().await?;
     for series in all.iter_mut().filter(|series| misnamed.contains(&series.id)) {
         // The next collection replaces the record.
-        let first = upgraded(SeriesName { renamed_to: None, ..series.clone() });
-        series.renamed_to = Some(first.display_name().to_owned());
+        series.renamed_to = Some(series.volume.clone());
         if is_wanted(series) {
             notes
                 .problems
