@@ -192,7 +192,8 @@ impl ClusterService for Api {
         self.plane.check_path_to(&member, &portals).await?;
         let peers = if list_peers { self.plane.reachable_peers().await? } else { Vec::new() };
         let portals = self.open_portals().iter().map(SocketAddr::to_string).collect();
-        Ok(Response::new(CheckJoinResponse { portals, peers }))
+        let feature_level = self.plane.read_local(|state| state.feature_level.0).await?;
+        Ok(Response::new(CheckJoinResponse { portals, peers, feature_level }))
     }
 
     async fn add_member(

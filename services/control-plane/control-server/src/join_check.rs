@@ -7,6 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ashlar_control::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use ashlar_control::ids::MemberId;
 use ashlar_control::state::ControlMember;
 use ashlar_proto::reason::Reason;
@@ -144,6 +145,15 @@ async fn if_reachable(id: MemberId, member: ControlMember) -> Option<Member> {
     Some(Member { id: id.0, address, fallback_addresses, ..Member::default() })
 }
 
+pub(crate) fn unsupported(address: &str, cause: UnsupportedFeatureLevel) -> ControlPlaneError {
+    ControlPlaneError::JoinCheck(format!("cannot join the node at {address}: {cause}"))
+}
+
+/// Checks that this node supports the cluster's level. The member has checked only that the node is not behind it.
+fn check_feature_level(address: &str, response: &CheckJoinResponse) -> Result<(), ControlPlaneError> {
+    FeatureLevel(response.feature_level).check().map_err(|cause| unsupported(address, cause))
+}
+
 /// Runs all checks from the joining node. `channel` leads to the token's member at `address`.
 pub(crate) async fn check_members(
     address: &str,
@@ -164,6 +174,7 @@ pub(crate) async fn check_members(
     let request = CheckJoinRequest { list_peers: true, ..check.request.clone() };
     let response = ClusterServiceClient::new(channel).check_join(request).await;
     let response = response.map_err(|status| join_error(address, status))?.into_inner();
+    check_feature_level(address, &response)?;
     let reached = reach(&[address.to_owned()]).await.map_err(PathError::at_joining_node)?;
     check.connect_to_portals(reached, &response).await?;
     let own = all_addresses(&node.address, &node.fallback_addresses);
@@ -222,6 +233,18 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[test]
+    fn node_refuses_a_cluster_that_reports_no_supported_level() {
+        let check = |feature_level| {
+            check_feature_level("a:1", &CheckJoinResponse { feature_level, ..CheckJoinResponse::default() })
+        };
+        check(FeatureLevel::OLDEST.0).expect("the level is supported");
+        for level in [0, FeatureLevel::OLDEST.0 - 1] {
+            let error = check(level).expect_err("the cluster is too old").to_string();
+            assert!(error.contains("`ashlar backup recover`"), "{error}");
+        }
+    }
 
     #[tokio::test]
     async fn member_refuses_addresses_that_it_cannot_use() {

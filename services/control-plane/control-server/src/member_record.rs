@@ -16,14 +16,13 @@ const FILE: &str = "member.json";
 /// Temporary file for atomic replacement.
 const NEW_FILE: &str = "member.json.new";
 
-/// Format version of the member's directory. Version 1 had no version field.
-const VERSION: u64 = 2;
+/// Format version of the record.
+const VERSION: u64 = 3;
 
 /// Contents of the file.
 #[derive(Serialize, Deserialize)]
 struct Versioned<T> {
-    version: Option<u64>,
-    #[serde(default)]
+    version: u64,
     member: T,
 }
 
@@ -109,15 +108,13 @@ impl MemberRecord {
 
     fn decode(bytes: &[u8]) -> io::Result<Self> {
         let file: Versioned<serde_json::Value> = serde_json::from_slice(bytes)?;
-        let reason = match file.version {
-            Some(VERSION) => return Ok(serde_json::from_value(file.member)?),
-            Some(version) => {
-                format!("unsupported format version {version}, expected {VERSION}; upgrade Ashlar")
-            }
-            None => "written by Ashlar 0.2 or earlier (format version 1); use that version to copy the \
-                 volumes, as described in CHANGELOG.md"
-                .to_owned(),
-        };
+        if file.version == VERSION {
+            return Ok(serde_json::from_value(file.member)?);
+        }
+        let reason = format!(
+            "unsupported format version {}, expected {VERSION}; run the version of Ashlar that wrote it",
+            file.version
+        );
         Err(io::Error::new(io::ErrorKind::InvalidData, reason))
     }
 
@@ -125,7 +122,7 @@ impl MemberRecord {
     pub(crate) fn save(&self, directory: &Path) -> Result<(), RecordError> {
         let new = directory.join(NEW_FILE);
         let path = directory.join(FILE);
-        let bytes = serde_json::to_vec_pretty(&Versioned { version: Some(VERSION), member: self })
+        let bytes = serde_json::to_vec_pretty(&Versioned { version: VERSION, member: self })
             .map_err(|error| failed("write", &path)(error.into()))?;
         fs::create_dir_all(directory).map_err(failed("create", directory))?;
         let write = || {
@@ -154,10 +151,7 @@ mod tests {
 
     #[test]
     fn other_format_versions_are_rejected_by_name() {
-        for (file, expected) in [(r#"{"disk": ""}"#, "Ashlar 0.2"), (r#"{"version": 3}"#, "format version 3")]
-        {
-            let error = MemberRecord::decode(file.as_bytes()).expect_err("unsupported version").to_string();
-            assert!(error.contains(expected), "{error}");
-        }
+        let error = MemberRecord::decode(br#"{"version": 4, "member": 1}"#).expect_err("unsupported version");
+        assert!(error.to_string().contains("format version 4"), "{error}");
     }
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_control::FeatureLevel;
+use ashlar_control::feature_level::UnsupportedFeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::Identity;
 use ashlar_control::state::CaGeneration;
@@ -193,8 +194,8 @@ pub(crate) fn join_error(address: &str, status: Status) -> ControlPlaneError {
         Some(Reason::AddressUnusable) => {
             ControlPlaneError::JoinCheck(format!("the node at {address} {}", status.message()))
         }
-        // Version 0.4 does not know `CheckJoin`, and so demands a certificate for it.
-        Some(Reason::OtherCluster) => ControlPlaneError::InvalidResponse(address),
+        // Only a member that is too old to know `CheckJoin` demands a certificate for it.
+        Some(Reason::OtherCluster) => join_check::unsupported(&address, UnsupportedFeatureLevel::TooOld),
         Some(_) => ControlPlaneError::Rejected { address, status: Box::new(status) },
     }
 }

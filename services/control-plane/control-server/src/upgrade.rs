@@ -68,17 +68,18 @@ impl ControlPlane {
 
     /// Checks that a joining node supports the cluster's feature level.
     pub async fn check_joining_node(&self, level: u32) -> Result<(), Status> {
-        let supported = FeatureLevel(level);
-        let needed = self.read(|state| state.feature_level).await?;
-        if supported >= needed {
-            return Ok(());
-        }
-        let text = format!(
-            "the joining node does not support the cluster's feature level; install version {} on it",
-            env!("CARGO_PKG_VERSION")
-        );
-        Err(Reason::NotUpgraded.status(text))
+        check_support(FeatureLevel(level), self.read(|state| state.feature_level).await?)
     }
+}
+
+fn check_support(supported: FeatureLevel, needed: FeatureLevel) -> Result<(), Status> {
+    if supported >= needed {
+        return Ok(());
+    }
+    Err(Reason::NotUpgraded.status(format!(
+        "the joining node supports feature levels up to {supported}, but the cluster is at level {needed}; install \
+         the cluster's version of Ashlar on it (docs/how-to/upgrade.md)"
+    )))
 }
 
 #[cfg(test)]
@@ -145,6 +146,14 @@ mod tests {
             let message = self.next_level().expect_err("a node is not ready");
             assert!(message.contains(expected), "{message}");
         }
+    }
+
+    #[test]
+    fn joining_node_must_support_the_level_of_the_cluster() {
+        check_support(FeatureLevel::NEWEST, FeatureLevel::NEWEST).expect("the versions are equal");
+        check_support(FeatureLevel::NEWEST, PREVIOUS).expect("the upgrade is not finalized");
+        let refused = check_support(PREVIOUS, FeatureLevel::NEWEST).expect_err("the node is behind");
+        assert_eq!(Reason::from_status(&refused), Some(Reason::NotUpgraded));
     }
 
     #[test]

@@ -3,10 +3,9 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use ashlar_control::FeatureLevel;
 use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
 use ashlar_control::raft::{Storage, StorageFailure};
-use ashlar_control::state::{self, Changes, Row};
+use ashlar_control::state::{Changes, Row};
 use rocksdb::{
     DB, DBCompressionType, DBRecoveryMode, IteratorMode, LogLevel, Options, WriteBatch, WriteOptions,
 };
@@ -17,9 +16,6 @@ pub struct RocksStorage {
     log: DB,
     state: DB,
 }
-
-/// Subdirectory with the state database.
-const STATE_DIRECTORY: &str = "state";
 
 /// Key of the log header.
 const HEADER_KEY: &[u8] = b"head";
@@ -77,22 +73,9 @@ impl RocksStorage {
             DB::open(&options(), &path)
                 .map_err(|error| failure(format!("open database {}", path.display()), error))
         };
-        let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open(STATE_DIRECTORY)? };
+        let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open("state")? };
         sync_with_parent(directory).map_err(io_error)?;
         Ok(disk)
-    }
-
-    /// Returns the feature level of the member in `directory`, without modifying any file. Returns `None` if it has no
-    /// state yet, or if that is unreadable, which starting the member reports.
-    pub fn stored_feature_level(directory: &Path) -> Option<FeatureLevel> {
-        let path = directory.join(STATE_DIRECTORY);
-        // Even a read-only open creates the directory.
-        if !path.is_dir() {
-            return None;
-        }
-        let database = DB::open_for_read_only(&options(), path, false).ok()?;
-        let header = database.get(state::HEADER_KEY).ok()??;
-        state::feature_level_in(&header).ok()
     }
 
     fn error_context(&self, operation: &str) -> impl FnOnce(rocksdb::Error) -> StorageFailure {

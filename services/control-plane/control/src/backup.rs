@@ -9,11 +9,12 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::feature_level::UnsupportedFeatureLevel;
 use crate::revision::StateRevision;
 use crate::state::{Row, RowError, State};
 
-/// Format version. Increment it for any change that older releases would misread.
-const VERSION: u32 = 2;
+/// Format version. Increment it for any change to the header or the layout. The rows follow the feature level.
+const VERSION: u32 = 3;
 
 const FORMAT: &str = "ashlar control plane backup";
 
@@ -47,7 +48,10 @@ pub enum BackupError {
     /// The header is missing or has a different format name.
     #[error("not a control plane backup")]
     Format,
-    /// The format version is not supported.
+    /// The format version is below that of the oldest feature level.
+    #[error("{}", UnsupportedFeatureLevel::TooOld)]
+    TooOld,
+    /// The format version is from a later release.
     #[error(
         "unsupported backup format version {0} (expected {VERSION}); use the Ashlar release that created the backup"
     )]
@@ -107,6 +111,7 @@ impl Backup {
         let version = json["version"].as_u64().and_then(|version| u32::try_from(version).ok());
         match version {
             Some(VERSION) => {}
+            Some(..VERSION) => return Err(BackupError::TooOld),
             Some(version) => return Err(BackupError::Version(version)),
             None => return Err(BackupError::Format),
         }

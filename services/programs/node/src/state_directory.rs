@@ -1,14 +1,13 @@
-//! The node's state directory: its lock, and the RocksDB database of the node metadata.
+//! The node's state directory: its lock, its format version, and the RocksDB database of the node metadata.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ashlar_control::FeatureLevel;
-use ashlar_control::feature_level::UnsupportedFeatureLevel;
-use ashlar_control_store::{RocksKeyValue, RocksStorage};
+use ashlar_control::feature_level::OLD_CLUSTER_REMEDY;
+use ashlar_control_store::RocksKeyValue;
 use ashlar_volume::state::{Batch, KeyValueStore, Row, StateError};
 use parking_lot::Mutex;
 
@@ -18,8 +17,15 @@ const METADATA_DIRECTORY: &str = "metadata";
 /// Subdirectory with the files of the control plane member.
 pub(crate) const CONTROL_DIRECTORY: &str = "control";
 
-/// The file in which Ashlar 0.2 and earlier kept the node metadata.
-const OBSOLETE_FILE: &str = "state";
+/// The file with the format version. It is written before any state, so that a directory of another version can be
+/// refused without opening its databases.
+const VERSION_FILE: &str = "version";
+
+/// Temporary file, so that a crash leaves no partial version.
+const NEW_VERSION_FILE: &str = "version.new";
+
+/// Format version of the directory. Change it only if no feature level can keep the directory readable.
+const VERSION: &str = "1";
 
 /// The state directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -34,18 +40,27 @@ pub enum DirectoryError {
         /// The state directory.
         path: PathBuf,
     },
-    /// The file predates version 0.3.
+    /// The directory has state, but no format version.
     #[error(
-        "{} was written by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that \
-         version to copy the volumes, as described in CHANGELOG.md", .0.display())]
-    Obsolete(PathBuf),
-    /// The node belongs to a cluster that this version cannot read.
-    #[error("state directory {} was left unchanged: {cause}", path.display())]
-    OldCluster {
+        "state directory {} belongs to a cluster of Ashlar 0.5 or earlier, and was left unchanged; \
+         {OLD_CLUSTER_REMEDY}",
+        path.display()
+    )]
+    TooOld {
         /// The state directory.
         path: PathBuf,
-        /// The cluster's feature level, and the remedy.
-        cause: UnsupportedFeatureLevel,
+    },
+    /// The directory has another format version.
+    #[error(
+        "state directory {} has format version {found:?} instead of {VERSION:?}, and was left unchanged; run the \
+         version of Ashlar that wrote it",
+        path.display()
+    )]
+    OtherVersion {
+        /// The state directory.
+        path: PathBuf,
+        /// The contents of the version file.
+        found: String,
     },
     /// Running as root would create files that the directory's owner cannot read.
     #[error(
@@ -73,7 +88,8 @@ impl StateDirectory {
     /// Creates the directory if necessary and locks it.
     ///
     /// # Errors
-    /// Fails if the directory is locked or obsolete, if root opens another user's directory, or on an I/O error.
+    /// Fails if the directory is locked or of another version, if root opens another user's directory, or on an I/O
+    /// error.
     pub fn lock(path: &Path) -> Result<StateDirectory, DirectoryError> {
         let failed =
             |operation| move |source| DirectoryError::System { operation, path: path.to_owned(), source };
@@ -87,16 +103,7 @@ impl StateDirectory {
             TryLockError::WouldBlock => DirectoryError::InUse { path: path.to_owned() },
             TryLockError::Error(source) => failed("lock directory")(source),
         })?;
-        if path.join(OBSOLETE_FILE).is_file() {
-            return Err(DirectoryError::Obsolete(path.join(OBSOLETE_FILE)));
-        }
-        // The member would notice that only after the node has written to its databases and devices.
-        if let Some(level) = RocksStorage::stored_feature_level(&path.join(CONTROL_DIRECTORY))
-            && level < FeatureLevel::OLDEST
-        {
-            let cause = UnsupportedFeatureLevel::TooOld(level);
-            return Err(DirectoryError::OldCluster { path: path.to_owned(), cause });
-        }
+        check_version(path)?;
         Ok(StateDirectory { path: path.to_owned(), _lock: handle })
     }
 
@@ -105,9 +112,49 @@ impl StateDirectory {
     /// # Errors
     /// Fails if the database is corrupt or cannot be created.
     pub fn open_database(self) -> Result<MetadataDatabase, StateError> {
+        write_version(&self.path).map_err(|error| {
+            StateError::Storage(format!(
+                "failed to write {}: {error}",
+                self.path.join(VERSION_FILE).display()
+            ))
+        })?;
         let database = RocksKeyValue::open(&self.path.join(METADATA_DIRECTORY)).map_err(unreadable)?;
         Ok(MetadataDatabase { database: Arc::new(Mutex::new(database)), _directory: self })
     }
+}
+
+fn check_version(directory: &Path) -> Result<(), DirectoryError> {
+    let path = directory.to_owned();
+    let file = directory.join(VERSION_FILE);
+    match fs::read_to_string(&file) {
+        Ok(found) if found.trim() == VERSION => Ok(()),
+        Ok(found) => Err(DirectoryError::OtherVersion { path, found: found.trim().to_owned() }),
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(DirectoryError::System { operation: "read", path: file, source })
+        }
+        Err(_) if has_state(directory) => Err(DirectoryError::TooOld { path }),
+        Err(_) => Ok(()),
+    }
+}
+
+/// Returns whether any version has run in `directory`. The first ones kept the node metadata in a file.
+fn has_state(directory: &Path) -> bool {
+    directory.join(METADATA_DIRECTORY).exists()
+        || directory.join(CONTROL_DIRECTORY).exists()
+        || directory.join("state").is_file()
+}
+
+/// Writes the format version durably, unless the directory has it.
+fn write_version(directory: &Path) -> io::Result<()> {
+    if directory.join(VERSION_FILE).exists() {
+        return Ok(());
+    }
+    let new = directory.join(NEW_VERSION_FILE);
+    let mut file = File::create(&new)?;
+    writeln!(file, "{VERSION}")?;
+    file.sync_all()?;
+    fs::rename(new, directory.join(VERSION_FILE))?;
+    File::open(directory)?.sync_all()
 }
 
 fn unreadable(error: impl std::fmt::Display) -> StateError {
@@ -139,10 +186,6 @@ impl KeyValueStore for MetadataDatabase {
 mod tests {
     use std::collections::BTreeMap;
 
-    use ashlar_control::State;
-    use ashlar_control::raft::Storage as _;
-    use uuid::Uuid;
-
     use super::*;
 
     fn open(path: &Path) -> Result<MetadataDatabase, StateError> {
@@ -162,15 +205,6 @@ mod tests {
         StateDirectory::lock(temp.path()).expect("lock after release");
     }
 
-    #[test]
-    fn directory_of_version_0_2_is_refused_untouched() {
-        let temp = tempfile::tempdir().expect("create temp directory");
-        fs::write(temp.path().join("state"), "ashlar-state 1 crc32c 00000000\n").expect("write file");
-        let error = StateDirectory::lock(temp.path()).expect_err("directory is obsolete");
-        assert!(error.to_string().contains("Ashlar 0.2"), "{error}");
-        assert_eq!(fs::read_dir(temp.path()).expect("list directory").count(), 1);
-    }
-
     /// Returns the contents of all files below `directory`.
     fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut found = BTreeMap::new();
@@ -186,20 +220,26 @@ mod tests {
     }
 
     #[test]
-    fn member_below_the_oldest_feature_level_is_refused_untouched() {
+    fn state_without_a_format_version_is_refused_untouched() {
+        for file in ["metadata/CURRENT", "control/member.json", "state"] {
+            let temp = tempfile::tempdir().expect("create temp directory");
+            let file = temp.path().join(file);
+            fs::create_dir_all(file.parent().expect("file is in a directory")).expect("create directory");
+            fs::write(file, "unknown format").expect("write file");
+            let before = files(temp.path());
+            let error = StateDirectory::lock(temp.path()).expect_err("the directory is too old").to_string();
+            assert!(error.contains("`ashlar backup recover`"), "{error}");
+            assert_eq!(files(temp.path()), before);
+        }
+    }
+
+    #[test]
+    fn only_the_own_format_version_is_accepted() {
         let temp = tempfile::tempdir().expect("create temp directory");
-        let store = |feature_level| {
-            let rows = State { feature_level, ..State::new(Uuid::nil()) }.rows().expect("serialize rows");
-            let mut storage = RocksStorage::open(&temp.path().join(CONTROL_DIRECTORY)).expect("open storage");
-            storage.replace_state(&rows).expect("write state");
-        };
-        store(FeatureLevel(FeatureLevel::OLDEST.0 - 1));
-        let before = files(temp.path());
-        let error = StateDirectory::lock(temp.path()).expect_err("the cluster is too old").to_string();
-        assert!(error.contains("run it with version 0.4"), "{error}");
-        assert!(files(temp.path()) == before, "the directory was modified");
-        store(FeatureLevel::OLDEST);
-        StateDirectory::lock(temp.path()).expect("the oldest level is supported");
+        drop(open(temp.path()).expect("create database"));
+        drop(open(temp.path()).expect("open database again"));
+        fs::write(temp.path().join(VERSION_FILE), "2\n").expect("write file");
+        assert!(matches!(StateDirectory::lock(temp.path()), Err(DirectoryError::OtherVersion { .. })));
     }
 
     #[tokio::test]

@@ -112,7 +112,7 @@ pub use rebalance::{
 };
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
-pub use rows::{Changes, HEADER_KEY, Row, RowError, feature_level_in};
+pub use rows::{Changes, Row, RowError};
 pub use shares::{Share, SharedTable, Shares};
 pub(crate) use snapshot::is_default;
 pub use snapshot::{

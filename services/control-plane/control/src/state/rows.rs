@@ -55,7 +55,7 @@ pub enum RowError {
 }
 
 /// Key of the header row.
-pub const HEADER_KEY: &str = "state";
+const HEADER_KEY: &str = "state";
 
 /// The state fields that belong to no table. Rewritten with every batch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,10 +86,7 @@ struct HeaderLevel {
 
 /// Reads the feature level from the value of the header row. Check it first, because the rows of another version may
 /// not parse.
-///
-/// # Errors
-/// Fails if the value is not a header.
-pub fn feature_level_in(header: &[u8]) -> Result<FeatureLevel, RowError> {
+fn feature_level_in(header: &[u8]) -> Result<FeatureLevel, RowError> {
     let header: HeaderLevel = serde_json::from_slice(header)
         .map_err(|source| RowError::Decode { key: HEADER_KEY.to_owned(), source })?;
     Ok(header.level)

@@ -1,7 +1,9 @@
 //! Node state that is stale or lost, and rejected state changes.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read as _;
+use std::path::{Path, PathBuf};
 
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::AddDeviceRequest;
@@ -51,6 +53,35 @@ fn state_rollback_stays_detected_after_a_failed_start() {
     node.restart();
     let rejection = node.status().expect_err("the Raft state was rolled back");
     assert!(rejection.message().contains("rolled back to an older copy"), "{rejection}");
+}
+
+/// Returns the contents of all files below `directory`.
+fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(directory).expect("list directory") {
+        let path = entry.expect("read directory entry").path();
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else if path.is_file() {
+            found.insert(path.clone(), fs::read(&path).expect("read file"));
+        }
+    }
+    found
+}
+
+#[test]
+fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
+    let dir = temp_dir();
+    let mut node = Member::start(dir.path(), "a", "");
+    node.init_cluster().expect("create cluster");
+    node.kill();
+    let state = node.dir.join("state");
+    fs::remove_file(state.join("version")).expect("remove file");
+    let before = files(&state);
+    let refused = run(&["--config", write(&node.dir, &node.config).to_str().expect("valid UTF-8")]);
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && error.contains("`ashlar backup recover`"), "{error}");
+    assert!(files(&state) == before, "the state directory was modified");
 }
 
 /// Starts a node that has lost its state directory, and recovers its cluster from the devices.

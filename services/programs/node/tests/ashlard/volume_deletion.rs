@@ -27,12 +27,12 @@ pub(crate) fn delete(member: &Member, name: &str) -> Result<(), Status> {
 fn load_state(member: &Member) -> Option<State> {
     let state_dir = member.dir.join("state");
     let copy = temp_dir();
+    let directory = StateDirectory::lock(copy.path()).ok()?;
     let database = copy.path().join("metadata");
     std::fs::create_dir(&database).ok()?;
     for file in std::fs::read_dir(state_dir.join("metadata")).ok()?.flatten() {
         std::fs::copy(file.path(), database.join(file.file_name())).ok()?;
     }
-    let directory = StateDirectory::lock(copy.path()).ok()?;
     let database = directory.open_database().ok()?;
     state::load(&database).ok()?
 }

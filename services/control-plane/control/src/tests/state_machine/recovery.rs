@@ -402,9 +402,16 @@ fn corrupt_backup_is_rejected() {
     assert!(matches!(Backup::decode(b"hello\n"), Err(BackupError::Format)));
     let text = String::from_utf8(bytes).expect("backup is UTF-8");
     let decode =
-        |version| Backup::decode(text.replace("\"version\":2", &format!("\"version\":{version}")).as_bytes());
-    assert!(matches!(decode(3), Err(BackupError::Version(3))));
-    assert!(matches!(decode(1), Err(BackupError::Version(1))));
+        |version| Backup::decode(text.replace("\"version\":3", &format!("\"version\":{version}")).as_bytes());
+    assert!(matches!(decode(4), Err(BackupError::Version(4))));
+}
+
+#[test]
+fn backup_of_version_0_5_is_refused_by_its_header() {
+    let header = r#"{"format":"ashlar control plane backup","version":2,"incarnation":1,"revision":92}"#;
+    let error =
+        Backup::decode(format!("{header}\nunknown rows\n").as_bytes()).expect_err("backup is too old");
+    assert!(error.to_string().contains("`ashlar backup recover`"), "{error}");
 }
 
 #[test]
