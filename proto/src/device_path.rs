@@ -1,7 +1,4 @@
 //! The `[NODE:]PATH` syntax, which names a disk on any node.
-//!
-//! The API carries both parts in one field. Version 0.4 would ignore a separate field for the node, and format its own
-//! disk at that path. It rejects this syntax, because the text is not an absolute path.
 
 use std::fmt;
 

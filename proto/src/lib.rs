@@ -94,9 +94,6 @@ pub fn volume_claim(label: impl Fn(&str) -> Option<String>) -> Option<VolumeClai
     Some(VolumeClaim { namespace, name })
 }
 
-/// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
-pub const VOTERS_MAX: usize = 5;
-
 /// Maximum number of cluster addresses of one node. Every other node probes each of them.
 pub const CLUSTER_ADDRESSES_MAX: usize = 4;
 

@@ -2,7 +2,6 @@
 
 use tonic::Status;
 
-use crate::VOTERS_MAX;
 use crate::credential::Channel;
 use crate::reason::Reason;
 use crate::v1::cluster_service_client::ClusterServiceClient;
@@ -64,7 +63,7 @@ fn membership_blocker(cluster: &Cluster) -> Option<String> {
     let voters = members().filter(|member| member.role() == MemberRole::Voter).count();
     let learners = members().filter(|member| member.role() == MemberRole::Learner && !member.unreachable);
     // The leader promotes learners up to the largest odd number of voters (CONTROL C7).
-    let limit = if cluster.voter_limit == 0 { VOTERS_MAX } else { cluster.voter_limit as usize };
+    let limit = cluster.voter_limit as usize;
     let expected = (voters + learners.count()).min(limit).saturating_sub(1) | 1;
     (voters < expected).then(|| format!("{voters} of {expected} nodes have been promoted to voters"))
 }
@@ -104,7 +103,7 @@ mod tests {
             Member { id, role: role.into(), ..Member::default() }
         };
         let members = (1..=voters + learners).map(member).collect();
-        Cluster { leader_id: 1, responder_id: 1, contacted_id: 1, members, ..Cluster::default() }
+        Cluster { leader_id: 1, responder_id: 1, contacted_id: 1, members, voter_limit: 5, ..Cluster::default() }
     }
 
     #[test]

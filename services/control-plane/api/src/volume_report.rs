@@ -43,7 +43,6 @@ fn status_to_proto(volume: VolumeStatus) -> Volume {
             corrupted: volume.corrupted_blocks,
             repaired: volume.repaired_blocks,
             lost: volume.lost_blocks,
-            arbitrated: 0,
             copied: volume.copied_blocks,
         }),
         scrub: Some(scrub(volume.scrub)),

@@ -80,7 +80,7 @@ impl Api {
 
     async fn measure_on(&self, state: &State, node: NodeId, volumes: Vec<String>) -> Option<NodeUsage> {
         let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
-        let request = self.plane.peer_request(MeasureReplicasRequest { volumes, ..Default::default() });
+        let request = self.plane.peer_request(MeasureReplicasRequest { volumes });
         let response = client.measure_replicas(request).await.ok()?;
         Some(response.into_inner().allocated_bytes)
     }

@@ -80,6 +80,3 @@ pub use plane::{ControlPlane, Settings};
 pub use raft_driver::RaftError;
 pub use rollback_guard::mark_rolled_back;
 pub use storage::{DynStorage, OpenStorage};
-
-// Clients predict the number of voters when they wait for a cluster to become ready.
-const _: () = assert!(ashlar_proto::VOTERS_MAX == ashlar_control::leader::VOTERS_MAX);

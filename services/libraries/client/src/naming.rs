@@ -36,7 +36,7 @@ impl Naming {
         }
     }
 
-    /// Returns whether the names in `project` need no prefix. Version 0.4 reports no project.
+    /// Returns whether the names in `project` need no prefix. An empty `project` has none to add.
     pub fn is_implied(&self, project: &str) -> bool {
         project == self.project || project.is_empty()
     }

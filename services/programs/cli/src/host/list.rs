@@ -12,7 +12,7 @@ use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{KeyState, ListHostsRequest, Volume};
 use serde::Serialize;
 use serde_json::json;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::keys::state_name;
 
@@ -81,11 +81,7 @@ async fn key_states(channel: Channel) -> Result<KeyStates, Status> {
     let mut states = KeyStates::new();
     let mut page_token = String::new();
     loop {
-        let page = match client.list_hosts(ListHostsRequest { page_size: 0, page_token }).await {
-            // No host has keys while a node runs a version without them.
-            Err(status) if status.code() == Code::Unimplemented => return Ok(states),
-            page => page?.into_inner(),
-        };
+        let page = client.list_hosts(ListHostsRequest { page_size: 0, page_token }).await?.into_inner();
         states.extend(page.hosts.iter().map(|host| (host.nqn.clone(), host.key_state())));
         page_token = page.next_page_token;
         if page_token.is_empty() {
