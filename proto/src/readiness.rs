@@ -103,7 +103,14 @@ mod tests {
             Member { id, role: role.into(), ..Member::default() }
         };
         let members = (1..=voters + learners).map(member).collect();
-        Cluster { leader_id: 1, responder_id: 1, contacted_id: 1, members, voter_limit: 5, ..Cluster::default() }
+        Cluster {
+            leader_id: 1,
+            responder_id: 1,
+            contacted_id: 1,
+            members,
+            voter_limit: 5,
+            ..Cluster::default()
+        }
     }
 
     #[test]

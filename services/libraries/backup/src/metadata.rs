@@ -140,7 +140,7 @@ pub struct Manifest {
     pub stored_bytes: u64,
     /// Size of all chunks that a restore reads.
     pub chain_bytes: u64,
-    /// The volume's other settings when the backup began. Version 0.4 neither writes nor reads them.
+    /// The volume's other settings when the backup began. Backups that version 0.4 added to a series have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<StoredSettings>,
 }

@@ -134,7 +134,7 @@ async fn stored_description<B: Bucket>(
     Ok(intact.max_by_key(|(revision, _)| *revision).map(|(_, description)| description))
 }
 
-/// Returns the protection of the volume of a backup. Version 0.4 recorded only its encryption.
+/// Returns the protection of the volume of a backup. Without settings, only its encryption is known.
 async fn latest_protection<B: Bucket>(
     state: &State,
     repository: &Repository<B>,

@@ -10,7 +10,7 @@ pub(crate) fn claim_of(volume: &Volume) -> Option<VolumeClaim> {
     volume_claim(|key| volume.labels.get(key).cloned())
 }
 
-/// Returns whether the modes of the claim must be guessed, because version 0.4 did not record them.
+/// Returns whether the modes of the claim must be guessed, because the volume has no label for them.
 pub(super) fn has_unknown_modes(volume: &Volume) -> bool {
     !volume.labels.contains_key(PVC_VOLUME_MODE_LABEL)
 }

@@ -79,7 +79,7 @@ pub(super) fn settings(
             display_name: name.to_owned(),
             labels: manifest.labels.clone().into_iter().collect(),
             replica_count: manifest.replica_count,
-            // Hosts that remember the volume from version 0.4 expect a cache.
+            // The mode is unknown, and write-back is the one that an operator can still change.
             write_through: Some(false),
             ..CreateVolumeRequest::default()
         },

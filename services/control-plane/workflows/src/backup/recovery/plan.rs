@@ -277,9 +277,9 @@ impl<C: DataClient> Planner<'_, C> {
                 "its latest settings are damaged, so it gets earlier ones or defaults, and no grants";
             self.notes.problems.add(name, message);
         } else if source.settings().is_none() {
-            let message = "backups of version 0.4 lack grants, required security, I/O limits, the failure domain, \
-                the pool class, snapshot provisioning and policies, and do not say if a volume was deleted; set \
-                these again";
+            let message = "its backups have no settings, so they lack grants, required security, I/O limits, \
+                the failure domain, the pool class, snapshot provisioning and policies, and do not say if the \
+                volume was deleted; set these again";
             self.notes.warnings.add(name, message);
         }
         if let Some(description) = source.settings() {

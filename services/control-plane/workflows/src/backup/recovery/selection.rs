@@ -153,7 +153,7 @@ fn duplicate_name_note(source: &Source) -> String {
     format!("another volume had this name, and is left out; to get it, recover `{id} --rename {id}=NAME`")
 }
 
-/// Several volumes have had a name if one was deleted or renamed, which version 0.4 did not always record.
+/// Several volumes have had a name if one was deleted or renamed. Only a description records a deletion.
 fn one_per_name<'a>(state: &State, all: Vec<Selected<'a>>, notes: &mut Notes) -> Vec<Selected<'a>> {
     let rank = |selected: &Selected<'a>| {
         let source = selected.source;

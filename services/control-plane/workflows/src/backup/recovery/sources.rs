@@ -17,7 +17,7 @@ pub(super) struct Source {
     pub(super) survey: Survey,
     /// The newest readable manifest.
     pub(super) newest: Manifest,
-    /// The newest readable description. Version 0.4 stored none.
+    /// The newest readable description, if there is one.
     pub(super) description: Option<VolumeDescription>,
     /// Whether there was a later description, so that grants may have been revoked.
     pub(super) is_description_lost: bool,
