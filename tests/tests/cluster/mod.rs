@@ -5,6 +5,7 @@ mod administration;
 mod backup_projects;
 mod backup_recovery;
 mod backups;
+mod backups_of_0_5;
 mod buckets;
 mod ca_rotation;
 mod capacity;
