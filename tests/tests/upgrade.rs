@@ -89,7 +89,7 @@ fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
     cluster.snapshot("before", &[VOLUME]);
     let daemon = built::binary("ashlard").expect("build binary");
     let cluster = upgrade(cluster, &daemon, &daemon);
-    run(&cluster, "volume clone copy --snapshot before --allow-any-host --timeout 2m");
+    run(&cluster, "volume clone db@before copy --allow-any-host --timeout 2m");
     assert!(cluster.read("copy") == before, "the snapshot has changed");
     assert_no_divergence(&cluster);
 }
