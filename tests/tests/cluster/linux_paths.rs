@@ -1,7 +1,6 @@
 //! A Linux host keeps its file system through link failures, drains and key rotations (CONTROL C17, C18, C24).
 
 use std::error::Error;
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +23,7 @@ const CREATE: [&str; 7] = ["volume", "create", "db", "--size", "16m", "--replica
 /// Starts a node that advertises the address under which the guest reaches it.
 fn node(index: usize, ports: &[SocketAddr]) -> Node {
     let portal = ports[index];
-    let peers = ports[4 + index];
+    let peers = ports[3 + index];
     let listen = format!("listen = \"{portal}\"\n");
     let advertise = format!("{listen}advertise = \"10.0.2.2:{}\"\n", portal.port());
     Node::start(&[portal], |directory| {
@@ -53,7 +52,6 @@ fn respond(cluster: &mut Cluster, ports: &[SocketAddr], args: &[&str]) -> String
         ["move", name] => wait_until("the host has connected to the node", || {
             cluster.command(&["volume", "move", "db", name]).output().expect("run command").status.success()
         }),
-        ["add", name] => cluster.add(node(index(name), ports)),
         ["kill", name] => cluster.nodes[index(name)].crash().expect("kill node"),
         ["secured"] => {
             let listed = cluster.run(&["host", "connections", "-o", "json"]);
@@ -69,25 +67,20 @@ fn respond(cluster: &mut Cluster, ports: &[SocketAddr], args: &[&str]) -> String
     "done".to_owned()
 }
 
-/// Runs `script` on a host that has the files of `ops/host`, against a volume with replicas on nodes a and b.
+/// Runs `script` on a host, against a volume with replicas on nodes a and b.
 fn run(guest: Builder, script: &str, prepare: impl FnOnce(&Cluster)) -> Result<(), Box<dyn Error>> {
-    let ports = free_ports(8)?;
+    let ports = free_ports(6)?;
     let mut cluster = Cluster::form((0..3).map(|index| node(index, &ports)).collect());
     cluster.run(&["node", "cordon", "c"]);
     prepare(&cluster);
     cluster.run(&["node", "uncordon", "c"]);
     cluster.wait_until_healthy("db");
-    let mut guest = guest
+    let guest = guest
         // Busybox's version cannot match ports.
         .program(Path::new("/sbin/ip"))
-        .file("/nvmf-connect.service", &fs::read("/lib/systemd/system/nvmf-connect@.service")?)
         .script(include_str!("../linux_host/lib.sh"))
         .script(include_str!("paths_lib.sh"))
         .script(script);
-    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/host"))? {
-        let entry = entry?;
-        guest = guest.file(&format!("/{}", entry.file_name().display()), &fs::read(entry.path())?);
-    }
     let report = guest.start()?.finish(GUEST_TIMEOUT, |args| respond(&mut cluster, &ports, args))?;
     assert!(report.passed("the file system is clean"), "{:?}", report.checks);
     Ok(())

@@ -5,6 +5,7 @@ now_ms() {
 
 check "connects with the printed commands" sh -ec "$(request ashlar volume connect db)"
 eventually "the volume appears" disk 1
+has_options a
 check "mkfs" mkfs.ext4 -q "$(disk 1)"
 check "mounts" mount -t ext4 "$(disk 1)" /mnt
 
@@ -37,36 +38,5 @@ writes "while the drain waits"
 check "the suggested command works" sh -ec "$(cut -d '`' -f 2 /tmp/output)"
 request drain a
 writes "after the drain"
-
-# Start over as after a reboot, with one portal unreachable.
-check "unmounts" umount /mnt
-check "disconnects" nvme disconnect-all
-check "installs the host files" sh /install
-for node in a b; do echo "$ADDRESS $(request port $node)"; done > /etc/nvme/ashlar-portals
-blackhole add a
-# A slow guest can exceed the time limit of the script, which the timer then runs again.
-eventually "connects at boot" /usr/local/sbin/ashlar-connect
-blackhole del a
-eventually "the volume reappears" disk 1
-check "mounts again" mount -t ext4 "$(disk 1)" /mnt
-has_options b
-has_options c
-eventually "the timer retries" /usr/local/sbin/ashlar-connect
-equal "each portal has one discovery controller" "$(grep -lx discovery /sys/class/nvme/*/cntrltype | wc -l)" 2
-
-# The guest has neither udev nor systemd. This handler runs the command of nvme-cli's unit, with the installed drop-in.
-ln -s /usr/bin/nvme /usr/sbin/nvme
-cat > /handler << 'END'
-[ "${NVME_AEN:-}" = 0x70f002 ] || exit 0
-instance="--device=${DEVPATH##*/} --transport=$NVME_TRTYPE --traddr=$NVME_TRADDR --trsvcid=$NVME_TRSVCID"
-eval "$(sed -n "s/%i/$instance/; s/^Environment=/export /p" /etc/systemd/system/nvmf-connect@.service.d/ashlar.conf)"
-eval "$(sed -n "s/\${CONNECT_ARGS}/$CONNECT_ARGS/; s/^ExecStart=//p" /nvmf-connect.service)"
-END
-uevent sh /handler &
-request add d
-request move d
-has_options d
-writes "through a discovered path"
-equal "the new node is the primary" "$(request primary)" d
 
 check_file_system

@@ -1,5 +1,5 @@
 # Shared functions for hosts that use ext4 on a replicated volume and follow its paths.
-mkdir -p /etc/nvme /usr/sbin
+mkdir -p /etc/nvme
 echo $HOST_NQN > /etc/nvme/hostnqn
 echo $HOST_ID > /etc/nvme/hostid
 written=0

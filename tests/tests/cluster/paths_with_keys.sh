@@ -1,24 +1,40 @@
 # Uses ext4 with bidirectional authentication and TLS, through a failover, two key rotations and a new path.
 
-# `ashlar-connect` needs the version of nvme-cli that supports TLS.
+# The printed commands need the version of nvme-cli that supports TLS.
 mkdir /tmp/bin
 printf '#!/bin/sh\nexec /opt/tls/ld-linux-x86-64.so.2 --library-path /opt/tls /opt/tls/nvme "$@"\n' > /tmp/bin/nvme
 chmod +x /tmp/bin/nvme
-PATH=/tmp/bin:/usr/local/sbin:$PATH
+PATH=/tmp/bin:$PATH
 
-install_keys() {
-    request ashlar host keys $HOST_NQN | tr ';' '\n' > /etc/nvme/ashlar-keys
+is_secured() {
+    [ "$(request secured)" = "$1" ]
 }
 
-# connects COUNT: runs the service, after which the nodes must report that many secure connections.
+# connects COUNT: runs the printed commands, of which those for existing paths fail. The nodes must then report that
+# many secure connections.
 connects() {
-    ashlar-connect && [ "$(request secured)" = "$1" ]
+    sh -c "$(request ashlar volume connect db --host $HOST_NQN)"
+    is_secured "$1"
 }
 
-check "installs the host files" sh /install
-for node in a b; do echo "$ADDRESS $(request port $node)"; done > /etc/nvme/ashlar-portals
-refused "a host without its keys is refused" ashlar-connect
-install_keys
+# key NAME: prints the host's current key of that kind.
+key() {
+    request ashlar host keys $HOST_NQN | tr ';' '\n' | awk -v name="$1" '$1 == name { print $2 }'
+}
+
+# Gives each controller the current secrets, as docs/how-to/secure-hosts.md describes.
+reauthenticates() {
+    host_key=$(key host)
+    controller_key=$(key controller)
+    for directory in /sys/class/nvme/*; do
+        printf %s "$host_key" > "$directory/dhchap_secret"
+        printf %s "$controller_key" > "$directory/dhchap_ctrl_secret"
+    done
+    connects 2
+}
+
+subsystem=$(request ashlar volume connect db --host $HOST_NQN | sed 's/.*--subsysnqn=\([^ ]*\).*/\1/')
+refused "a host without its keys is refused" nvme connect -t tcp -a "$ADDRESS" -s "$(request port a)" -n "$subsystem"
 eventually "connects with the keys" connects 2
 has_options a
 eventually "the volume appears" disk 1
@@ -34,16 +50,14 @@ request kill "$primary"
 writes "after the failover"
 wait $verifying || not_ok "data verifies across the failover: $(cat /tmp/fio.out)"
 request start "$primary"
-eventually "the path returns" connects 2
+eventually "the path returns" is_secured 2
 
 request ashlar host rotate $HOST_NQN --generate host,controller
-install_keys
-eventually "re-authenticates with the new secrets" connects 2
+eventually "re-authenticates with the new secrets" reauthenticates
 request ashlar host rotate $HOST_NQN --finish
 writes "after the secrets were rotated"
 
 request ashlar host rotate $HOST_NQN --generate tls
-install_keys
 for directory in /sys/class/nvme/*; do
     check "disconnects one controller" nvme disconnect --device "${directory##*/}"
     eventually "connects with the new TLS key" connects 2
@@ -52,7 +66,7 @@ request ashlar host rotate $HOST_NQN --finish
 writes "after the TLS key was rotated"
 
 request drain a
-eventually "follows the replica to a new node" connects 3
+eventually "connects to the new node" connects 3
 request move c
 writes "through the new path"
 
@@ -65,4 +79,4 @@ request ashlar host rotate $HOST_NQN --finish
 connects_manually() {
     nvme disconnect-all && sh -ec "$(request ashlar volume connect db --host $HOST_NQN)"
 }
-eventually "connects with the printed commands" connects_manually
+eventually "connects after all keys were replaced" connects_manually

@@ -1,4 +1,4 @@
-# Boots Debian machines with systemd on one network. Sourced by getting_started.sh.
+# Boots Debian machines with systemd on one network. Sourced by getting_started.sh and nvme_cli.sh.
 #
 # Servers are containers, so that ashlard runs at native speed. They cannot write to sysctls or sysfs, and see only
 # their own devices and cgroups. The host needs an NVMe driver and must reboot, so it is an emulated guest.
@@ -15,6 +15,8 @@ SHELL_PORT=23
 SERVER_PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 # Kernel options that save time under emulation. With fixed addresses, QEMU translates each program only once.
 EMULATION_OPTIONS='mitigations=off no_timer_check norandmaps tsc=reliable init_on_alloc=0 cryptomgr.notests'
+# An argument of ops/scripts/guest-kernel.
+host_kernel=6.12
 # The PID of each server's systemd.
 declare -A server_pid
 cgroup=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)
@@ -119,8 +121,8 @@ start_server() {
 
 # Boots the host from the root file system $work/$HOST. Its journal goes to $work/$HOST.log.
 start_host() {
-    local root=$work/$HOST units=$work/$HOST/etc/systemd/system kernel
-    kernel=$("$repository/ops/scripts/guest-kernel" 6.12)
+    local root=$work/$HOST units=$work/$HOST/etc/systemd/system
+    kernel=$("$repository/ops/scripts/guest-kernel" "$host_kernel")
     cp --archive "$kernel/lib/modules" "$root/usr/lib"
     printf '[Match]\nType=ether\n[Network]\nAddress=%s/24\nLinkLocalAddressing=no\n' "$HOST_ADDRESS" \
         > "$root/etc/systemd/network/ethernet.network"
@@ -142,14 +144,28 @@ END
     mkfs.ext4 -q -d "$root" "$work/$HOST.disk" 2G > /dev/null
     ip tuntap add host mode tap
     ip link set host master switch up
+    power_on_host
+}
+
+power_on_host() {
     # At a lower priority than the data cores, the guest would miss its keep-alives.
     nice -n -10 qemu-system-x86_64 -nodefaults -display none -machine q35,sata=off,smbus=off -accel tcg \
-        -cpu Westmere,-cx16,+rdrand -m 1024 -serial "file:$work/$HOST.log" -kernel "$kernel/vmlinuz" \
+        -cpu Westmere,-cx16,+rdrand -m 1024 -kernel "$kernel/vmlinuz" \
+        -chardev "file,id=log,path=$work/$HOST.log,append=on" -serial chardev:log \
         -append "console=ttyS0 root=/dev/nvme0n1 rootwait rw init=/lib/systemd/systemd $EMULATION_OPTIONS \
             quiet net.ifnames=0 systemd.journald.forward_to_console" \
         -drive "if=none,id=root,file=$work/$HOST.disk,format=raw,cache=unsafe" -device nvme,drive=root,serial=root \
         -netdev tap,id=net,ifname=host,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
         &> "$work/qemu.log" &
+    host_pid=$!
+}
+
+is_host_off() { [ ! -e "/proc/$host_pid" ]; }
+
+power_off_host() {
+    # The reply may be lost.
+    TIMEOUT_S=20 on "$HOST" 'systemctl start --no-block --job-mode replace-irreversibly poweroff.target' || true
+    wait_until "the host is off" is_host_off
 }
 
 # copy_to_host SERVER FILE     Stands in for scp, between the home directories of root.

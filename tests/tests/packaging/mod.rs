@@ -1,5 +1,5 @@
 //! Tests the Helm chart and its guide (`ops/scripts/check-helm`), the release files on Kubernetes, the Debian package's
-//! lifecycle and systemd unit (`ops/deb/check`), and the README and the getting started guide on clean systems.
+//! lifecycle and systemd unit (`ops/deb/check`), and the README and two guides on clean systems.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -91,6 +91,30 @@ fn getting_started_guide_leads_to_a_mount_that_survives_a_reboot() {
     fs::create_dir(&debian).expect("create directory");
     succeed(Command::new(ops.join("deb/debian")).arg(&debian));
     run_isolated("getting_started.sh", &["--net"], directory.path());
+}
+
+/// Follows the nvme-cli guide on a host with the system that `ops/deb/debian` unpacks when given `options`.
+fn follow_nvme_cli_guide(options: &[&str], kernel: &str) {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    // Download while the network is reachable.
+    let ops = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops");
+    succeed(Command::new(ops.join("scripts/guest-kernel")).arg(kernel));
+    let debian = directory.path().join("debian");
+    fs::create_dir(&debian).expect("create directory");
+    succeed(Command::new(ops.join("deb/debian")).args(options).arg(&debian));
+    run_isolated("nvme_cli.sh", &["--net"], directory.path());
+}
+
+#[test]
+#[ignore = "make test-long: boots an emulated Debian host three times"]
+fn nvme_cli_guide_works_on_debian_12() {
+    follow_nvme_cli_guide(&[], "6.1");
+}
+
+#[test]
+#[ignore = "make test-long: boots an emulated Debian host three times"]
+fn nvme_cli_guide_works_with_keys_on_debian_13() {
+    follow_nvme_cli_guide(&["--13"], "6.12");
 }
 
 /// Builds a command that runs a script in `ops/deb` on the built binaries.
