@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use ashlar_node::cluster::ClusterError;
 use ashlar_node::config::{Config, ConfigArgs, ConfigSource, EXAMPLE, LogFormat};
 use ashlar_node::dev::{self, DevArgs};
 use ashlar_node::node::{Addresses, Node, NodeError};
@@ -12,11 +13,16 @@ use ashlar_node::notify::{self, NotifyState};
 use ashlar_node::platform::devices::check_devices;
 use ashlar_node::quorum_recovery::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
+use ashlar_node::state_directory::DirectoryError;
 use ashlar_node::{cluster, limits, log, traces};
 use ashlar_volume::{MissingDevices, RestoreSettings};
 use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::{Pid, Signal};
+
+/// Exit status if the state directory belongs to another version (`EX_CONFIG` in sysexits.h). A restart cannot help, so
+/// the systemd unit lists it in `RestartPreventExitStatus`.
+const EXIT_INCOMPATIBLE_STATE: u8 = 78;
 
 /// Ashlar storage node: exports volumes to hosts over NVMe/TCP.
 ///
@@ -177,7 +183,12 @@ fn serve(
         }
         Err(error) => {
             tracing::error!("{error}");
-            ExitCode::FAILURE
+            match error {
+                NodeError::Cluster(ClusterError::Directory(
+                    DirectoryError::TooOld { .. } | DirectoryError::OtherVersion { .. },
+                )) => ExitCode::from(EXIT_INCOMPATIBLE_STATE),
+                _ => ExitCode::FAILURE,
+            }
         }
     }
 }

@@ -80,7 +80,8 @@ fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
     let before = files(&state);
     let refused = run(&["--config", write(&node.dir, &node.config).to_str().expect("valid UTF-8")]);
     let error = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && error.contains("`ashlar backup recover`"), "{error}");
+    assert!(error.contains("`ashlar backup recover`"), "{error}");
+    assert_eq!(refused.status.code(), Some(78), "systemd would restart the daemon");
     assert!(files(&state) == before, "the state directory was modified");
 }
 
