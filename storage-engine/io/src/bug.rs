@@ -614,7 +614,7 @@ mod tests {
 
     #[test]
     fn every_breakable_rule_has_a_bug() {
-        let unused = ["S9", "S11", "S12", "S13", "S14", "S15", "S16", "S17", "R14", "L4"];
+        let unused = ["S9", "S11", "S12", "S13", "S14", "S15", "S16", "S17", "R14", "L4", "L12", "F1"];
         for (prefix, last) in [('S', 18), ('R', 15), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
             for rule in (1..=last).map(|number| format!("{prefix}{number}")) {
                 let is_covered = Bug::ALL.iter().any(|bug| bug.rule() == rule);

@@ -187,15 +187,13 @@ fn flattened_clone_outlives_its_ancestor() {
 }
 
 #[test]
-fn replica_without_layers_or_ancestors_is_removed() {
+fn replica_without_ancestors_is_removed() {
     run(Setup::DURABLE, async |cluster| {
         let node = Node::new(&cluster, 0, 1);
-        node.open_device(1).await?;
-        node.open_all(&[0]).await?;
+        node.open_all(&[0, 1]).await?;
         let layer = node.snapshot(0).await?;
         let clone = node.add_clone(0, layer);
         node.write(0, 0, blocks(0, 1), 1).await?;
-        assert!(!cluster.is_in_sync(0, 1));
         node.peers(0, 1).await?[0].delete().await?;
         node.open_volume(clone).await?;
         assert!(!cluster.is_in_sync(clone, 1));

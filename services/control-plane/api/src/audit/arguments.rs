@@ -104,7 +104,6 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "connected_host_nqns",
             "host_bindings",
             "keyed_host_nqns",
-            "load",
             "locality_status",
             "lost_ranges",
             "master_key_id",

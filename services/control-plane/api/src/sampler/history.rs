@@ -132,7 +132,8 @@ mod tests {
     use super::*;
 
     fn id(number: u128) -> String {
-        format!("volume-{number}")
+        // Padded, so that the volumes are recorded in the order of their numbers.
+        format!("volume-{number:05}")
     }
 
     /// Records one read for each of `volumes`.

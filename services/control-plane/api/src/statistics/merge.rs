@@ -158,7 +158,8 @@ mod tests {
         let total = Some(IoCounts { writes: 8, ..IoCounts::default() });
         let load =
             node_load(&Interval { elapsed_ns: 2_000_000_000, total, sent_bytes: 200, ..Interval::default() });
-        assert_eq!(load.io, Some(IoRates { write_iops: 4.0, ..IoRates::default() }));
+        let expected = IoRates { write_iops: 4.0, write_latency_seconds: Some(0.0), ..IoRates::default() };
+        assert_eq!(load.io, Some(expected));
         assert_eq!([load.sent_bytes_per_second, load.received_bytes_per_second], [Some(100.0), Some(0.0)]);
     }
 

@@ -170,9 +170,10 @@ fn device_of_an_earlier_version_is_refused_untouched() {
     let imported = api(&node.member.dir, async |channel| {
         DeviceServiceClient::new(channel).import_devices(request).await
     });
-    for status in [added, imported.expect_err("import device")] {
-        assert!(status.message().contains(REFUSAL) && status.message().contains("device-0"), "{status}");
-    }
+    assert!(added.message().contains(REFUSAL), "{added}");
+    // Unlike an addition, an import has several devices, so its error must say which one is refused.
+    let imported = imported.expect_err("import device");
+    assert!(imported.message().contains(REFUSAL) && imported.message().contains("device-0"), "{imported}");
     node.stop();
     assert_eq!(modified(), before);
 }

@@ -22,6 +22,7 @@ const SETUP: &[(&str, &str)] = &[
     ("CredentialService/CreateCredential", r#"{"display_name": "$key", "role": "CREDENTIAL_ROLE_HOST",
         "host_nqn": "$host", "volumes": ["volumes/$disk"]}"#),
     ("PolicyService/SetPolicy", r#"{"policy": {"display_name": "$policy", "labels": {"a": "b"}, $yearly}}"#),
+    ("PolicyService/SetPolicy", r#"{"policy": {"display_name": "own", "owner_volume": "$db", $yearly}}"#),
     ("SnapshotService/CreateSnapshot", r#"{"display_name": "$snap", "volumes": ["volumes/$db"]}"#),
     ("BackupService/CreateBackup",
         r#"{"target": "backupTargets/t", "display_name": "copy", "snapshot": "volumes/$db/snapshots/$snap"}"#),
@@ -40,7 +41,7 @@ const INVENTORY: &[(&str, &str)] = &[
 
 /// The fields in the inventory that change without a request.
 const VOLATILE_FIELDS: &[&str] =
-    &["health", "reason", "conditions", "load", "blocks", "scrub", "replicas", "expireTime", "nextTime"];
+    &["health", "reason", "conditions", "blocks", "scrub", "replicas", "expireTime", "nextTime"];
 
 /// The ways to name an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
