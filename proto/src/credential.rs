@@ -23,7 +23,7 @@ use crate::trace;
 pub type Channel = InterceptedService<tonic::transport::Channel, RequestHeaders>;
 
 /// Adds the trace context, the selected project and any delegation to every request.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct RequestHeaders {
     project: Option<Name>,
     delegation: Option<Delegation>,

@@ -9,6 +9,7 @@ pub mod names;
 pub mod project;
 pub mod readiness;
 pub mod reason;
+pub mod rpc;
 pub mod short_id;
 pub mod size;
 pub mod trace;

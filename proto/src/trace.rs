@@ -9,7 +9,7 @@ use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::{MetadataKey, MetadataMap};
 
 /// Adds the current trace context to the metadata of an outgoing request.
-pub fn inject(metadata: &mut MetadataMap) {
+pub(crate) fn inject(metadata: &mut MetadataMap) {
     get_text_map_propagator(|propagator| propagator.inject(&mut MetadataInjector(metadata)));
 }
 

@@ -4,7 +4,6 @@ use std::error::Error;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto/csi.proto");
-    let files = protox::compile(["proto/csi.proto"], ["."])?;
-    tonic_prost_build::configure().compile_fds(files)?;
+    tonic_prost_build::configure().compile_protos(&["proto/csi.proto"], &["."])?;
     Ok(())
 }

@@ -56,10 +56,11 @@ fn is_crate_root(path: &str, manifests: &[&Source]) -> bool {
     let by_convention = ["src/bin/", "benches/", "examples/"].into_iter().chain(tests).any(|prefix| {
         inside.strip_prefix(prefix).is_some_and(|rest| !rest.contains('/') || rest.ends_with("/main.rs"))
     });
-    // Fuzz targets and the like are named in the manifest.
+    // Fuzz targets, build scripts with modules and the like are named in the manifest.
     let by_manifest = manifest.text().lines().any(|line| {
-        line.split_once('=')
-            .is_some_and(|(key, value)| key.trim() == "path" && value.trim().trim_matches('"') == inside)
+        line.split_once('=').is_some_and(|(key, value)| {
+            ["path", "build"].contains(&key.trim()) && value.trim().trim_matches('"') == inside
+        })
     });
     by_convention || by_manifest
 }

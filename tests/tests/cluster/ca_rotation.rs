@@ -97,7 +97,7 @@ impl Intruder {
     }
 
     /// Opens one connection for member calls. It goes through a relay, because tonic cannot select the ALPN protocol.
-    async fn open_member_connection(&self) -> MemberServiceClient<tonic::transport::Channel> {
+    async fn open_member_connection(&self) -> MemberServiceClient {
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("bind relay");
         let address = relay.local_addr().expect("get relay address");
         let mut node = self.connect("ashlar-member/1").await.expect("connect to node");
@@ -105,7 +105,9 @@ impl Intruder {
             let (mut client, _) = relay.accept().await?;
             tokio::io::copy_bidirectional(&mut client, &mut node).await
         });
-        MemberServiceClient::connect(format!("http://{address}")).await.expect("connect to relay")
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
+            .expect("parse relay address");
+        MemberServiceClient::new(endpoint.connect().await.expect("connect to relay"))
     }
 
     /// Returns why the node rejects a member call on a new connection, or `None` if it answers. A connection that

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::str::FromStr;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, Credential, connect_from};
+use ashlar_proto::credential::{Credential, connect_from};
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
 use ashlar_proto::v1::{AttachVolumeRequest, Attachment, DetachVolumeRequest, Volume};
 use ashlar_proxmox::{Access, DiskName, GuestRole, Node, Placement, SnapshotName, Storage, StorageId};
@@ -109,7 +109,7 @@ impl TestNode {
         Storage::new(parse(id), self.credential.clone(), self)
     }
 
-    async fn client(&self) -> AttachmentServiceClient<Channel> {
+    async fn client(&self) -> AttachmentServiceClient {
         let first = self.calls.replace(self.calls.get() + 1);
         let connection = connect_from(&self.credential, Duration::from_secs(10), first, None).await;
         AttachmentServiceClient::new(connection.expect("connect to the API").channel(None))

@@ -1,7 +1,6 @@
 //! Cluster API handlers: status, membership, backup and restore.
 
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use ashlar_control_server::{ControlPlaneError, JoinOptions};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::CLUSTER_ADDRESSES_MAX;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::rpc::{ResponseStream, Streaming};
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::cluster_service_server::ClusterService;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterService;
@@ -39,8 +39,7 @@ use ashlar_telemetry::grpc::run_to_completion;
 use ashlar_workflows::scope::Scope;
 use prost_types::Timestamp;
 use tokio::time::Instant;
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::context::Api;
@@ -69,8 +68,6 @@ fn visible_part(scope: &Scope, mut cluster: Cluster) -> Cluster {
 
 #[tonic::async_trait]
 impl ClusterService for Api {
-    type BackupClusterStream = Pin<Box<dyn Stream<Item = Result<BackupClusterResponse, Status>> + Send>>;
-
     async fn check_members(
         &self,
         request: Request<CheckMembersRequest>,
@@ -101,7 +98,7 @@ impl ClusterService for Api {
     async fn backup_cluster(
         &self,
         request: Request<BackupClusterRequest>,
-    ) -> Result<Response<Self::BackupClusterStream>, Status> {
+    ) -> Result<Response<ResponseStream<BackupClusterResponse>>, Status> {
         self.check_caller(request.metadata()).await?;
         let backup = self.plane.back_up().await?;
         let chunks: Vec<_> = backup.chunks(CHUNK_BYTES).map(<[u8]>::to_vec).collect();

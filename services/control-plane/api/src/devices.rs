@@ -30,7 +30,6 @@ use ashlar_volume::OnOtherPool;
 use ashlar_volume::status::DeviceStatus;
 use ashlar_workflows::lookup::resource_id;
 use futures_util::future::join_all;
-use tonic::transport::Channel;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -157,11 +156,7 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the node is not a member, or if the request was already forwarded, and so has reached the wrong node.
-    pub(crate) fn device_client(
-        &self,
-        state: &State,
-        node: NodeId,
-    ) -> Result<DeviceServiceClient<Channel>, Status> {
+    pub(crate) fn device_client(&self, state: &State, node: NodeId) -> Result<DeviceServiceClient, Status> {
         let name = state.node_name(node);
         if self.origin == RequestOrigin::Network {
             let text = format!(

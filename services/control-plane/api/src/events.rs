@@ -11,6 +11,7 @@ use ashlar_control::state::{
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::rpc::ResponseStream;
 use ashlar_proto::v1::event_service_server::EventService;
 use ashlar_proto::v1::{
     Event, EventType, ListEventsRequest, ListEventsResponse, WatchEventsRequest, WatchEventsResponse,
@@ -62,12 +63,10 @@ impl EventService for Api {
         }))
     }
 
-    type WatchEventsStream = ReceiverStream<WatchResult>;
-
     async fn watch_events(
         &self,
         request: Request<WatchEventsRequest>,
-    ) -> Result<Response<Self::WatchEventsStream>, Status> {
+    ) -> Result<Response<ResponseStream<WatchEventsResponse>>, Status> {
         self.check_caller(request.metadata()).await?;
         let after = request.get_ref().after_revision.map(StateRevision);
         let first = self.plane.read(move |state| {
@@ -87,7 +86,7 @@ impl EventService for Api {
             revisions,
             sender,
         ));
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 

@@ -1,16 +1,16 @@
 //! `ImageService` handlers.
 
 use ashlar_proto::reason::Reason;
+use ashlar_proto::rpc::{ResponseStream, Streaming};
 use ashlar_proto::v1::image_service_server::ImageService;
 use ashlar_proto::v1::{ExportImageRequest, ExportImageResponse, ImportImageRequest, ImportImageResponse};
 use ashlar_volume::DataRange;
 use ashlar_workflows::scope::Scope;
 use ashlar_workflows::transfer::{Batch, ranges_from_proto, ranges_to_proto};
-use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 use crate::project_slots::{ProjectSlots, Slot};
@@ -62,12 +62,10 @@ fn batches(
 
 #[tonic::async_trait]
 impl ImageService for Api {
-    type ImportImageStream = BoxStream<'static, Result<ImportImageResponse, Status>>;
-
     async fn import_image(
         &self,
         request: Request<Streaming<ImportImageRequest>>,
-    ) -> Result<Response<Self::ImportImageStream>, Status> {
+    ) -> Result<Response<ResponseStream<ImportImageResponse>>, Status> {
         let api = self.clone();
         let permit = admit(&self.scope)?;
         let mut messages = request.into_inner();
@@ -86,12 +84,10 @@ impl ImageService for Api {
         Ok(Response::new(stream::once(response).boxed()))
     }
 
-    type ExportImageStream = ReceiverStream<Result<ExportImageResponse, Status>>;
-
     async fn export_image(
         &self,
         request: Request<ExportImageRequest>,
-    ) -> Result<Response<Self::ExportImageStream>, Status> {
+    ) -> Result<Response<ResponseStream<ExportImageResponse>>, Status> {
         let api = self.clone();
         let permit = admit(&self.scope)?;
         let authority = self.authority(&request);
@@ -113,6 +109,6 @@ impl ImageService for Api {
                 let _ = sender.send(Err(status)).await;
             }
         });
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }

@@ -21,7 +21,6 @@ use ashlar_workflows::changed_ranges::{RANGES_MAX, first_ranges};
 use ashlar_workflows::snapshot_catalog::Entry;
 use ashlar_workflows::transfer::{ranges_from_proto, ranges_to_proto, transfer_status};
 use futures_util::{StreamExt as _, stream};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
@@ -68,11 +67,7 @@ impl Api {
         }
     }
 
-    pub(crate) fn primary_client(
-        &self,
-        state: &State,
-        volume: VolumeId,
-    ) -> Option<LayerServiceClient<Channel>> {
+    pub(crate) fn primary_client(&self, state: &State, volume: VolumeId) -> Option<LayerServiceClient> {
         let primary = state.known_volume(volume)?.primary.filter(|primary| !state.is_down(primary.node))?;
         Some(LayerServiceClient::new(self.plane.channel(&state.address(primary.node)?)?))
     }

@@ -12,7 +12,8 @@ use ashlar_proto::control::v1::{
     IssueCertificateResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse,
 };
 use ashlar_proto::reason::Reason;
-use tonic::{Request, Response, Status, Streaming};
+use ashlar_proto::rpc::Streaming;
+use tonic::{Request, Response, Status};
 
 use crate::context::Api;
 

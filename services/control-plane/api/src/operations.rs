@@ -9,6 +9,7 @@ use ashlar_control::state::QualifiedName;
 use ashlar_control::{ClusterView, Command, state};
 use ashlar_control_server::drain_operations;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::rpc::ResponseStream;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
@@ -452,16 +453,14 @@ impl OperationService for Api {
         Ok(Response::new(SetBackgroundPriorityResponse { priority: request.get_ref().priority }))
     }
 
-    type WatchOperationsStream = ReceiverStream<Result<WatchOperationsResponse, Status>>;
-
     async fn watch_operations(
         &self,
         request: Request<WatchOperationsRequest>,
-    ) -> Result<Response<Self::WatchOperationsStream>, Status> {
+    ) -> Result<Response<ResponseStream<WatchOperationsResponse>>, Status> {
         // Capacity 1 applies backpressure, so a slow client skips intermediate states.
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(self.clone().stream_operations(WatchPermit::acquire(&request, &self.scope)?, sender));
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }
 

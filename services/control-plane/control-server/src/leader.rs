@@ -91,10 +91,9 @@ pub fn raft_error_status(error: RaftError) -> Status {
     }
 }
 
-/// Builds a request that carries the member's identity and the trace context.
+/// Builds a request that carries the member's identity.
 pub(crate) fn peer_request<T>(member: Option<Identity>, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    ashlar_proto::trace::inject(request.metadata_mut());
     if let Some(Identity { cluster, id, disk, .. }) = member
         && let Ok(name) = format!("{cluster}/{id}/{disk}").parse()
     {

@@ -78,21 +78,21 @@ impl Cluster {
 
     async fn volumes<T>(
         &self,
-        rpc: impl AsyncFnOnce(VolumeServiceClient<Channel>) -> Result<Response<T>, Status>,
+        rpc: impl AsyncFnOnce(VolumeServiceClient) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         self.call(async |channel| rpc(VolumeServiceClient::new(channel)).await).await
     }
 
     async fn snapshots<T>(
         &self,
-        rpc: impl AsyncFnOnce(SnapshotServiceClient<Channel>) -> Result<Response<T>, Status>,
+        rpc: impl AsyncFnOnce(SnapshotServiceClient) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         self.call(async |channel| rpc(SnapshotServiceClient::new(channel)).await).await
     }
 
     async fn backups<T>(
         &self,
-        rpc: impl AsyncFnOnce(BackupServiceClient<Channel>) -> Result<Response<T>, Status>,
+        rpc: impl AsyncFnOnce(BackupServiceClient) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         self.call(async |channel| rpc(BackupServiceClient::new(channel)).await).await
     }

@@ -15,7 +15,6 @@ use ashlar_proto::v1::AddMemberResponse;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 use uuid::Uuid;
 
@@ -152,7 +151,7 @@ impl ControlPlane {
         &self,
         state: &State,
         holders: &[MemberId],
-        call: impl Fn(MemberServiceClient<Channel>) -> Call,
+        call: impl Fn(MemberServiceClient) -> Call,
     ) -> Result<T, Status> {
         let mut error = "there is none".to_owned();
         for id in holders {
@@ -195,7 +194,7 @@ impl ControlPlane {
         }
         let request =
             IssueCertificateRequest { public_key: key.to_bytes(), ca_certificate, names: names.to_vec() };
-        let call = |mut client: MemberServiceClient<Channel>| {
+        let call = |mut client: MemberServiceClient| {
             let request = self.peer_request(request.clone());
             async move { client.issue_certificate(request).await }
         };
@@ -233,7 +232,7 @@ impl ControlPlane {
         state: &State,
         sources: &[MemberId],
     ) -> Result<Vec<CaKey>, Status> {
-        let call = |mut client: MemberServiceClient<Channel>| {
+        let call = |mut client: MemberServiceClient| {
             let request = self.peer_request(FetchCaKeysRequest {});
             async move { client.fetch_ca_keys(request).await }
         };

@@ -7,7 +7,6 @@ use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::fetch_keys;
-use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{
     CreateHostRequest, DeleteHostRequest, FinishKeyRotationRequest, GetHostRequest, Host, HostKeys, KeyState,
@@ -107,7 +106,7 @@ impl NqnArgs {
     fn call<T>(
         &self,
         verb: &str,
-        rpc: impl AsyncFnOnce(HostServiceClient<Channel>, String) -> Result<tonic::Response<T>, Status>,
+        rpc: impl AsyncFnOnce(HostServiceClient, String) -> Result<tonic::Response<T>, Status>,
     ) -> Outcome<T> {
         let work =
             async |channel| Ok(rpc(HostServiceClient::new(channel), self.nqn.clone()).await?.into_inner());

@@ -1,11 +1,12 @@
 //! Watching long-running operations.
 
+use ashlar_proto::rpc::Streaming;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     DrainNodeRequest, Operation, OperationType, WatchOperationsRequest, WatchOperationsResponse,
 };
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::cluster::TIMEOUT;
 use crate::devices::api;

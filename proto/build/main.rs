@@ -1,9 +1,9 @@
 //! Generates Rust from the .proto files.
 
+mod services;
+
 use std::error::Error;
 use std::path::Path;
-
-use prost::Message;
 
 /// The .proto files to compile.
 const FILES: &[&str] = &[
@@ -37,13 +37,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in FILES {
         println!("cargo::rerun-if-changed={file}");
     }
-    let files = protox::compile(FILES, ["."])?;
     let out = std::env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?;
-    std::fs::write(Path::new(&out).join("ashlar.bin"), files.encode_to_vec())?;
-    let mut config = tonic_prost_build::Config::new();
+    let mut config = prost_build::Config::new();
+    config.file_descriptor_set_path(Path::new(&out).join("ashlar.bin"));
+    // Versions of protoc before 3.15 need this for `optional` fields.
+    config.protoc_arg("--experimental_allow_proto3_optional");
     config.enable_type_names();
     config.bytes([".ashlar.v1.DataRange.data"]);
     config.skip_debug([".ashlar.v1.HostKeys", ".ashlar.v1.BackupSecrets"]);
-    tonic_prost_build::configure().compile_fds_with_config(files, config)?;
+    config.service_generator(Box::new(services::Generator));
+    config.compile_protos(FILES, &["."])?;
     Ok(())
 }
