@@ -67,7 +67,7 @@ pub use exports::{DataRange, Gates, Transfer, Transfers};
 pub use lanes::{JournalPositions, Lanes};
 pub use moves::{MovePolicy, MoveProgress, MoveReason, MoveTracker, Mover};
 pub use placement::{Clones, Placement, SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
-pub use platform::{CoreStopped, DeviceOf, Platform};
+pub use platform::{BoxedOutput, BoxedTask, CoreStopped, DeviceOf, Platform};
 pub use rate_limiter::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, Replicas, ShardCores};
 pub use scrubber::{PassEnd, ScrubPermit, Scrubber};

@@ -2,6 +2,7 @@
 //!
 //! `ashlard` implements [`Platform`] with tokio and the reactor, and the simulator with seeded models.
 
+use std::any::Any;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, CoreId, DriveInfo, Instant};
 use ashlar_store::format::{BadSuperblock, Superblock};
-use futures_util::future::join_all;
+use futures_util::future::{LocalBoxFuture, join_all};
 use uuid::Uuid;
 
 use crate::core_allocator::{CoreAllocator, NumaNode};
@@ -17,6 +18,37 @@ use crate::data_core::{CoreCalls, CorePlatform, DataCore};
 
 /// The locked device type of a platform.
 pub type DeviceOf<P> = <<P as Platform>::Core as CorePlatform>::Device;
+
+/// A task for a data core, with its type and that of its output erased.
+///
+/// The control thread has more than a hundred kinds of task. They share the code that takes a task to its core and the
+/// output back, which would otherwise be compiled for each.
+pub type BoxedTask<C> = Box<dyn FnOnce(Rc<DataCore<C>>) -> LocalBoxFuture<'static, BoxedOutput> + Send>;
+
+/// The output of a [`BoxedTask`].
+pub type BoxedOutput = Box<dyn Any + Send>;
+
+fn box_task<C, T, Fut>(task: impl FnOnce(Rc<DataCore<C>>) -> Fut + Send + 'static) -> BoxedTask<C>
+where
+    C: CoreCalls,
+    T: Send + 'static,
+    Fut: Future<Output = T> + 'static,
+{
+    Box::new(move |core| Box::pin(async move { Box::new(task(core).await) as BoxedOutput }))
+}
+
+fn unbox_output<T: 'static>(output: BoxedOutput) -> T {
+    *output.downcast().expect("a task's output has the type that the task was boxed with")
+}
+
+/// Runs the task that `create` returns on each data core, and returns the outputs in core order.
+async fn run_boxed_on_all<P: Platform>(
+    platform: &P,
+    create: Box<dyn Fn() -> BoxedTask<P::Core>>,
+) -> Result<Vec<BoxedOutput>, CoreStopped> {
+    let tasks = CoreId::all(platform.core_count()).map(|core| platform.run_boxed(core, create()));
+    join_all(tasks).await.into_iter().collect()
+}
 
 /// A data core has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,11 +75,22 @@ pub trait Platform: Clone + 'static {
     fn lanes_changed(&self) {}
 
     /// Runs a task on a data core. Once started, the task completes even if the returned future is dropped.
+    fn run_boxed(
+        &self,
+        core: CoreId,
+        task: BoxedTask<Self::Core>,
+    ) -> impl Future<Output = Result<BoxedOutput, CoreStopped>>;
+
+    /// Like [`Self::run_boxed`], for a task of any type.
     fn run_on<T, F, Fut>(&self, core: CoreId, task: F) -> impl Future<Output = Result<T, CoreStopped>>
     where
         T: Send + 'static,
         F: FnOnce(Rc<DataCore<Self::Core>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static;
+        Fut: Future<Output = T> + 'static,
+    {
+        let output = self.run_boxed(core, box_task(task));
+        async move { output.await.map(unbox_output) }
+    }
 
     /// Runs a task on all data cores concurrently, and waits for all of them. Returns the results in core order.
     fn on_all_cores<T, F, Fut>(&self, task: F) -> impl Future<Output = Result<Vec<T>, CoreStopped>>
@@ -56,10 +99,8 @@ pub trait Platform: Clone + 'static {
         F: FnOnce(Rc<DataCore<Self::Core>>) -> Fut + Clone + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        async move {
-            let tasks = CoreId::all(self.core_count()).map(|core| self.run_on(core, task.clone()));
-            join_all(tasks).await.into_iter().collect()
-        }
+        let outputs = run_boxed_on_all(self, Box::new(move || box_task(task.clone())));
+        async move { Ok(outputs.await?.into_iter().map(unbox_output).collect()) }
     }
 
     /// Returns the time on the same monotonic clock that the data cores use.

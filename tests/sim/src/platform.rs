@@ -15,7 +15,7 @@ use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimLink};
 use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
 use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts};
-use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
+use ashlar_volume::{BoxedOutput, BoxedTask, ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
 use crate::controller::Controller;
@@ -211,12 +211,7 @@ impl Platform for SimPlatform {
         &self.allocator
     }
 
-    async fn run_on<T, F, Fut>(&self, id: CoreId, task: F) -> Result<T, CoreStopped>
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<SimCore>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
+    async fn run_boxed(&self, id: CoreId, task: BoxedTask<SimCore>) -> Result<BoxedOutput, CoreStopped> {
         self.control_calls.set(self.control_calls.get() + 1);
         let core = Rc::clone(&self.cores[id.index()]);
         run_in(&self.node.world, async move { task(core).await }).await.ok_or(CoreStopped(id))

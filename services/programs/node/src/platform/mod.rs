@@ -21,8 +21,8 @@ use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
-use ashlar_volume::data_core::{DataCore, NetworkThrottle};
-use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
+use ashlar_volume::data_core::NetworkThrottle;
+use ashlar_volume::{BoxedOutput, BoxedTask, CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
@@ -98,12 +98,11 @@ impl Platform for NodePlatform {
         }
     }
 
-    async fn run_on<T, F, Fut>(&self, core: CoreId, task: F) -> Result<T, CoreStopped>
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<ReactorCore>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
+    async fn run_boxed(
+        &self,
+        core: CoreId,
+        task: BoxedTask<ReactorCore>,
+    ) -> Result<BoxedOutput, CoreStopped> {
         let run = move || async move { Some(task(current_core()?).await) };
         self.cores.run_on(core, run).await.ok().flatten().ok_or(CoreStopped(core))
     }
