@@ -145,6 +145,7 @@ impl Cqe {
 
     /// Creates a completion with the default DNR bit for `status`.
     #[must_use]
+    #[inline]
     pub fn new(cid: CommandId, sqhd: u16, status: Status) -> Cqe {
         Cqe::with_field(cid, sqhd, StatusField::from(status))
     }

@@ -73,6 +73,7 @@ impl DataPointer {
     /// Statuses by NVMe Base 2.0 §4.1.2 and NVME N5: PRP or a reserved PSDT is Invalid Field; a descriptor
     /// other than 01h and 5Ah is SGL Descriptor Type Invalid; an offset beyond the capsule is SGL Offset
     /// Invalid; a length beyond it is Data SGL Length Invalid.
+    #[inline]
     pub fn parse(sqe: &Sqe, capsule_data: u32) -> Result<DataPointer, Status> {
         match sqe.psdt()? {
             Psdt::Prp => return Err(Status::INVALID_FIELD),

@@ -56,6 +56,7 @@ macro_rules! statuses {
             /// Returns the Do Not Retry rule (NVME N12). DNR is set for host errors and denied Connects, and clear for
             /// transient conditions (starting, draining, moved, busy) and all path-related statuses.
             #[must_use]
+            #[inline]
             pub const fn retry(self) -> Retry {
                 match (self.0 >> 8, self.0 & 0xFF) {
                     $(($sct, $sc) => Retry::$retry,)+

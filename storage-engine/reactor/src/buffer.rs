@@ -114,6 +114,7 @@ impl IoBuf {
     }
 
     /// Sets the length, capped at the capacity. Newly exposed bytes may contain data from a previous use.
+    #[inline]
     pub fn set_len(&mut self, len: usize) {
         self.len = len.min(self.capacity()) as u32;
     }

@@ -36,6 +36,7 @@ pub struct CapsuleResp {
 impl CapsuleResp {
     /// Builds a response capsule for `cqe`.
     #[must_use]
+    #[inline]
     pub fn new(framing: Framing, cqe: Cqe) -> CapsuleResp {
         CapsuleResp { ch: framing.header(PduKind::CapsuleResp, 0, 0), cqe }
     }

@@ -127,6 +127,7 @@ impl ControllerShared {
     }
 
     /// Returns the current state. Checked before each command starts.
+    #[inline]
     pub fn state(&self) -> ControllerState {
         match self.state.load(Ordering::Acquire) {
             0 => ControllerState::Disabled,
@@ -159,6 +160,7 @@ impl ControllerShared {
 
     /// Returns the write cache setting, which is checked before each write and matters only for backends with a
     /// volatile cache. Always disabled if VWC was not reported, because the host then never flushes.
+    #[inline]
     pub fn write_cache(&self) -> WriteCache {
         if self.write_cache.load(Ordering::Acquire) { WriteCache::Enabled } else { WriteCache::Disabled }
     }

@@ -188,6 +188,7 @@ const fn without_range(action: Action) -> Request {
     Request { action, range: ByteRange { offset: 0, len: 0 }, force_unit_access: false }
 }
 
+#[inline]
 fn check_ranged(
     sqe: &Sqe,
     namespace: &Namespace,

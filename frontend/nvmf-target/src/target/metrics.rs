@@ -44,6 +44,7 @@ impl Operation {
     ];
 
     /// Classifies an I/O opcode.
+    #[inline]
     pub fn from_opcode(opcode: u8) -> Operation {
         match NvmOpcode::try_from(opcode) {
             Ok(NvmOpcode::Read) => Operation::Read,
@@ -126,11 +127,13 @@ pub(crate) struct CoreCounts {
 }
 
 /// Adds to a counter. Only the owning core writes, so a plain load and store suffice.
+#[inline]
 fn add(counter: &AtomicU64, delta: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(delta), Ordering::Relaxed);
 }
 
 impl CoreCounts {
+    #[inline]
     pub(crate) fn command_started(&self) {
         add(&self.in_flight, 1);
     }
@@ -143,6 +146,7 @@ impl CoreCounts {
         add(&self.backlogged, 1);
     }
 
+    #[inline]
     pub(crate) fn command_finished(&self) {
         // The addition wraps, so this subtracts one.
         add(&self.in_flight, u64::MAX);

@@ -64,6 +64,7 @@ impl CapsuleData {
 }
 
 /// Parses a command's data pointer. A command without data may leave its descriptor empty.
+#[inline]
 pub(crate) fn data_pointer(sqe: &Sqe, capsule_bytes: u32) -> Result<DataPointer, Status> {
     let without_data = DataDirection::of(sqe.opcode) == DataDirection::None;
     if without_data && sqe.dptr.length.get() == 0 && sqe.psdt()? != Psdt::Prp {

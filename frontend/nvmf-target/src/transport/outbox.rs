@@ -106,6 +106,7 @@ impl Outbox {
     }
 
     /// Returns whether the send backlog is too large to start new commands.
+    #[inline]
     pub(crate) fn is_over_limit(&self) -> bool {
         self.unsent() > UNSENT_BYTES_MAX
     }
@@ -115,6 +116,7 @@ impl Outbox {
         (self.sending.get() > 0).then(|| self.progress.get())
     }
 
+    #[inline]
     fn fits(&self, payload: usize) -> bool {
         if !self.budget.has_capacity(0) {
             return false;
@@ -153,6 +155,7 @@ impl Outbox {
     }
 
     /// Returns whether a PDU without data can be appended immediately without overtaking a waiter.
+    #[inline]
     pub(crate) fn has_header_space(&self) -> bool {
         self.state.get() == OutboxState::Open && !self.headers.is_locked() && self.fits_header()
     }

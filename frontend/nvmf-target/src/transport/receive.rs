@@ -498,6 +498,7 @@ fn array_at(pdu: &[u8], offset: usize) -> [u8; DIGEST_SIZE] {
     pdu.get(offset..offset + DIGEST_SIZE).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default()
 }
 
+#[inline]
 fn check_header_digest(pdu: &[u8], layout: &PduLayout) -> Result<(), HeaderError> {
     if !layout.header_digest.is_on() {
         return Ok(());
@@ -507,6 +508,7 @@ fn check_header_digest(pdu: &[u8], layout: &PduLayout) -> Result<(), HeaderError
     if crc32c(&pdu[..hlen]) == received { Ok(()) } else { Err(HeaderError::header_digest(received)) }
 }
 
+#[inline]
 fn capsule(pdu: &[u8]) -> Result<&CapsuleCmd, HeaderError> {
     CapsuleCmd::ref_from(pdu).map_err(|_| HeaderError::invalid(0))
 }
