@@ -16,9 +16,7 @@ CORES =
 # Output directory of `make dist`, instead of target/dist/VERSION.
 DIST =
 
-BINARIES = -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
-
-.PHONY: help setup toolchain build deb image dist
+.PHONY: help setup toolchain build csi deb image dist
 .PHONY: check test test-long lint advisories clippy demo demo-full bench sim fuzz clean
 # Prerequisites install packages and share one target directory.
 .NOTPARALLEL:
@@ -33,19 +31,22 @@ demo-full: ## also attach a Linux guest in QEMU, and corrupt, remove and replace
 	@ops/scripts/setup test
 	@ops/scripts/demo node mirror cluster
 
-build: toolchain ## build the optimized ashlard, ashlar and ashlar-csi in target/release
-	$(CARGO) build --locked --release $(BINARIES)
+build: toolchain ## build the optimized ashlard and ashlar in target/release
+	$(CARGO) build --locked --release -p ashlar-node -p ashlar-cli --bins
+
+csi: toolchain ## build those, and ashlar-csi for Kubernetes
+	$(CARGO) build --locked --release -p ashlar-node -p ashlar-cli -p ashlar-csi --bins
 
 deb: build ## build the Debian packages
 	@ops/scripts/setup deb
 	@ops/deb/build
 	@ops/proxmox/build
 
-image: build ## build the container image with buildah, podman or docker, and name it IMAGE
+image: csi ## build the container image with buildah, podman or docker, and name it IMAGE
 	@ops/scripts/setup dist
 	@ops/container/build
 
-dist: build ## build the release files: binaries, packages, image for REGISTRY, chart, SBOM and checksums
+dist: csi ## build the release files: binaries, packages, image for REGISTRY, chart, SBOM and checksums
 	@ops/scripts/setup dist
 	@ops/scripts/dist $(DIST)
 
