@@ -61,17 +61,6 @@ fn times() -> CpuTime {
     CpuTime { user_s: ticks as f64 / 100.0, total_s: ns as f64 / 1e9 }
 }
 
-/// Marks the start of the region counted by callgrind. `ops/scripts/bench instructions` refers to both markers by name.
-#[inline(never)]
-fn measuring_begins() {
-    std::hint::black_box(());
-}
-
-#[inline(never)]
-fn measuring_ends() {
-    std::hint::black_box(());
-}
-
 /// Runs `work` on random blocks of the fixture's span, with `depth` operations in flight.
 pub(crate) async fn run<W: OpenDevice>(
     fixture: &Rc<Fixture<W>>,
@@ -82,7 +71,6 @@ pub(crate) async fn run<W: OpenDevice>(
     let start_time = now();
     let start_cpu = times();
     let start_writes = fixture.metadata_writes();
-    measuring_begins();
     let done = Rc::new(Cell::new(0u64));
     let should_continue = move |done: u64| match until {
         Until::Seconds(seconds) => now() < start_time + Duration::from_secs(seconds),
@@ -110,7 +98,6 @@ pub(crate) async fn run<W: OpenDevice>(
     for worker in workers {
         worker.await.map_err(|error| error.to_string())??;
     }
-    measuring_ends();
     let end_cpu = times();
     let end_writes = fixture.metadata_writes();
     Ok(Point {

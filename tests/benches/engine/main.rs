@@ -12,9 +12,8 @@
 //!
 //! Usage: `engine [BENCHMARK]… [--rounds N] [--seconds N] [--cap IOPS] [--mib-per-s N] [--extents N]`.
 //!
-//! The default, `overhead`, also takes `[--device PATH]… [--depth N] [--lanes N] [--span MIB] [--count N] [--only
-//! 1..4]`. Devices are overwritten without confirmation. `--count` runs a fixed number of operations, for
-//! `ops/scripts/bench instructions`.
+//! The default, `overhead`, also takes `[--device PATH]… [--depth N] [--lanes N] [--span MIB]
+//! [--only 1..4]`. Devices are overwritten without confirmation.
 
 mod costs;
 mod fio;
@@ -59,8 +58,6 @@ pub(crate) struct Settings {
     lanes: u32,
     /// `overhead` only: working set in MiB.
     span: u64,
-    /// `overhead` only: stop after this many operations instead of after a fixed time.
-    count: Option<u64>,
     /// `overhead` only: index of the single workload to run.
     only: Option<usize>,
 }
@@ -77,7 +74,6 @@ fn settings() -> Result<Settings, String> {
         depth: 128,
         lanes: 4,
         span: 512,
-        count: None,
         only: None,
     };
     let mut rest = std::env::args().skip(1);
@@ -98,7 +94,6 @@ fn settings() -> Result<Settings, String> {
             "--depth" => settings.depth = number()? as usize,
             "--lanes" => settings.lanes = number()? as u32,
             "--span" => settings.span = number()?,
-            "--count" => settings.count = Some(number()?),
             "--only" => settings.only = Some(number()? as usize - 1),
             "--device" => settings.devices.push(rest.next().ok_or("--device takes a path")?.into()),
             // Cargo passes this to every bench.

@@ -26,7 +26,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         None => Workload::ALL.to_vec(),
     };
     let mut points = vec![Vec::new(); workloads.len()];
-    let until = settings.count.map_or(Until::Seconds(settings.seconds), Until::Count);
+    let until = Until::Seconds(settings.seconds);
     for _ in 0..settings.rounds {
         for (work, points) in workloads.iter().zip(&mut points) {
             points.push(load::run(&fixture, *work, settings.depth, until).await?);

@@ -13,7 +13,7 @@ use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools};
 
 use crate::cpu_cost::{VOLUME_MIB, memory_mirror, warm_up};
 use crate::report::{Goal, iops_ratio, row};
-use crate::{Settings, instructions, threads};
+use crate::{Settings, threads};
 
 pub(crate) const DEVICES_PER_NODE: usize = 8;
 const DEVICE_MIB: u64 = 4096;
@@ -131,7 +131,6 @@ fn count_row(figure: &str, count: f64, baseline: f64, limit: f64) {
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     commits(settings);
-    instructions::run(settings);
 
     let [baseline, current] = settings.builds();
     let old = local_mirror(settings, &baseline)?;

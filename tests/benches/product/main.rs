@@ -36,7 +36,9 @@ use clap::{Parser, ValueEnum, value_parser};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Suite {
-    /// Instructions, system calls, wakeups, journal blocks and Flush commands, against the baseline (needs root)
+    /// User-space instructions per read and write, against the baseline if there is one
+    Instructions,
+    /// System calls, wakeups, journal blocks and Flush commands, against the baseline (needs root)
     Counts,
     /// A mirror against md raid1 behind nvmet, in guests whose clocks count instructions
     Md,
@@ -135,6 +137,7 @@ fn main() -> ExitCode {
         if settings.suites.is_empty() { Suite::value_variants() } else { settings.suites.as_slice() };
     for suite in suites {
         let run = || match suite {
+            Suite::Instructions => instructions::run(&settings),
             Suite::Counts => report::or_skipped("counts per write", counts::run(&settings)),
             Suite::Md => md::run(&settings),
             Suite::ReferenceServer => {
