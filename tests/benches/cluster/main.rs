@@ -1,10 +1,11 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and hosts
-//! share the machine's cores, so only the ratios carry over to other hardware.
+//! Usage: `cluster [scale|cpu|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and
+//! hosts share the machine's cores, so only the ratios carry over to other hardware.
 
 mod backups;
 mod console;
+mod cpu;
 mod fixture;
 mod replicas;
 mod scale;
@@ -18,14 +19,14 @@ struct Settings {
     rounds: usize,
     /// Duration of each measurement.
     seconds: u64,
-    /// Number of volumes in the scale and console benchmarks.
+    /// Number of volumes in the scale, CPU and console benchmarks.
     volumes: usize,
 }
 
 fn reject(argument: &str) -> ExitCode {
     eprintln!(
-        "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups|console]... [--rounds N] \
-         [--seconds N] [--volumes N]"
+        "bench: invalid argument {argument}; usage: cluster [scale|cpu|replicas|backups|console]... \
+         [--rounds N] [--seconds N] [--volumes N]"
     );
     ExitCode::FAILURE
 }
@@ -49,16 +50,17 @@ fn main() -> ExitCode {
             }
             // Cargo passes this to every bench.
             "--bench" => {}
-            "scale" | "replicas" | "backups" | "console" => benchmarks.push(argument),
+            "scale" | "cpu" | "replicas" | "backups" | "console" => benchmarks.push(argument),
             _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale", "backups", "console"];
+        benchmarks = vec!["replicas", "scale", "cpu", "backups", "console"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
+            "cpu" => cpu::run(settings),
             "backups" => backups::run(settings),
             "console" => console::run(settings),
             _ => replicas::run(settings),

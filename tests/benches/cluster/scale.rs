@@ -113,7 +113,7 @@ fn watch_idle(cluster: &Cluster) {
 }
 
 /// Makes the first node the primary of every volume.
-fn move_all_primaries(cluster: &Cluster) {
+pub(crate) fn move_all_primaries(cluster: &Cluster) {
     for volume in volumes(cluster).iter().filter(|volume| volume["primary_node"] != NAMES[0]) {
         let name = volume["display_name"].as_str().expect("volume has a name");
         cluster.run(&["volume", "move", name, NAMES[0]]);
@@ -202,6 +202,20 @@ fn get(address: SocketAddr) -> std::io::Result<Vec<u8>> {
     Ok(page)
 }
 
+fn has_failed_over(volume: &Value) -> bool {
+    volume["primary_node"] != NAMES[0] && volume["health"] != "VOLUME_HEALTH_UNAVAILABLE"
+}
+
+/// Waits until other nodes than the first serve all volumes.
+pub(crate) fn wait_for_failover(cluster: &Cluster, settings: Settings) {
+    wait_until("all volumes are available again", || {
+        // Listing a thousand volumes in a tight loop would slow down the failover.
+        thread::sleep(POLL_INTERVAL);
+        let volumes = volumes(cluster);
+        volumes.len() == settings.volumes && volumes.iter().all(has_failed_over)
+    });
+}
+
 /// Kills the primary of all volumes and measures the failover.
 fn kill_primary(cluster: &mut Cluster, settings: Settings) {
     let active = ACTIVE.min(settings.volumes);
@@ -217,15 +231,7 @@ fn kill_primary(cluster: &mut Cluster, settings: Settings) {
     thread::sleep(KILL_DELAY);
     cluster.nodes[0].crash().expect("kill node");
     let start_time = Instant::now();
-    let has_failed_over = |volume: &Value| {
-        volume["primary_node"] != NAMES[0] && volume["health"] != "VOLUME_HEALTH_UNAVAILABLE"
-    };
-    wait_until("all volumes are available again", || {
-        // Listing a thousand volumes in a tight loop would slow down the failover.
-        thread::sleep(POLL_INTERVAL);
-        let volumes = volumes(cluster);
-        volumes.len() == settings.volumes && volumes.iter().all(has_failed_over)
-    });
+    wait_for_failover(cluster, settings);
     let all = start_time.elapsed();
     let pauses = hosts.into_iter().map(|host| {
         let output = host.wait_with_output().expect("wait for process");
