@@ -13,7 +13,7 @@ use ashlar_node::notify::{self, NotifyState};
 use ashlar_node::platform::devices::check_devices;
 use ashlar_node::quorum_recovery::{self, RecoverArgs};
 use ashlar_node::signals::{Request, Signals};
-use ashlar_node::state_directory::DirectoryError;
+use ashlar_node::state_directory::StateDirectory;
 use ashlar_node::{cluster, limits, log, traces};
 use ashlar_volume::{MissingDevices, RestoreSettings};
 use clap::{Parser, Subcommand};
@@ -34,7 +34,7 @@ struct Arguments {
     command: Option<Subcommands>,
     #[command(flatten)]
     config: ConfigArgs,
-    /// Validate the configuration and exit
+    /// Validate the configuration and the state directory's version, and exit
     #[arg(long)]
     check: bool,
     /// Print an example configuration and exit
@@ -105,6 +105,13 @@ fn main() -> ExitCode {
         }
     };
     if arguments.check {
+        // Other errors are left to the start: the user who checks need not have access to the directory.
+        if let Err(error) = StateDirectory::check_version(&config.state_directory)
+            && error.is_other_version()
+        {
+            eprintln!("{error}");
+            return ExitCode::from(EXIT_INCOMPATIBLE_STATE);
+        }
         // Only warnings: the node can run with a missing device or address, which may appear later.
         for problem in check_devices(&config.pools) {
             eprintln!("warning: {problem}");
@@ -184,9 +191,9 @@ fn serve(
         Err(error) => {
             tracing::error!("{error}");
             match error {
-                NodeError::Cluster(ClusterError::Directory(
-                    DirectoryError::TooOld { .. } | DirectoryError::OtherVersion { .. },
-                )) => ExitCode::from(EXIT_INCOMPATIBLE_STATE),
+                NodeError::Cluster(ClusterError::Directory(error)) if error.is_other_version() => {
+                    ExitCode::from(EXIT_INCOMPATIBLE_STATE)
+                }
                 _ => ExitCode::FAILURE,
             }
         }

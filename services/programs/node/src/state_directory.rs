@@ -18,7 +18,7 @@ const METADATA_DIRECTORY: &str = "metadata";
 pub(crate) const CONTROL_DIRECTORY: &str = "control";
 
 /// The file with the format version. It is written before any state, so that a directory of another version can be
-/// refused without opening its databases.
+/// refused without opening its databases. The metadata directory has a copy, because it can be replaced on its own.
 const VERSION_FILE: &str = "version";
 
 /// Temporary file, so that a crash leaves no partial version.
@@ -43,7 +43,7 @@ pub enum DirectoryError {
     /// The directory has state, but no format version.
     #[error(
         "state directory {} belongs to a cluster of Ashlar 0.5 or earlier, and was left unchanged; \
-         {OLD_CLUSTER_REMEDY}",
+         {OLD_CLUSTER_REMEDY}. To start with an empty node instead, move the directory's contents elsewhere",
         path.display()
     )]
     TooOld {
@@ -76,6 +76,13 @@ pub enum DirectoryError {
     },
 }
 
+impl DirectoryError {
+    /// Returns whether the directory has state of another version, so that trying again cannot help.
+    pub fn is_other_version(&self) -> bool {
+        matches!(self, Self::TooOld { .. } | Self::OtherVersion { .. })
+    }
+}
+
 /// The state directory, exclusively locked by this process.
 #[derive(Debug)]
 pub struct StateDirectory {
@@ -103,8 +110,26 @@ impl StateDirectory {
             TryLockError::WouldBlock => DirectoryError::InUse { path: path.to_owned() },
             TryLockError::Error(source) => failed("lock directory")(source),
         })?;
-        check_version(path)?;
+        Self::check_version(path)?;
         Ok(StateDirectory { path: path.to_owned(), _lock: handle })
+    }
+
+    /// Checks that the directory has no state of another version, without changing or locking it.
+    ///
+    /// # Errors
+    /// Fails if it has such state, or on an I/O error.
+    pub fn check_version(path: &Path) -> Result<(), DirectoryError> {
+        let metadata = path.join(METADATA_DIRECTORY);
+        let has_metadata = metadata.join("CURRENT").exists();
+        // The first versions kept the node metadata in a file.
+        let has_other_state = path.join(CONTROL_DIRECTORY).exists() || path.join("state").is_file();
+        if has_metadata || has_other_state {
+            check_version_file(path, &path.join(VERSION_FILE))?;
+        }
+        if has_metadata {
+            check_version_file(path, &metadata.join(VERSION_FILE))?;
+        }
+        Ok(())
     }
 
     /// Opens the metadata database, creating it if necessary. The directory stays locked until the database is dropped.
@@ -112,43 +137,36 @@ impl StateDirectory {
     /// # Errors
     /// Fails if the database is corrupt or cannot be created.
     pub fn open_database(self) -> Result<MetadataDatabase, StateError> {
-        write_version(&self.path).map_err(|error| {
-            StateError::Storage(format!(
-                "failed to write {}: {error}",
-                self.path.join(VERSION_FILE).display()
-            ))
-        })?;
-        let database = RocksKeyValue::open(&self.path.join(METADATA_DIRECTORY)).map_err(unreadable)?;
+        let metadata = self.path.join(METADATA_DIRECTORY);
+        for directory in [&self.path, &metadata] {
+            write_version(directory).map_err(|error| {
+                StateError::Storage(format!(
+                    "failed to write {}: {error}",
+                    directory.join(VERSION_FILE).display()
+                ))
+            })?;
+        }
+        let database = RocksKeyValue::open(&metadata).map_err(unreadable)?;
         Ok(MetadataDatabase { database: Arc::new(Mutex::new(database)), _directory: self })
     }
 }
 
-fn check_version(directory: &Path) -> Result<(), DirectoryError> {
-    let path = directory.to_owned();
-    let file = directory.join(VERSION_FILE);
-    match fs::read_to_string(&file) {
+fn check_version_file(state_directory: &Path, file: &Path) -> Result<(), DirectoryError> {
+    let path = state_directory.to_owned();
+    match fs::read_to_string(file) {
         Ok(found) if found.trim() == VERSION => Ok(()),
         Ok(found) => Err(DirectoryError::OtherVersion { path, found: found.trim().to_owned() }),
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(DirectoryError::System { operation: "read", path: file, source })
-        }
-        Err(_) if has_state(directory) => Err(DirectoryError::TooOld { path }),
-        Err(_) => Ok(()),
+        Err(source) if source.kind() == io::ErrorKind::NotFound => Err(DirectoryError::TooOld { path }),
+        Err(source) => Err(DirectoryError::System { operation: "read", path: file.to_owned(), source }),
     }
 }
 
-/// Returns whether any version has run in `directory`. The first ones kept the node metadata in a file.
-fn has_state(directory: &Path) -> bool {
-    directory.join(METADATA_DIRECTORY).exists()
-        || directory.join(CONTROL_DIRECTORY).exists()
-        || directory.join("state").is_file()
-}
-
-/// Writes the format version durably, unless the directory has it.
+/// Creates `directory` if necessary, and writes the format version durably unless the directory has it.
 fn write_version(directory: &Path) -> io::Result<()> {
-    if directory.join(VERSION_FILE).exists() {
+    if fs::read_to_string(directory.join(VERSION_FILE)).is_ok_and(|found| found.trim() == VERSION) {
         return Ok(());
     }
+    fs::create_dir_all(directory)?;
     let new = directory.join(NEW_VERSION_FILE);
     let mut file = File::create(&new)?;
     writeln!(file, "{VERSION}")?;
@@ -231,6 +249,18 @@ mod tests {
             assert!(error.contains("`ashlar backup recover`"), "{error}");
             assert_eq!(files(temp.path()), before);
         }
+    }
+
+    #[test]
+    fn database_that_another_version_has_replaced_is_refused_untouched() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        drop(open(temp.path()).expect("create database"));
+        let metadata = temp.path().join(METADATA_DIRECTORY);
+        fs::remove_dir_all(&metadata).expect("remove database");
+        drop(RocksKeyValue::open(&metadata).expect("create database without a version"));
+        let before = files(temp.path());
+        assert!(matches!(StateDirectory::lock(temp.path()), Err(DirectoryError::TooOld { .. })));
+        assert_eq!(files(temp.path()), before);
     }
 
     #[test]

@@ -82,6 +82,9 @@ fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
     let error = String::from_utf8_lossy(&refused.stderr);
     assert!(error.contains("`ashlar backup recover`"), "{error}");
     assert_eq!(refused.status.code(), Some(78), "systemd would restart the daemon");
+    let checked =
+        run(&["--check", "--config", write(&node.dir, &node.config).to_str().expect("valid UTF-8")]);
+    assert_eq!(checked.status.code(), Some(78));
     assert!(files(&state) == before, "the state directory was modified");
 }
 
