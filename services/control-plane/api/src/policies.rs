@@ -133,7 +133,8 @@ fn key_of(scope: &Scope, name: &str) -> Option<String> {
 }
 
 fn not_found(name: &str) -> Status {
-    Reason::NoSuchResource.status(format!("policy {name} not found; see `ashlar policy list`"))
+    let hint = if name.contains('@') { "" } else { ", and name a volume's own policy as VOLUME@NAME" };
+    Reason::NoSuchResource.status(format!("policy {name} not found; see `ashlar policy list`{hint}"))
 }
 
 /// Looks up a shared policy. A project sees one of the cluster only if that covers any of its volumes.

@@ -262,9 +262,11 @@ fn set(args: &SetArgs) -> Outcome {
     let policy = response.policy.unwrap_or_default();
     let next = response.volumes.iter().filter_map(|volume| volume.next_time).min_by_key(|time| time.seconds);
     let mut summary = format!(
-        "policy {name} set: covers {}, next run due at {}",
+        "policy {name} set: covers {}, next run due at {}\nit runs {} and keeps {}",
         counted(policy.volume_count as usize, "volume"),
-        format_time(next.or(policy.next_time))
+        format_time(next.or(policy.next_time)),
+        describe::policy::timing(&policy),
+        describe::policy::retention(&policy)
     );
     let problems = Vec::from_iter(response.volumes.iter().filter_map(problem));
     for problem in problems.iter().take(WARNINGS_MAX) {
@@ -304,6 +306,8 @@ fn render_list(all: &ListPoliciesResponse) -> String {
         Column::Text("policy"),
         Column::Text("selects"),
         Column::Text("takes"),
+        Column::Text("runs"),
+        Column::Text("keeps"),
         Column::Number("volumes"),
         Column::Number("behind"),
         Column::Id("next window"),
@@ -313,6 +317,8 @@ fn render_list(all: &ListPoliciesResponse) -> String {
             full_name(policy),
             describe::policy::scope(policy),
             describe::policy::action(policy),
+            describe::policy::timing(policy),
+            describe::policy::retention(policy),
             policy.volume_count.to_string(),
             policy.behind_count.to_string(),
             format_time(policy.next_time),
