@@ -98,7 +98,8 @@ pub fn table(columns: &[Column]) -> Table {
 /// Returns the terminal width, or `None` if stdout is not a terminal or no format is installed, as in unit tests.
 fn terminal_columns() -> Option<u16> {
     OUTPUT_FORMAT.get()?;
-    Table::new().width()
+    // A serial console or a pseudoterminal that was never sized reports a width of 0.
+    Table::new().width().filter(|columns| *columns > 0)
 }
 
 /// Renders `table` to fit the terminal, without trailing whitespace.
