@@ -138,7 +138,7 @@ impl<B: Bucket> Application<'_, B> {
             is_unchecked(*number) && intact.as_ref().is_none_or(|intact| *number > intact.name.number)
         };
         let damaged = BTreeSet::from_iter(backups.keys().copied().filter(is_damaged));
-        // Version 0.4, which stored no settings, ignores owner records. If it came back, it could delete its chains.
+        // A cluster that stored no settings also ignores owner records. If it came back, it could delete its chains.
         let extensible = restored.filter(|restored| restored.manifest.settings.is_some());
         let adopted = AdoptedSeries {
             id,
