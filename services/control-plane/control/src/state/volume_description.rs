@@ -124,9 +124,7 @@ impl State {
 
     /// Returns the description of the volume of a series with backups, if it differs from the recorded one.
     pub fn changed_description(&self, key: &SeriesKey, series: &Series) -> Option<VolumeDescription> {
-        if self.backups.all_of(series).next().is_none() {
-            return None;
-        }
+        self.backups.all_of(series).next()?;
         let recorded = series.description.as_ref().map(|recorded| &recorded.description);
         let current = match self.visible_volume(key.volume) {
             Some(volume) => self.describe_volume(key, volume),
