@@ -24,8 +24,10 @@ run "${verify[@]}"
 primary=$(volume_field primary_node)
 heading "Kill the primary, $primary, while a host is writing"
 [ "$primary" != node-1 ] || use_node node-2
-writes_before=$(volume_field writes)
-is_writing() { (($(volume_field writes) > writes_before + 100)); }
+is_idle() { ashlar top --once -o json | grep -E '"writes_per_second": 0\.0,' > /dev/null; }
+is_writing() { ashlar top --once -o json | grep -E '"writes_per_second": [1-9]' > /dev/null; }
+# The rate covers the last seconds, so the writes of the previous step must have left it.
+eventually is_idle | indent
 load=("${verify[@]}" --phase write --order random --rate 200 --time 8s)
 echo "  \$ ${load[*]} &"
 "${load[@]}" > writer.log 2>&1 &
