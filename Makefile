@@ -2,6 +2,8 @@
 
 # rustup's default location, in case the shell has not been restarted since Rust was installed.
 export PATH := $(PATH):$(HOME)/.cargo/bin
+# Lets the allocator of rustc use transparent huge pages, which makes it about a tenth faster.
+export MALLOC_CONF ?= thp:always,metadata_thp:always
 CARGO ?= cargo
 # Run time of each fuzz target, and the targets to run instead of all.
 FUZZ_SECONDS ?= 60
