@@ -337,6 +337,7 @@ impl StatusField {
 }
 
 impl From<Status> for StatusField {
+    #[inline]
     fn from(status: Status) -> StatusField {
         StatusField::new(status, status.retry())
     }

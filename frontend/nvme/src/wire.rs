@@ -117,7 +117,7 @@ macro_rules! coded {
         impl TryFrom<$int> for $name {
             type Error = $crate::wire::DecodeError;
 
-            #[inline]
+            #[inline(always)]
             fn try_from(code: $int) -> Result<Self, $crate::wire::DecodeError> {
                 match code {
                     $($code => Ok($name::$variant),)+

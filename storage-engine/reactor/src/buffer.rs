@@ -106,6 +106,7 @@ impl IoBuf {
     }
 
     /// Returns the capacity in bytes.
+    #[inline]
     pub fn capacity(&self) -> usize {
         match CLASS_BYTES.get(self.class as usize) {
             Some(&bytes) => bytes,

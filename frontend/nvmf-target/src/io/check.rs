@@ -128,7 +128,7 @@ impl Request {
 }
 
 /// Validates an I/O command for `namespace`. `data_bytes` is the length in its data pointer.
-#[inline]
+#[inline(always)]
 pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Request, Status> {
     namespace.ana_state.check()?;
     let opcode = NvmOpcode::try_from(sqe.opcode).map_err(|_| Status::INVALID_OPCODE)?;
@@ -188,7 +188,7 @@ const fn without_range(action: Action) -> Request {
     Request { action, range: ByteRange { offset: 0, len: 0 }, force_unit_access: false }
 }
 
-#[inline]
+#[inline(always)]
 fn check_ranged(
     sqe: &Sqe,
     namespace: &Namespace,

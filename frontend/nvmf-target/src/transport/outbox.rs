@@ -101,6 +101,7 @@ impl Outbox {
     }
 
     /// Returns the number of bytes not yet sent.
+    #[inline]
     pub(crate) fn unsent(&self) -> usize {
         self.sending.get() + self.filling.borrow().as_ref().map_or(0, |gather| gather.remaining())
     }
@@ -160,6 +161,7 @@ impl Outbox {
         self.state.get() == OutboxState::Open && !self.headers.is_locked() && self.fits_header()
     }
 
+    #[inline]
     fn fits_header(&self) -> bool {
         self.filling.borrow().as_ref().is_none_or(|gather| gather.has_capacity(HEADERS_MAX))
     }

@@ -25,8 +25,8 @@ pub struct FlowId(pub u64);
 impl From<VolumeId> for FlowId {
     #[inline]
     fn from(id: VolumeId) -> Self {
-        let (high, low) = id.0.as_u64_pair();
-        Self(high ^ low)
+        let bits = id.0.as_u128();
+        Self((bits >> 64) as u64 ^ bits as u64)
     }
 }
 
