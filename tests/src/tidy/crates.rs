@@ -106,6 +106,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-io",
             "ashlar-reactor",
             "ashlar-replication",
+            "ashlar-store",
             "ashlar-volume",
             "ashlar-agent",
             "ashlar-target",

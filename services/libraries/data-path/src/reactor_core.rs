@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_backend::CancelToken;
@@ -11,12 +12,13 @@ use ashlar_reactor::CoreId;
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_replication::remote::{Identity, Session};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
     CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts, RequestOf, RequestStage,
     ShardRequest,
 };
-use futures_util::future::{FutureExt as _, OptionFuture};
+use futures_util::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
 
 use crate::peer_links::{CoreDialer, PeerConnector};
 
@@ -76,6 +78,16 @@ impl CorePlatform for ReactorCore {
         core: CoreId,
     ) -> Rc<Session<ReactorWorld, CoreDialer>> {
         Session::new(ReactorWorld, dialer, identity, core)
+    }
+
+    fn open_lane(
+        &self,
+        disk: AnyDisk,
+        location: LaneLocation,
+        slabs: Arc<SlabMap>,
+        config: LaneConfig,
+    ) -> LocalBoxFuture<'static, Result<Lane<ReactorWorld>, OpenError>> {
+        Box::pin(Lane::open(ReactorWorld, disk, location, slabs, config))
     }
 
     fn cpu_time(&self) -> Duration {

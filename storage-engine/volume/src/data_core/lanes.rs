@@ -89,7 +89,7 @@ impl<C: CoreCalls> DataCore<C> {
         let disk = self.platform.open_disk(&device).map_err(|error| {
             OpenError::Disk(DiskError { operation: DiskOperation::Read, block: 0, cause: error.to_string() })
         })?;
-        let lane = Lane::open(self.world().clone(), disk, location, slabs, config).await?;
+        let lane = self.platform.open_lane(disk, location, slabs, config).await?;
         let shards = lane.shards().into_values().filter_map(|id| Some((id, lane.stage(id)?))).collect();
         lane.set_expects_space(true);
         self.lanes.borrow_mut().insert(LaneId::new(location.device, location.lane), lane);

@@ -4,11 +4,14 @@ use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
 use ashlar_io::{Buffer, CoreId, Dial, DiskOperation, World};
 use ashlar_replication::remote::{Identity, Session};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
+use futures_util::future::LocalBoxFuture;
 
 use super::request::ShardRequest;
 use crate::core_allocator::ConnectionKey;
@@ -99,6 +102,17 @@ pub trait CorePlatform: Sized + 'static {
         core: CoreId,
     ) -> Rc<Session<Self::World, Self::Dialer>> {
         Session::new(self.world().clone(), dialer, identity, core)
+    }
+
+    /// Calls [`Lane::open`]. A platform repeats this to have the lane's tasks compiled in its own crate.
+    fn open_lane(
+        &self,
+        disk: DiskOf<Self>,
+        location: LaneLocation,
+        slabs: Arc<SlabMap>,
+        config: LaneConfig,
+    ) -> LocalBoxFuture<'static, Result<Lane<Self::World>, OpenError>> {
+        Box::pin(Lane::open(self.world().clone(), disk, location, slabs, config))
     }
 
     /// Returns the CPU time that this core's thread has used, if the platform measures it.
