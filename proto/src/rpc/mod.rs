@@ -72,7 +72,8 @@ async fn only_message(mut messages: tonic::Streaming<Bytes>) -> Result<Bytes, St
 }
 
 /// Passes encoded messages to and from tonic.
-struct BytesCodec;
+#[derive(Debug)]
+pub struct BytesCodec;
 
 impl Codec for BytesCodec {
     type Encode = Bytes;

@@ -2,12 +2,12 @@
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::project::PROJECT_HEADER;
+use ashlar_proto::rpc::BytesCodec;
 use prost::Message as _;
-use prost::bytes::{Buf as _, BufMut as _};
+use prost::bytes::Bytes;
 use prost_reflect::{DynamicMessage, Value as FieldValue};
 use serde_json::Value;
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
 /// Methods with requests in JSON, where `$NAME` stands for an object of a tenant. In this order, every role finds the
@@ -123,43 +123,6 @@ const FRAGMENTS: [(&str, &str); 3] = [
     ("$yearly", r#""cron": "0 0 1 1 *", "keep": {"last": 1}"#),
 ];
 
-/// Passes encoded messages through.
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Vec<u8>;
-    type Decode = Vec<u8>;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining()).to_vec()))
-    }
-}
-
 /// Calls any method of the API.
 #[derive(Clone)]
 pub(super) struct Caller {
@@ -184,15 +147,15 @@ impl Caller {
                 rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate");
             message.set_field_by_name("certificate", FieldValue::Bytes(certificate.der().to_vec().into()));
         }
-        let mut request = Request::new(message.encode_to_vec());
+        let mut request = Request::new(Bytes::from(message.encode_to_vec()));
         request.metadata_mut().insert(PROJECT_HEADER, self.project.parse().expect("valid header"));
 
         let mut client = Grpc::new(self.channel.clone());
         client.ready().await.expect("channel is ready");
         let path = format!("/ashlar.v1.{method}").parse().expect("valid method path");
-        let mut responses = client.server_streaming(request, path, RawCodec).await?.into_inner();
+        let mut responses = client.server_streaming(request, path, BytesCodec).await?.into_inner();
         let Some(bytes) = responses.message().await? else { return Ok(Value::Null) };
-        let response = DynamicMessage::decode(descriptor.output(), &bytes[..]).expect("decode response");
+        let response = DynamicMessage::decode(descriptor.output(), bytes).expect("decode response");
         Ok(serde_json::to_value(&response).expect("convert response"))
     }
 }
