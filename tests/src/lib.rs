@@ -6,6 +6,7 @@ pub mod command;
 pub mod console;
 pub mod core_spread;
 pub mod dissect;
+pub mod files;
 pub mod guest;
 pub mod loop_device;
 pub mod metrics;

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ashlar_tests::command::wait_until;
+use ashlar_tests::files::files;
 use ashlar_tests::testbed::json;
 use serde_json::Value;
 
-use super::backups::{Site, files};
+use super::backups::Site;
 use super::images::{MIB, expect_error};
 
 const KEPT: &str = "nqn.2014-08.org.example:kept";

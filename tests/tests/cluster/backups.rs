@@ -1,12 +1,13 @@
 //! Backups to MinIO and to a directory. The simulator covers their interplay with faults of the cluster.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use ashlar_sim::Random;
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::files::files;
 use ashlar_tests::minio::{CREDENTIALS, Minio, URL};
 use ashlar_tests::testbed::json;
 
@@ -52,13 +53,6 @@ fn export(directory: &Path, options: &str) -> Command {
     let mut command = ashlar();
     command.args(["backup", "export"]).args(options.split(' ')).envs(CREDENTIALS).current_dir(directory);
     command
-}
-
-/// Lists the files below `directory`, skipping whatever cannot be read.
-pub(super) fn files(directory: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
-    let paths = entries.flatten().map(|entry| entry.path());
-    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 #[test]

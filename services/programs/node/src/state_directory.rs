@@ -202,7 +202,7 @@ impl KeyValueStore for MetadataDatabase {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use ashlar_tests::files::file_contents;
 
     use super::*;
 
@@ -223,20 +223,6 @@ mod tests {
         StateDirectory::lock(temp.path()).expect("lock after release");
     }
 
-    /// Returns the contents of all files below `directory`.
-    fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-        let mut found = BTreeMap::new();
-        for entry in fs::read_dir(directory).expect("list directory") {
-            let path = entry.expect("read directory entry").path();
-            if path.is_dir() {
-                found.extend(files(&path));
-            } else {
-                found.insert(path.clone(), fs::read(&path).expect("read file"));
-            }
-        }
-        found
-    }
-
     #[test]
     fn state_without_a_format_version_is_refused_untouched() {
         for file in ["metadata/CURRENT", "control/member.json", "state"] {
@@ -244,10 +230,10 @@ mod tests {
             let file = temp.path().join(file);
             fs::create_dir_all(file.parent().expect("file is in a directory")).expect("create directory");
             fs::write(file, "unknown format").expect("write file");
-            let before = files(temp.path());
+            let before = file_contents(temp.path());
             let error = StateDirectory::lock(temp.path()).expect_err("the directory is too old").to_string();
             assert!(error.contains("`ashlar backup recover`"), "{error}");
-            assert_eq!(files(temp.path()), before);
+            assert_eq!(file_contents(temp.path()), before);
         }
     }
 
@@ -258,9 +244,9 @@ mod tests {
         let metadata = temp.path().join(METADATA_DIRECTORY);
         fs::remove_dir_all(&metadata).expect("remove database");
         drop(RocksKeyValue::open(&metadata).expect("create database without a version"));
-        let before = files(temp.path());
+        let before = file_contents(temp.path());
         assert!(matches!(StateDirectory::lock(temp.path()), Err(DirectoryError::TooOld { .. })));
-        assert_eq!(files(temp.path()), before);
+        assert_eq!(file_contents(temp.path()), before);
     }
 
     #[test]

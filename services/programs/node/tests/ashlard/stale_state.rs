@@ -1,15 +1,14 @@
 //! Node state that is stale or lost, and rejected state changes.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
 
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::AddDeviceRequest;
 use ashlar_proto::v1::VolumeHealth::{Degraded, Healthy};
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
+use ashlar_tests::files::file_contents;
 
 use crate::cluster::{Member, copy_directory};
 use crate::devices::api;
@@ -56,19 +55,6 @@ fn state_rollback_stays_detected_after_a_failed_start() {
 }
 
 /// Returns the contents of all files below `directory`.
-fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(directory).expect("list directory") {
-        let path = entry.expect("read directory entry").path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else if path.is_file() {
-            found.insert(path.clone(), fs::read(&path).expect("read file"));
-        }
-    }
-    found
-}
-
 #[test]
 fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
     let dir = temp_dir();
@@ -77,7 +63,7 @@ fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
     node.kill();
     let state = node.dir.join("state");
     fs::remove_file(state.join("version")).expect("remove file");
-    let before = files(&state);
+    let before = file_contents(&state);
     let refused = run(&["--config", write(&node.dir, &node.config).to_str().expect("valid UTF-8")]);
     let error = String::from_utf8_lossy(&refused.stderr);
     assert!(error.contains("`ashlar backup recover`"), "{error}");
@@ -85,7 +71,7 @@ fn daemon_refuses_a_state_directory_without_a_format_version_untouched() {
     let checked =
         run(&["--check", "--config", write(&node.dir, &node.config).to_str().expect("valid UTF-8")]);
     assert_eq!(checked.status.code(), Some(78));
-    assert!(files(&state) == before, "the state directory was modified");
+    assert!(file_contents(&state) == before, "the state directory was modified");
 }
 
 /// Starts a node that has lost its state directory, and recovers its cluster from the devices.
