@@ -89,7 +89,7 @@ enum Command {
     #[command(subcommand)]
     Trash(trash::TrashCommand),
     /// Manage snapshots
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "To take snapshots on a schedule, see `ashlar policy --help`.")]
     Snapshot(snapshot::SnapshotCommand),
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
