@@ -4,7 +4,7 @@
 //! or link, so most of the time is then spent in the queue. The diagnosis therefore looks at the slowest resource
 //! behind the queue, and then at who else uses that resource.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ashlar_proto::control::v1::{IoKind, PrimaryIo};
 use ashlar_proto::v1::{Bottleneck, BottleneckKind};
@@ -278,23 +278,39 @@ fn link(measurement: &Measurement, worst: &Worst<'_>) -> Finding {
     Finding { kind: BottleneckKind::Link, resource, remedy, nodes, path: String::new(), neighbor }
 }
 
-/// Names the device of the pool on which the requests have spent the most time.
+/// Returns the device of a pool on which requests have spent the most time.
+fn busiest_device<'a>(measurement: &'a Measurement, pool: &'a Pool, kind: IoKind) -> &'a String {
+    let requests = measurement.device_io(pool).into_iter().filter(|io| io.kind() == kind);
+    let busiest = requests.max_by_key(|io| io.total_ns);
+    &busiest.expect("a pool has time in its lanes only with requests").device
+}
+
+/// Names the busiest device of the worst pool, and that of each pool that is about as slow. Replacing only one of them
+/// would not help.
 fn device(measurement: &Measurement, worst: &Worst<'_>) -> Finding {
     let Pool { node, devices, .. } = worst.pool;
-    let requests = measurement.device_io(worst.pool).into_iter().filter(|io| io.kind() == worst.kind);
-    let by_time = BTreeMap::from_iter(requests.map(|io| (io.total_ns, &io.device)));
-    let device = by_time.into_values().next_back().expect("a pool has time in its lanes only with requests");
+    let device = busiest_device(measurement, worst.pool, worst.kind);
     let path = &devices[device];
-    let remedy = format!(
-        "Check it with `ashlar device show {node}:{path}`, and look for background work in `ashlar operation list`. \
-         Replace the device if it is faulty, or add devices if it is overloaded."
-    );
-    Finding {
-        kind: BottleneckKind::Device,
-        resource: format!("device {path} on node {node}"),
-        remedy,
-        nodes: vec![node.clone()],
-        path: path.clone(),
-        neighbor: neighbor::on_device(measurement, node, device),
+    let mut resource = format!("device {path} on node {node}");
+    let mut nodes = vec![node.clone()];
+
+    let lane_ns = |pool: &Pool| Some(RoundTrip::of(measurement, pool, worst.kind)?.parts?.in_lane());
+    let slow_ns = lane_ns(worst.pool).unwrap_or(0.0) / 2.0;
+    let mut subject = "it";
+    for pool in measurement.pools.iter().filter(|pool| !std::ptr::eq(*pool, worst.pool)) {
+        if lane_ns(pool).is_some_and(|ns| ns > slow_ns) {
+            let path = &pool.devices[busiest_device(measurement, pool, worst.kind)];
+            resource += &format!(" and device {path} on node {}", pool.node);
+            subject = "each, for example";
+            if !nodes.contains(&pool.node) {
+                nodes.push(pool.node.clone());
+            }
+        }
     }
+    let remedy = format!(
+        "Check {subject} with `ashlar device show {node}:{path}`, and look for background work in \
+         `ashlar operation list`. Replace the device if it is faulty, or add devices if it is overloaded."
+    );
+    let neighbor = neighbor::on_device(measurement, node, device);
+    Finding { kind: BottleneckKind::Device, resource, remedy, nodes, path: path.clone(), neighbor }
 }

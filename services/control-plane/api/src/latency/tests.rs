@@ -142,6 +142,17 @@ fn slow_device_is_named_although_most_time_is_spent_in_the_queue() {
 }
 
 #[test]
+fn equally_slow_devices_are_all_named() {
+    let measurement = writing(21_000, [0, 200, 200], [100, 19_000, 20_000]);
+    let bottleneck = diagnose(&measurement, BottleneckKind::Device);
+    assert!(
+        bottleneck.message.contains("/dev/sdc on node c and device /dev/sdb on node b"),
+        "{bottleneck:?}"
+    );
+    assert_eq!(bottleneck.nodes, ["c", "b"]);
+}
+
+#[test]
 fn slowest_device_of_a_pool_is_named() {
     let mut measurement = writing(11_000, [0, 200, 200], [100, 100, 10_000]);
     measurement.pools[2].devices.insert("second".to_owned(), "/dev/sdx".to_owned());
