@@ -32,7 +32,7 @@ pub const fn code_name(code: Code) -> &'static str {
 }
 
 /// Returns the status code in the response headers. A response that reports its status in trailers counts as `OK`.
-pub fn response_code(response: &Response) -> Code {
+fn response_code(response: &Response) -> Code {
     Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
 }
 
