@@ -121,11 +121,18 @@ pub struct ReplicaServer<W: World, N> {
     lease_holders: RefCell<BTreeMap<ProcessId, Rc<LeaseHolder>>>,
 }
 
+/// A shard in one of this core's lanes.
+struct LocalShard<W: World> {
+    registration: Registration,
+    /// Also in [`ReplicaServer::registered`], which is slow to search for every shard of many volumes.
+    peer: Rc<LocalPeer<W>>,
+}
+
 /// One server's state for a volume.
 struct ServedVolume<W: World, N> {
     fence: Rc<Fence>,
     /// The shards in this core's lanes.
-    registrations: RefCell<BTreeMap<ShardKey, Registration>>,
+    registrations: RefCell<BTreeMap<ShardKey, LocalShard<W>>>,
     /// The shards whose requests enter on this core.
     routes: RefCell<BTreeMap<ShardKey, Rc<Route<W, N>>>>,
     /// Cloned by each call that is opening routes.
@@ -164,9 +171,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             self.next_registration.update(|next| next + 1);
             let device = peer.lane().device();
             let is_volatile = peer.volatile();
-            let previous = self.registered.borrow_mut().insert(id, peer);
+            let previous = self.registered.borrow_mut().insert(id, Rc::clone(&peer));
             assert!(previous.is_none(), "a registration ID is never reused");
-            Registration { core: self.node.core(), id, device, is_volatile }
+            let registration = Registration { core: self.node.core(), id, device, is_volatile };
+            LocalShard { registration, peer }
         });
     }
 
@@ -176,7 +184,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     fn registration(&self, volume: VolumeId, key: ShardKey) -> Option<Registration> {
-        self.volumes.borrow().get(&volume)?.registrations.borrow().get(&key).copied()
+        Some(self.volumes.borrow().get(&volume)?.registrations.borrow().get(&key)?.registration)
     }
 
     fn registered(&self, id: RegistrationId) -> Option<Rc<LocalPeer<W>>> {
@@ -187,9 +195,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
         let mut counts = BTreeMap::new();
         if let Some(volume) = self.volumes.borrow().get(&volume) {
-            for (key, registration) in volume.registrations.borrow().iter() {
-                let peer = self.registered(registration.id).expect("each registration has a shard");
-                *counts.entry(key.replica).or_default() += peer.extent_count();
+            for (key, shard) in volume.registrations.borrow().iter() {
+                *counts.entry(key.replica).or_default() += shard.peer.extent_count();
             }
         }
         counts
@@ -215,8 +222,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// Removes the registrations and routes whose replica and device match.
     fn remove_shards(&self, volume: &ServedVolume<W, N>, matches: impl Fn(ReplicaId, DeviceId) -> bool) {
         let mut registrations = volume.registrations.borrow_mut();
-        for (_, removed) in registrations.extract_if(.., |key, entry| matches(key.replica, entry.device)) {
-            let peer = self.registered.borrow_mut().remove(&removed.id);
+        for (_, removed) in
+            registrations.extract_if(.., |key, shard| matches(key.replica, shard.registration.device))
+        {
+            let peer = self.registered.borrow_mut().remove(&removed.registration.id);
             debug_assert!(peer.is_some(), "each registration has a shard");
         }
         let mut routes = volume.routes.borrow_mut();
@@ -494,7 +503,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let Some(volume) = self.volumes.borrow().get(&shard.segment.volume).cloned() else { return false };
         let key = ShardKey::new(replica, shard);
         let Some(removed) = volume.registrations.borrow_mut().remove(&key) else { return false };
-        self.registered.borrow_mut().remove(&removed.id).is_some()
+        self.registered.borrow_mut().remove(&removed.registration.id).is_some()
     }
 
     /// Redirects the routes of all cores to a shard that is now registered on this one. The shard must be paused
