@@ -216,22 +216,22 @@ impl<P: Platform> StatusReporter<P> {
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn volume_statuses(&self, specs: &[VolumeSpec]) -> Result<Vec<VolumeStatus>, EngineError> {
-        let cores = self.platform.on_all_cores(|core| async move {
-            let statuses = core.map_volumes(|volume| volume.shards.status()).await;
-            BTreeMap::from_iter(
-                statuses
-                    .into_iter()
-                    .map(|(id, status)| (id, CoreReport { status, extents: core.extent_counts(id) })),
-            )
+        let ids = Vec::from_iter(specs.iter().map(|spec| spec.id));
+        let cores = self.platform.on_all_cores(move |core| async move {
+            let reports = core.map_ids(&ids, |id| {
+                Some(CoreReport { status: core.volume(id)?.shards.status(), extents: core.extent_counts(id) })
+            });
+            reports.await
         });
         let cores = cores.await?;
         let state = self.metadata.state()?;
-        let status = |spec: &VolumeSpec| {
-            let cores: Option<Vec<_>> = cores.iter().map(|volumes| volumes.get(&spec.id)).collect();
+        let mut statuses = Vec::with_capacity(specs.len());
+        for (index, spec) in specs.iter().enumerate() {
+            let reports: Option<Vec<_>> = cores.iter().map(|reports| reports[index].as_ref()).collect();
             let scrub = state.scrubs.get(&spec.id).copied().unwrap_or_default();
-            spec.status(&cores.unwrap_or_default(), scrub, self.platform.now())
-        };
-        Ok(specs.iter().map(status).collect())
+            statuses.push(spec.status(&reports.unwrap_or_default(), scrub, self.platform.now()));
+        }
+        Ok(statuses)
     }
 
     /// Returns the allocated bytes of each open replica of `volumes` on this node.
@@ -243,11 +243,11 @@ impl<P: Platform> StatusReporter<P> {
         volumes: Vec<VolumeId>,
     ) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
         let cores = self.platform.on_all_cores(move |core| async move {
-            Vec::from_iter(volumes.iter().flat_map(|volume| core.extent_counts(*volume)))
+            core.map_ids(&volumes, |volume| core.extent_counts(volume)).await
         });
         let cores = cores.await?;
         let mut bytes = BTreeMap::new();
-        for (replica, extents) in cores.into_iter().flatten() {
+        for (replica, extents) in cores.into_iter().flatten().flatten() {
             *bytes.entry(replica).or_default() += extents * EXTENT_BYTES;
         }
         Ok(bytes)

@@ -57,7 +57,7 @@ use crate::shutdown::Shutdown;
 use crate::state::dispatched::DispatchedState;
 use crate::state::volume_table::VolumeTable;
 use crate::volume_reconciler::ReconcilerParts;
-use crate::volume_statuses::volume_statuses;
+use crate::volume_statuses::{VolumeSelection, volume_statuses};
 
 /// Interval of garbage collection, device reconciliation and failure reports.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
@@ -237,12 +237,12 @@ impl<E: Environment> Agent<E> {
         self.volumes.open_epoch(volume)
     }
 
-    /// Returns the status of every volume that is assigned to this process as primary.
+    /// Returns the status of every selected volume that is assigned to this process as primary.
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
-        volume_statuses(&self.node, &self.dispatched).await
+    pub async fn volume_statuses(&self, selection: VolumeSelection) -> Result<Vec<VolumeStatus>, AgentError> {
+        volume_statuses(&self.node, &self.dispatched, selection).await
     }
 
     /// Opens this node's replicas of a volume and returns the core that runs the lane of each available shard.

@@ -23,6 +23,7 @@ use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
 use crate::history::transfers::DataRequest;
 use crate::node::roster::StoredCluster;
+use crate::volume_statuses::VolumeSelection;
 
 /// Maximum number of queued requests, and of requests in progress.
 const REQUESTS_MAX: usize = 1024;
@@ -39,7 +40,7 @@ enum Request {
     OpenEpoch(VolumeId, Reply<Option<PrimaryEpoch>>),
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
-    VolumeStatuses(Reply<Vec<VolumeStatus>>),
+    VolumeStatuses(VolumeSelection, Reply<Vec<VolumeStatus>>),
     ReplicaUsage(Vec<VolumeId>, Reply<BTreeMap<ReplicaId, u64>>),
     Timings(VolumeId, Reply<Vec<CoreTimings>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
@@ -139,8 +140,8 @@ impl AgentHandle {
     }
 
     /// See [`Agent::volume_statuses`].
-    pub async fn volume_statuses(&self) -> Result<Vec<VolumeStatus>, AgentError> {
-        self.call(Request::VolumeStatuses).await
+    pub async fn volume_statuses(&self, selection: VolumeSelection) -> Result<Vec<VolumeStatus>, AgentError> {
+        self.call(|reply| Request::VolumeStatuses(selection, reply)).await
     }
 
     /// See [`ashlar_volume::status::StatusReporter::replica_usage`].
@@ -213,7 +214,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::OpenEpoch(volume, reply) => respond(reply, Ok(agent.open_epoch(volume))),
         Request::BackUpRecord(volume, reply) => respond(reply, agent.back_up_record(volume).await),
         Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
-        Request::VolumeStatuses(reply) => respond(reply, agent.volume_statuses().await),
+        Request::VolumeStatuses(selection, reply) => respond(reply, agent.volume_statuses(selection).await),
         Request::ReplicaUsage(volumes, reply) => {
             let usage = agent.engine().reporter().replica_usage(volumes).await;
             respond(reply, usage.map_err(AgentError::from));

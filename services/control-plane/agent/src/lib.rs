@@ -69,3 +69,4 @@ pub use history::transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MA
 pub use node::roster::StoredCluster;
 pub use reservation_client::{ReservationClient, ReservationServer};
 pub use state::slow_pools::LatencyLimits;
+pub use volume_statuses::VolumeSelection;

@@ -17,10 +17,18 @@ use crate::state::dispatched::DispatchedState;
 /// How long a status request waits for the local member before it uses the last dispatched state.
 const STATE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The volumes whose status is wanted.
+#[derive(Debug)]
+pub enum VolumeSelection {
+    All,
+    Only(Vec<VolumeId>),
+}
+
 /// Implements [`crate::Agent::volume_statuses`].
 pub(crate) async fn volume_statuses<E: Environment>(
     node: &LocalNode<E>,
     dispatched: &DispatchedState,
+    selection: VolumeSelection,
 ) -> Result<Vec<VolumeStatus>, AgentError> {
     let state = match node.timeout(STATE_TIMEOUT, node.env().read_local()).await {
         Some(Ok(versioned)) => Rc::new(versioned.state),
@@ -48,6 +56,10 @@ pub(crate) async fn volume_statuses<E: Environment>(
             replicas: replicas.collect(),
         }
     };
-    let local = state.volumes.iter().filter(|(_, volume)| volume.primary == Some(node.as_primary()));
+    let selected: Vec<_> = match &selection {
+        VolumeSelection::All => state.volumes.iter().collect(),
+        VolumeSelection::Only(ids) => ids.iter().filter_map(|id| state.volumes.get_key_value(id)).collect(),
+    };
+    let local = selected.into_iter().filter(|(_, volume)| volume.primary == Some(node.as_primary()));
     Ok(node.engine().reporter().volume_statuses(&local.map(spec).collect::<Vec<_>>()).await?)
 }

@@ -1,8 +1,9 @@
 //! Fetches the live status of volumes from their primaries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ashlar_agent::VolumeSelection;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::reconcile::rebalance::Localities;
 use ashlar_control::state::{Primary, State};
@@ -145,9 +146,9 @@ impl Api {
 
     /// Reports on those of the volumes `ids` that this node is the primary of.
     pub(crate) async fn report(&self, ids: Vec<String>) -> Result<Vec<Volume>, Status> {
-        let mut volumes = self.agent.volume_statuses().await.map_err(|error| to_status(&error))?;
-        let ids = BTreeSet::from_iter(ids);
-        volumes.retain(|volume| ids.contains(&volume.id));
+        let ids = ids.iter().filter_map(|id| id.parse().map(VolumeId).ok()).collect();
+        let volumes = self.agent.volume_statuses(VolumeSelection::Only(ids)).await;
+        let volumes = volumes.map_err(|error| to_status(&error))?;
         Ok(with_hosts(volumes, &*self.target).await)
     }
 }

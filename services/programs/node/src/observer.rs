@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_agent::AgentHandle;
+use ashlar_agent::{AgentHandle, VolumeSelection};
 use ashlar_api::{RequestMetrics, Sample, Sampler};
 use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
@@ -98,7 +98,7 @@ impl Observer {
         let agent = &self.agent;
         let both = async {
             // A node that has not joined a cluster has no volumes.
-            let volumes = agent.volume_statuses().await.unwrap_or_default();
+            let volumes = agent.volume_statuses(VolumeSelection::All).await.unwrap_or_default();
             let devices = agent.device_statuses().await.ok()?;
             Some((volumes, devices))
         };

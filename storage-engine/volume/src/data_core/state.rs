@@ -282,21 +282,29 @@ impl<C: CoreCalls> DataCore<C> {
         self.map_open_gates(|_, volume| inspect(volume)).await
     }
 
-    pub(super) async fn map_open_gates<T>(
-        &self,
-        inspect: impl Fn(&IoGate<C>, &OpenVolume<C>) -> T,
-    ) -> BTreeMap<VolumeId, T> {
-        let gates = Vec::from_iter(self.gates.borrow().iter().map(|(id, gate)| (*id, Rc::clone(gate))));
-        let mut results = Vec::new();
-        for (index, (id, gate)) in (1..).zip(gates) {
-            if let Some(volume) = gate.volume() {
-                results.push((id, inspect(&gate, &volume)));
-            }
+    /// Applies `inspect` to each of `volumes`, lets other tasks run in between, and returns the results in order.
+    pub(crate) async fn map_ids<T>(&self, volumes: &[VolumeId], inspect: impl Fn(VolumeId) -> T) -> Vec<T> {
+        let mut results = Vec::with_capacity(volumes.len());
+        for (index, id) in (1..).zip(volumes) {
+            results.push(inspect(*id));
             if index % VOLUMES_PER_YIELD == 0 {
                 self.world().yield_now().await;
             }
         }
-        BTreeMap::from_iter(results)
+        results
+    }
+
+    pub(super) async fn map_open_gates<T>(
+        &self,
+        inspect: impl Fn(&IoGate<C>, &OpenVolume<C>) -> T,
+    ) -> BTreeMap<VolumeId, T> {
+        let ids = Vec::from_iter(self.gates.borrow().keys().copied());
+        let results = self.map_ids(&ids, |id| {
+            let gate = self.gate(id)?;
+            let volume = gate.volume()?;
+            Some((id, inspect(&gate, &volume)))
+        });
+        results.await.into_iter().flatten().collect()
     }
 }
 
