@@ -299,8 +299,8 @@ impl Api {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
-        let mut volumes = self.select_volumes(has_operation).await?;
-        self.add_live_status(&mut volumes).await;
+        let (mut volumes, observation) = self.select_volumes(has_operation).await?;
+        self.add_observed_status(observation, &mut volumes).await;
         // Operations have no field for the project.
         for volume in &mut volumes {
             volume.display_name = QualifiedName::new(&volume.project, &volume.display_name).to_string();

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
+use ashlar_control::health::Observation;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::scheduler::pending_segments;
@@ -21,13 +22,17 @@ use crate::stale_reads::Patience;
 
 impl Api {
     /// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
+    /// Also returns the observation that has this state, for [`Self::add_observed_status`].
     pub(crate) async fn select_volumes(
         &self,
         is_selected: impl Fn(&state::Volume) -> bool,
-    ) -> Result<Vec<Volume>, Status> {
-        let state = self.plane.read_local(State::clone).await?;
-        let selected = self.scope.volumes(&state).filter(|(_, volume)| is_selected(volume));
-        Ok(selected.map(|(id, volume)| to_proto(&state, id, volume)).collect())
+    ) -> Result<(Vec<Volume>, Option<Observation>), Status> {
+        let local = self.plane.read_local(State::clone).await?;
+        let observation = self.plane.observe().await.ok();
+        let state = observation.as_ref().map_or(&local, |observation| &observation.state);
+        let selected = self.scope.volumes(state).filter(|(_, volume)| is_selected(volume));
+        let volumes = selected.map(|(id, volume)| to_proto(state, id, volume)).collect();
+        Ok((volumes, observation))
     }
 
     /// Like [`resolve_in`], but also accepts the display name of a hidden volume, so that operators can maintain it.

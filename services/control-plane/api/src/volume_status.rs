@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_agent::VolumeSelection;
+use ashlar_control::health::Observation;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::reconcile::rebalance::Localities;
 use ashlar_control::state::{Primary, State};
@@ -21,10 +22,20 @@ use crate::health::set_conditions;
 use crate::locality;
 use crate::node_timeouts::NodeTimeouts;
 use crate::volume_report::with_hosts;
-use crate::volume_requests::{find, hide_sources};
+use crate::volume_requests::{find, hide_sources, resource_name};
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn id_of(uid: &str) -> VolumeId {
+    VolumeId(Uuid::parse_str(uid).unwrap_or_default())
+}
+
+/// Returns whether `state` has the volume under the same resource name.
+fn is_in(state: &State, volume: &Volume) -> bool {
+    let id = id_of(&volume.uid);
+    state.known_volume(id).is_some_and(|known| resource_name(id, known) == volume.name)
+}
 
 /// Merges the primary's details into a volume whose health is set.
 fn merge(volume: &mut Volume, reported: Volume) {
@@ -42,16 +53,28 @@ fn merge(volume: &mut Volume, reported: Volume) {
 impl Api {
     /// Adds health, replica status and connected hosts to volumes, and removes what the caller may not see.
     pub(crate) async fn add_live_status(&self, volumes: &mut [Volume]) {
-        self.observe_volumes(volumes).await;
+        let observation = self.plane.observe().await.ok();
+        if let Some(Observation { state, .. }) = &observation {
+            // All fields must describe the same revision.
+            for volume in volumes.iter_mut().filter(|volume| is_in(state, volume)) {
+                *volume = find(state, id_of(&volume.uid)).expect("the state has the volume");
+            }
+        }
+        self.add_observed_status(observation, volumes).await;
+    }
+
+    /// Like [`Self::add_live_status`], for volumes that were taken from the state of `observation`, if there is one.
+    pub(crate) async fn add_observed_status(&self, observation: Option<Observation>, volumes: &mut [Volume]) {
+        if let Some(observation) = observation {
+            self.observe_volumes(observation, volumes).await;
+        }
         for volume in volumes {
             hide_sources(&self.scope, volume);
         }
     }
 
-    async fn observe_volumes(&self, volumes: &mut [Volume]) {
-        let Ok(mut observation) = self.plane.observe().await else { return };
+    async fn observe_volumes(&self, mut observation: Observation, volumes: &mut [Volume]) {
         let state = &observation.state.clone();
-        let id_of = |uid: &str| VolumeId(Uuid::parse_str(uid).unwrap_or_default());
         let mut by_primary = BTreeMap::<Primary, Vec<_>>::new();
         for id in volumes.iter().map(|volume| id_of(&volume.uid)) {
             if let Some(primary) = state.volumes.get(&id).and_then(|volume| volume.primary) {
@@ -80,19 +103,14 @@ impl Api {
         }
         let conditions = observation.volume_checker();
         let localities = Localities::new(observation.view());
-        for volume in volumes {
-            // All fields must describe the same revision.
+        for volume in volumes.iter_mut().filter(|volume| is_in(state, volume)) {
             let id = id_of(&volume.uid);
-            let Some(current) = find(state, id).filter(|current| current.name == volume.name) else {
-                continue;
-            };
-            *volume = current;
             set_conditions(state, volume, &conditions(id));
             // Without a leader, no node can record that a host has come or gone.
             if observation.has_leader() {
                 volume.locality_status = locality::describe(state, &localities, id);
             }
-            if let Some(reported) = details.remove(&id.to_string()) {
+            if let Some(reported) = details.remove(&volume.uid) {
                 merge(volume, reported);
             }
             for host in observation.stranded_host_nqns(id) {

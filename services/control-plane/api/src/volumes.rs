@@ -101,11 +101,11 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let mut volumes =
+        let (mut volumes, observation) =
             self.select_volumes(|volume| !volume.is_hidden() && self.scope.lists(volume.project())).await?;
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
-        self.add_live_status(&mut response.volumes).await;
+        self.add_observed_status(observation, &mut response.volumes).await;
         if request.get_ref().include_usage {
             self.add_usage(&mut response.volumes).await;
         }
