@@ -332,11 +332,16 @@ impl<W: World> Calls<W> {
     /// Waits for all calls to `shard` with a sequence number below `before`. Calls that the shard has stopped waiting
     /// for can still be resent and take effect (PROTOCOL R6).
     pub(super) async fn drain(&self, shard: ShardKey, before: CallSequence) {
-        let is_earlier =
-            |call: &Call<W>| call.request.id.sequence < before && call.request.body.addresses(shard);
-        while self.slots.borrow().iter().any(|(_, call)| is_earlier(call)) {
+        while self.has_shard_calls(before, |address| address.key() == shard) {
             self.removed.notified().await;
         }
+    }
+
+    /// Like [`Self::has_calls`], for the calls to shards whose address `matches`. Visits all outstanding calls.
+    pub(super) fn has_shard_calls(&self, before: CallSequence, matches: impl Fn(&Address) -> bool) -> bool {
+        let slots = self.slots.borrow();
+        let mut requests = slots.iter().map(|(_, call)| &call.request);
+        requests.any(|request| request.id.sequence < before && request.body.address().is_some_and(&matches))
     }
 }
 

@@ -121,15 +121,16 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    pub(crate) fn addresses(&self, shard: ShardKey) -> bool {
+    /// Returns the shard replica that the request goes to, if it goes to one.
+    pub(crate) fn address(&self) -> Option<&Address> {
         match self {
-            Self::Shard { address, .. } | Self::Apply { address, .. } => address.key() == shard,
+            Self::Shard { address, .. } | Self::Apply { address, .. } => Some(address),
             Self::Renew
             | Self::Ping
             | Self::Echo
             | Self::Probe { .. }
             | Self::TakeOver { .. }
-            | Self::Release { .. } => false,
+            | Self::Release { .. } => None,
         }
     }
 }

@@ -31,6 +31,8 @@ pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
     is_volatile: bool,
     /// The session's next call when this peer was created. Earlier calls belong to earlier peers.
     first_call: CallSequence,
+    /// Whether any call to the volume was outstanding at that time. Spares each shard a search of all calls.
+    has_earlier_calls: bool,
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
@@ -56,6 +58,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             return Err(unexpected_response());
         }
         let first_call = session.calls.next_sequence();
+        let has_earlier_calls = session.calls.has_shard_calls(first_call, |address| address.volume == volume);
         let mut peers = Vec::with_capacity(shards.len());
         for (&ShardLocation { replica, shard, .. }, cache) in shards.iter().zip(found) {
             let Some(cache) = cache else {
@@ -67,7 +70,15 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             let address = Address { volume, replica, shard, epoch };
             let session = Rc::clone(session);
             let watermark = ShardWatermark::new(address);
-            peers.push(Ok(Self { session, instance, address, watermark, is_volatile, first_call }));
+            peers.push(Ok(Self {
+                session,
+                instance,
+                address,
+                watermark,
+                is_volatile,
+                first_call,
+                has_earlier_calls,
+            }));
         }
         Ok(peers)
     }
@@ -192,7 +203,9 @@ fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
 impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         // Drain requests sent by earlier peers, which could otherwise invalidate the report.
-        self.session.calls.drain(self.address.key(), self.first_call).await;
+        if self.has_earlier_calls {
+            self.session.calls.drain(self.address.key(), self.first_call).await;
+        }
         match self.call(ShardRequest::Report).await? {
             (Response::Report { report }, _) => Ok(*report),
             _ => Err(unexpected_response()),
@@ -367,7 +380,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     fn is_in_transit(&self, timeout: Duration) -> bool {
-        self.session.is_in_transit(timeout, |request| request.addresses(self.address.key()))
+        let key = self.address.key();
+        self.session.is_in_transit(timeout, |request| request.address().is_some_and(|to| to.key() == key))
     }
 
     fn has_lease(&self, now: Instant) -> bool {
