@@ -60,15 +60,18 @@ impl ChangedRows {
 
     /// Returns one JSON object with the value of each key, which is `null` for a deleted row.
     pub(super) fn into_json(self) -> serde_json::Result<Vec<u8>> {
-        let mut rows = Map::new();
-        for (key, value) in self.0 {
-            let value: Value = match value {
-                Some(json) => serde_json::from_slice(&json)?,
-                None => Value::Null,
-            };
-            rows.insert(String::from_utf8_lossy(&key).into_owned(), value);
+        // The values are JSON already.
+        let mut json = b"{".to_vec();
+        for (index, (key, value)) in self.0.iter().enumerate() {
+            if index > 0 {
+                json.push(b',');
+            }
+            serde_json::to_writer(&mut json, &String::from_utf8_lossy(key))?;
+            json.push(b':');
+            json.extend_from_slice(value.as_deref().unwrap_or(b"null"));
         }
-        serde_json::to_vec(&rows)
+        json.push(b'}');
+        Ok(json)
     }
 
     /// Scalars are small and always written, so that the first batch is complete.
