@@ -21,8 +21,8 @@ pub enum GrowError {
     Disk(#[from] DiskError),
 }
 
-/// Extends a device to fill its disk by adding slabs and moving the back superblock copies to the new end. Lanes must
-/// be closed, because new slabs may overlap the old copies.
+/// Extends a device to fill its disk by adding slabs and moving the back superblock copies to the new end. Lanes may be
+/// open, but must not use the new slabs before this has succeeded, because those may overlap the old copies.
 ///
 /// A crash at any point leaves a valid device of the old or the new size.
 ///

@@ -10,9 +10,6 @@ use super::root::Root;
 /// a multiple of this, which adds 0.1% to the journal writes.
 pub const ANCHOR_INTERVAL: u64 = 1024;
 
-/// Journals of up to this many blocks (32 MiB) have no anchor, because reading all of them is fast.
-const UNANCHORED_BLOCKS_MAX: u64 = 8192;
-
 /// A recent position of a lane's journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalAnchor {
@@ -24,12 +21,11 @@ pub struct JournalAnchor {
 
 impl JournalAnchor {
     /// Returns the address of a lane's anchor, which is the last block of its odd root slot. Returns `None` if the
-    /// journal is small, or if the device has grown so much that a root may need that block.
+    /// journal is small, or if a root may need that block. Growing the device changes neither.
     pub fn address(layout: &Layout, lane: u32) -> Option<u64> {
         let largest = Root::body_bytes(layout, layout.slabs() as usize, Root::shards_max(layout) as usize);
         let is_unused = largest + ashlar_io::BLOCK_BYTES as u64 <= Root::capacity(layout);
-        let is_large = layout.journal(lane).blocks > UNANCHORED_BLOCKS_MAX;
-        (is_unused && is_large).then(|| layout.root(lane, Slot::Odd).end() - 1)
+        (is_unused && layout.has_large_journals()).then(|| layout.root(lane, Slot::Odd).end() - 1)
     }
 
     /// Encodes the anchor.

@@ -33,6 +33,8 @@ const JOURNAL_DIVISOR: u64 = 500;
 /// Minimum size of all journals together on a device with a volatile cache, in blocks (32 MiB). Each checkpoint flushes
 /// the cache twice, and smaller journals need so many checkpoints that write throughput drops by a third.
 const VOLATILE_JOURNAL_BLOCKS_MIN: u64 = 8192;
+/// Journals of up to this many blocks (32 MiB) have no anchor, because reading all of them is fast.
+const UNANCHORED_BLOCKS_MAX: u64 = 8192;
 /// A catalog slot uses 1/4096 of the device, clamped to the bounds below.
 const CATALOG_DIVISOR: u64 = 4096;
 const MIN_CATALOG_BLOCKS: u64 = 16;
@@ -270,9 +272,22 @@ impl Layout {
         }
         check_size(device_blocks, geometry.lanes)?;
         let root_capacity = (geometry.roots.blocks - 1) * ashlar_io::BLOCK_BYTES as u64 / 2;
+        // Open lanes keep writing their anchors, so the roots must not come to need that block.
+        let anchor_bytes = if self.has_large_journals() { ashlar_io::BLOCK_BYTES as u64 } else { 0 };
+        let root_capacity = root_capacity.saturating_sub(anchor_bytes);
         let max_slabs = (root_capacity / slab_entry_bytes(geometry.extents_per_slab)).max(geometry.slabs);
         let slabs = (device_blocks - END_COPIES - geometry.slabs_first) / self.slab_blocks();
         Self::check(Geometry { device_blocks, slabs: slabs.min(max_slabs), ..geometry })
+    }
+
+    /// Returns the layout to which this one can grow at most. Only the back superblock copies have other addresses.
+    pub fn largest(self) -> Layout {
+        self.grown(MAX_DEVICE_BLOCKS).expect("a valid layout can grow to the maximum size")
+    }
+
+    /// Returns whether recovery needs an anchor to avoid reading too much of a journal (PROTOCOL S5).
+    pub(super) const fn has_large_journals(&self) -> bool {
+        self.geometry.journals.blocks > UNANCHORED_BLOCKS_MAX
     }
 
     /// Validates layout parameters read from a superblock.

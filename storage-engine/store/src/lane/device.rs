@@ -18,6 +18,7 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct LaneDevice<W: World> {
     pub(super) world: W,
     pub(super) disk: W::Disk,
+    /// Has the largest layout of the device. The slab map says which of its slabs exist.
     pub(super) site: LaneLocation,
     /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S2).
     pub(super) tears_blocks: bool,

@@ -20,8 +20,11 @@ const OWNER_BITS: u32 = 8;
 #[derive(Debug)]
 pub struct SlabMap {
     device: DeviceId,
+    /// The [largest](Layout::largest) layout of the device, with a word for each of its slabs.
     layout: Layout,
     words: Vec<AtomicU64>,
+    /// Number of slabs that the device has now.
+    count: AtomicU32,
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
     pub(super) flushes: Arc<DeviceFlushes>,
@@ -71,20 +74,40 @@ impl SlabMap {
         device: DeviceId,
         layout: &Layout,
     ) -> Result<Self, LaneError> {
-        let count = layout.slabs();
-        let words: Vec<_> = (0..count).map(|_| AtomicU64::new(0)).collect();
+        let largest = layout.largest();
+        let words: Vec<_> = (0..largest.slabs()).map(|_| AtomicU64::new(0)).collect();
         let map = Self {
             device,
-            layout: *layout,
+            layout: largest,
             words,
+            count: AtomicU32::new(0),
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),
         };
-        let slabs: Vec<_> = (0..count).map(Slab).collect();
-        try_for_each_concurrent(&slabs, async |slab: &Slab| map.read_one(world, disk, *slab).await).await?;
+        map.extend(world, disk, layout).await?;
         Ok(map)
+    }
+
+    /// Reads the headers of the slabs that `layout` adds, and then offers all of them to the lanes at once. Calls must
+    /// not overlap.
+    pub(super) async fn extend<W: World>(
+        &self,
+        world: &W,
+        disk: &W::Disk,
+        layout: &Layout,
+    ) -> Result<(), LaneError> {
+        assert_eq!(layout.largest(), self.layout, "growing a device moves nothing");
+        let added: Vec<_> = (self.count.load(Ordering::Relaxed)..layout.slabs()).map(Slab).collect();
+        try_for_each_concurrent(&added, async |slab: &Slab| self.read_one(world, disk, *slab).await).await?;
+        self.count.fetch_max(layout.slabs(), Ordering::Release);
+        Ok(())
+    }
+
+    /// Returns the words of the slabs that the device has now.
+    fn present(&self) -> &[AtomicU64] {
+        &self.words[..self.count.load(Ordering::Acquire) as usize]
     }
 
     async fn read_one<W: World>(&self, world: &W, disk: &W::Disk, slab: Slab) -> Result<(), LaneError> {
@@ -138,7 +161,7 @@ impl SlabMap {
 
     /// Iterates over the slabs owned by `lane` and their generations.
     pub(super) fn owned_by(&self, lane: u32) -> impl Iterator<Item = (Slab, u64)> + '_ {
-        (0..self.words.len() as u32).map(Slab).filter_map(move |slab| {
+        (0..self.present().len() as u32).map(Slab).filter_map(move |slab| {
             let owner = self.owner(slab);
             (owner.lane == Some(lane)).then_some((slab, owner.generation))
         })
@@ -146,13 +169,15 @@ impl SlabMap {
 
     /// Returns the number of unowned slabs.
     pub(super) fn unowned(&self) -> u64 {
-        self.words.iter().filter(|word| Owner::from_word(word.load(Ordering::Relaxed)).lane.is_none()).count()
-            as u64
+        self.present()
+            .iter()
+            .filter(|word| Owner::from_word(word.load(Ordering::Relaxed)).lane.is_none())
+            .count() as u64
     }
 
     /// Acquires an unowned slab in memory; the caller makes this durable.
     pub(super) fn acquire(&self, lane: u32) -> Option<(Slab, u64)> {
-        for (slab, word) in self.words.iter().enumerate() {
+        for (slab, word) in self.present().iter().enumerate() {
             let old = word.load(Ordering::Relaxed);
             let owner = Owner::from_word(old);
             if owner.lane.is_some() {
@@ -223,6 +248,7 @@ mod tests {
             device: DeviceId(uuid::Uuid::nil()),
             layout,
             words,
+            count: AtomicU32::new(1),
             waiting_lanes: AtomicU32::new(0),
             flushes: Arc::default(),
             contention: Arc::default(),

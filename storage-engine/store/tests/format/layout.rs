@@ -4,7 +4,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::format::layout::{
     AreaArray, ENTRIES_PER_PAGE, Geometry, MAX_DEVICE_BLOCKS, MAX_LANES, MIN_DEVICE_BLOCKS,
 };
-use ashlar_store::format::{Area, Layout, LayoutError, PhysicalExtent, Slab, Slot};
+use ashlar_store::format::{Area, JournalAnchor, Layout, LayoutError, PhysicalExtent, Root, Slab, Slot};
 use proptest::prelude::*;
 
 /// Generates device sizes with a log-uniform distribution.
@@ -132,6 +132,9 @@ proptest! {
         let extent = PhysicalExtent(random % before.extents());
         prop_assert_eq!(before.extent_block(extent, 1023), after.extent_block(extent, 1023));
         prop_assert_eq!(before.journal(lanes - 1), after.journal(lanes - 1));
+        prop_assert_eq!(before.largest(), after.largest());
+        prop_assert_eq!(JournalAnchor::address(&before, 0), JournalAnchor::address(&before.largest(), 0));
+        prop_assert_eq!(Root::shards_max(&before), Root::shards_max(&before.largest()));
         prop_assert!(before.grown(blocks - 1).is_err(), "a layout does not shrink");
     }
 

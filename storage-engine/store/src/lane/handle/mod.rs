@@ -22,6 +22,7 @@ use super::tasks::TICK;
 use super::transfer::Transfers;
 use super::types::{JournalPosition, LaneError, Occupancy, ShardReport, Space};
 use super::write::BlockWriter;
+use crate::format::Layout;
 use crate::qos::{BackgroundThrottle, FairQueue};
 
 /// Tick by which a lane starts its first checkpoint, late enough not to compete with volumes that are opening.
@@ -222,6 +223,16 @@ impl<W: World> Lane<W> {
     /// log that the lane can do without.
     pub fn space(&self) -> Space {
         self.0.metadata.allocator.space()
+    }
+
+    /// Offers all lanes of the device the slabs that [`crate::device::grow`] has added (PROTOCOL S31). Calls for one
+    /// device must not overlap.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. No slab has been added then.
+    pub async fn add_slabs(&self, grown: &Layout) -> Result<(), LaneError> {
+        let device = &self.0.base.device;
+        self.0.base.slabs.extend(&device.world, &device.disk, grown).await
     }
 
     /// Returns the space that the lane's shards occupy.

@@ -128,7 +128,7 @@ async fn read_tables<W: World>(
     root: &Root,
     losses: &mut Losses,
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
-    let tables = RefCell::new(Tables::new(site.layout));
+    let tables = RefCell::new(Tables::new(site.layout.largest()));
     let mut entries = Vec::new();
     let has_lost_pages = Cell::new(false);
     let mut lost_headers = Vec::new();

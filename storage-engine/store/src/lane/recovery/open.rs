@@ -48,6 +48,8 @@ impl<W: World> Lane<W> {
         let root = read_root(&world, &disk, &site, &mut losses).await?;
         let (replay, end) = replay(&world, &disk, &site, &slabs, &root, config, &mut losses).await?;
         let resume = resume_point(&world, &root, &replay, &end);
+        // What was read had to fit the device's present size. From here on, it can grow (PROTOCOL S31).
+        let site = LaneLocation { layout: site.layout.largest(), ..site };
         let journal =
             Journal::new(world.clone(), disk.clone(), site, config.early_bytes, Rc::clone(&flushes), resume);
         journal.set_recovered(end.first_records, end.recent);
