@@ -267,6 +267,8 @@ bugs! {
     MoveDropsUncommitted = "V1",
     /// Updates are not flushed after a move to a volatile cache that the primary does not know about.
     MoveHidesVolatileCache = "V1",
+    /// A device that was opened without a volatile cache leaves its writes in one that is turned on later.
+    TrustCacheMode = "S30",
     /// A shard move activates the destination without retiring the source.
     MoveKeepsSourceLive = "V4",
     /// An incoming copy is served although its source is missing.

@@ -24,15 +24,26 @@ pub enum Tearing {
 pub struct DiskGeometry {
     /// Size in blocks, rounded down.
     pub blocks: u64,
-    /// Whether completed but unflushed writes can be lost on power failure (PROTOCOL S6).
+    /// Whether completed but unflushed writes can be lost on power failure (PROTOCOL S6). If not, that stays so when
+    /// the drive's cache is turned on (S30).
     pub volatile_cache: bool,
     /// Whether [`Disk::write_fua`] is cheaper than a write and a flush.
     pub fua: bool,
     /// Power-fail atomicity of block writes.
     pub tearing: Tearing,
     pub discard: bool,
-    /// Whether space is allocated on first write from shared backing storage; see [`Disk::reserve`].
+    /// Whether space may be allocated on first write from shared backing storage; see [`Disk::reserve`].
     pub sparse: bool,
+}
+
+/// The kernel's current view of the properties of a disk that can change while it is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiskState {
+    /// Size in blocks, rounded down. A device that was unplugged has none.
+    pub blocks: u64,
+    /// Whether a volatile write cache is turned on.
+    pub volatile_cache: bool,
+    pub is_read_only: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +98,8 @@ pub trait Disk: Clone + Debug + 'static {
     /// Buffer type for reads.
     type Buffer: Buffer;
 
-    /// Returns the size and capabilities, which are constant while the disk is open.
+    /// Returns the size and capabilities at the time of opening. If the disk is enlarged, I/O can reach the new blocks
+    /// once they have been reported in a [`DiskState`].
     fn geometry(&self) -> DiskGeometry;
 
     /// Reads into `buffer`, starting at `block`. The buffer is always returned; after an error its contents are

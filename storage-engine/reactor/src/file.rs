@@ -322,8 +322,13 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
         bytes,
         logical_block_bytes,
         physical_block_bytes,
-        volatile_cache: attribute("write_cache").is_none_or(|mode| mode != "write through"),
+        volatile_cache: has_volatile_cache(number).unwrap_or(true),
         fua: attribute("fua").is_some_and(|fua| fua == "1"),
         discard: attribute("discard_max_bytes").is_some_and(|max_bytes| max_bytes != "0"),
     })
+}
+
+/// Returns whether the kernel sends flushes to a block device, or `None` if sysfs cannot be read.
+pub(crate) fn has_volatile_cache(device: sys::DeviceNumber) -> Option<bool> {
+    sys::queue_attribute(device, "write_cache").map(|mode| mode != "write through")
 }

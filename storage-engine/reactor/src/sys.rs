@@ -198,6 +198,18 @@ pub(crate) fn block_device_sizes(fd: BorrowedFd<'_>) -> io::Result<BlockDeviceSi
     })
 }
 
+const BLKROGET: libc::c_ulong = 0x125e;
+
+/// Returns whether the kernel rejects writes to a block device, or to the disk that it is a partition of.
+pub(crate) fn is_read_only(fd: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut flag: libc::c_int = 0;
+    // SAFETY: BLKROGET writes exactly one int through the pointer.
+    match unsafe { libc::ioctl(fd.as_raw_fd(), BLKROGET as _, &raw mut flag) } {
+        0 => Ok(flag != 0),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 const BLKDISCARD: libc::c_ulong = 0x1277;
 
 /// Discards a range of a block device, and waits for the drive.

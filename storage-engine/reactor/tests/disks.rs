@@ -149,13 +149,30 @@ fn reserve_allocates_space_and_fully_allocated_file_ignores_discard() {
         device.open().expect("open").reserve(0..BLOCKS).await.expect("reserve space");
     });
     let device = claim(&path);
-    assert!(
-        !device.geometry().sparse && !device.geometry().discard,
-        "a fully allocated file must not release space"
-    );
+    assert!(!device.geometry().discard, "a fully allocated file must not release space");
     let allocated = allocated_bytes(&path);
     on_core(move || async move { device.open().expect("open").discard(0..BLOCKS).await.expect("discard") });
     assert_eq!(allocated_bytes(&path), allocated);
+}
+
+#[test]
+fn open_disk_reserves_and_writes_the_hole_that_was_added_to_its_file() {
+    let (_directory, path) = scratch(0);
+    let bytes = BLOCKS * BLOCK_BYTES as u64;
+    fs::write(&path, vec![1; bytes as usize]).expect("fill file");
+    let device = FileDevice::claim(&path).expect("claim device");
+    on_core(move || async move {
+        let disk = device.open().expect("open");
+        let file = fs::OpenOptions::new().write(true).open(&path).expect("open file");
+        file.set_len(2 * bytes).expect("enlarge file");
+        let data = Buffer::freeze(filled(1, 7).await);
+        disk.write(BLOCKS, data.clone()).await.expect_err("the new size is not known yet");
+        assert_eq!(device.refresh().expect("refresh").blocks, 2 * BLOCKS);
+        assert!(disk.geometry().sparse, "lanes reserve space only on sparse disks");
+        disk.reserve(BLOCKS..2 * BLOCKS).await.expect("reserve space");
+        assert!(allocated_bytes(&path) >= 2 * bytes);
+        disk.write(2 * BLOCKS - 1, data).await.expect("write the last block");
+    });
 }
 
 #[test]
@@ -210,6 +227,24 @@ impl LoopDevice {
         assert!(output.status.success(), "losetup: {}", String::from_utf8_lossy(&output.stderr));
         Some(Self(String::from_utf8(output.stdout).expect("device path is UTF-8").trim().to_owned()))
     }
+
+    fn attribute(&self, name: &str) -> PathBuf {
+        Path::new("/sys/block").join(self.0.trim_start_matches("/dev/")).join(name)
+    }
+
+    fn set_cache(&self, mode: &str) {
+        fs::write(self.attribute("queue/write_cache"), mode).expect("set the cache mode");
+    }
+
+    /// Returns the number of flushes that the kernel has sent to the device.
+    fn flushes(&self) -> u64 {
+        let statistics = fs::read_to_string(self.attribute("stat")).expect("read statistics");
+        statistics.split_whitespace().nth(15).and_then(|count| count.parse().ok()).expect("parse flush count")
+    }
+
+    fn blockdev(&self, option: &str) {
+        assert!(Command::new("blockdev").args([option, &self.0]).status().expect("run blockdev").success());
+    }
 }
 
 impl Drop for LoopDevice {
@@ -227,6 +262,39 @@ fn block_device_round_trips_data() {
     assert_eq!(claimed.geometry().blocks, BLOCKS);
     assert_eq!(claimed.geometry().tearing, Tearing::Atomic);
     on_core(move || async move { exercise(claimed.open().expect("open")).await });
+}
+
+/// PROTOCOL S30
+#[test]
+fn writes_stay_durable_when_the_cache_is_turned_on() {
+    let (_directory, path) = scratch(BLOCKS);
+    let Some(device) = LoopDevice::attach(&path, 4096) else { return };
+    device.set_cache("write through");
+    let claimed = FileDevice::claim(Path::new(&device.0)).expect("claim device");
+    assert!(!claimed.geometry().volatile_cache);
+    on_core(move || async move {
+        let disk = claimed.open().expect("open");
+        let data = Buffer::freeze(filled(1, 7).await);
+        let flushes = device.flushes();
+        disk.write(0, data.clone()).await.expect("write");
+        assert_eq!(device.flushes(), flushes, "a drive without a cache needs no flush");
+        device.set_cache("write back");
+        disk.write(1, data).await.expect("write");
+        assert!(device.flushes() > flushes, "the write is durable before anything has noticed the cache");
+        assert!(claimed.refresh().expect("refresh").volatile_cache);
+    });
+}
+
+#[test]
+fn refresh_follows_the_read_only_flag() {
+    let (_directory, path) = scratch(BLOCKS);
+    let Some(device) = LoopDevice::attach(&path, 4096) else { return };
+    let claimed = FileDevice::claim(Path::new(&device.0)).expect("claim device");
+    let states = ["--setro", "--setrw"].map(|option| {
+        device.blockdev(option);
+        claimed.refresh()
+    });
+    assert_eq!(states.map(|state| state.expect("refresh").is_read_only), [true, false]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use ashlar_io::{DeviceId, NodeId};
 use ashlar_replication::PeerError;
 use ashlar_store::ShardId;
-use ashlar_store::device::{GrowError, OpenError};
+use ashlar_store::device::OpenError;
 use ashlar_store::format::catalog::CatalogTooLarge;
 
 use crate::data_core::CoreError;
@@ -102,9 +102,6 @@ pub enum DeviceError {
     /// The device is not an Ashlar device, or is corrupt.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The device has grown, but its layout could not be extended.
-    #[error(transparent)]
-    Grow(#[from] GrowError),
     /// The superblock could not be written.
     #[error("failed to write superblock: {0}")]
     Restore(#[from] ashlar_io::DiskError),

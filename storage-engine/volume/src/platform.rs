@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, CoreId, DriveInfo, Instant};
+use ashlar_io::{Bug, CoreId, DiskState, DriveInfo, Instant};
 use ashlar_store::format::{BadSuperblock, Superblock};
 use futures_util::future::{LocalBoxFuture, join_all};
 use uuid::Uuid;
@@ -133,8 +133,8 @@ pub trait Platform: Clone + 'static {
     /// process or by I/O that is still in flight (PROTOCOL S18).
     fn lock_device(&self, path: &Path) -> impl Future<Output = io::Result<DeviceOf<Self>>>;
 
-    /// Returns the current size of a device in bytes, or an error if it has disappeared.
-    fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
+    /// Returns the current state of a device, or an error if it has disappeared. I/O can then reach all its blocks.
+    fn refresh_device(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<DiskState>>;
 
     /// Describes the resource, such as file descriptors, that the process has recently lacked (CONTROL C16).
     fn resource_shortage(&self) -> Option<String> {

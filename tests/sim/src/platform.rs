@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, CoreId, Dial, DriveInfo, Instant, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Bug, CoreId, Dial, DiskState, DriveInfo, Instant, Link, LinkError, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::cores::CoreQueues;
@@ -31,6 +31,13 @@ pub(crate) struct LockedDrive {
     /// Position in the machine's [`Drives`].
     index: usize,
     lock: DeviceLock,
+}
+
+/// The cache modes in which a process has opened any drive.
+#[derive(Default)]
+pub(crate) struct OpenedCaches {
+    pub(crate) volatile: Cell<bool>,
+    pub(crate) durable: Cell<bool>,
 }
 
 /// What the cores of a process share.
@@ -152,6 +159,7 @@ pub(crate) struct SimPlatform {
     pub(crate) connection_cores: Rc<RefCell<Vec<CoreId>>>,
     /// The number of tasks that the control thread has run on data cores.
     pub(crate) control_calls: Rc<Cell<u64>>,
+    pub(crate) opened_caches: Rc<OpenedCaches>,
     allocator: CoreAllocator,
 }
 
@@ -174,6 +182,7 @@ impl SimPlatform {
             queues,
             connection_cores: Rc::default(),
             control_calls: Rc::default(),
+            opened_caches: Rc::default(),
             allocator,
         };
         let acceptor = platform.clone();
@@ -249,11 +258,14 @@ impl Platform for SimPlatform {
     async fn lock_device(&self, path: &Path) -> io::Result<LockedDrive> {
         let (index, drive) = self.find(path).ok_or(io::ErrorKind::NotFound)?;
         let lock = drive.device.lock(&self.node.world).map_err(|_| io::ErrorKind::ResourceBusy)?;
+        let OpenedCaches { volatile, durable } = &*self.opened_caches;
+        let mode = if drive.device.disk_state().volatile_cache { volatile } else { durable };
+        mode.set(true);
         Ok(LockedDrive { index, lock })
     }
 
-    async fn device_bytes(&self, locked: &LockedDrive) -> io::Result<u64> {
-        Ok(self.node.drives.borrow()[locked.index].layout.device_blocks() * BLOCK_BYTES as u64)
+    async fn refresh_device(&self, locked: &LockedDrive) -> io::Result<DiskState> {
+        Ok(self.node.drives.borrow()[locked.index].device.disk_state())
     }
 
     async fn cache_id(&self, locked: &LockedDrive) -> Option<String> {

@@ -10,14 +10,15 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use ashlar_io::{BLOCK_BYTES, DiskGeometry, DriveInfo};
+use ashlar_io::{BLOCK_BYTES, DiskGeometry, DiskState, DriveInfo};
+use rustix::fs::{StatVfsMountFlags, fstatvfs};
 
 use super::discard::Discarder;
 use super::disk::FileDisk;
 use super::{atomicity, nvme};
-use crate::file::{File, FileKind, Geometry, geometry};
+use crate::file::{File, FileKind, Geometry, geometry, has_volatile_cache};
 use crate::numa::{NumaNode, Topology};
 use crate::shortage::{self, Shortage, is_shortage};
 use crate::{clock, sys};
@@ -66,7 +67,14 @@ pub(super) struct DeviceState {
     /// Set for a block device that supports discard.
     pub(super) discarder: Option<Discarder>,
     file_geometry: Geometry,
-    pub(super) geometry: DiskGeometry,
+    /// At the time of the claim.
+    geometry: DiskGeometry,
+    /// The size at the last [`FileDevice::refresh`], but no less than at the claim.
+    blocks: AtomicU64,
+    /// Whether a volatile cache was turned on at the last [`FileDevice::refresh`].
+    pub(super) has_cache: AtomicBool,
+    /// The size of a file that was fully allocated at the claim, or 0. What is added to it later may be a hole.
+    pub(super) allocated_blocks: u64,
     /// A flush failed on some core: see [`FileDisk`].
     pub(super) flush_failed: AtomicBool,
     /// The most recent space reservation failed because the file system is full.
@@ -115,9 +123,9 @@ impl FileDevice {
         }
         let tearing = atomicity::detect(file.as_fd(), file_geometry)
             .map_err(system_error("query the write atomicity of"))?;
-        let sparse = kind.is_file() && {
+        let is_allocated = kind.is_file() && {
             let metadata = file.metadata().map_err(system_error("query the allocated size of"))?;
-            metadata.blocks() * STAT_BLOCK_BYTES < metadata.len()
+            metadata.blocks() * STAT_BLOCK_BYTES >= metadata.len()
         };
         let geometry = DiskGeometry {
             blocks: file_geometry.bytes / BLOCK_BYTES as u64,
@@ -125,8 +133,8 @@ impl FileDevice {
             fua: file_geometry.volatile_cache && file_geometry.fua,
             tearing,
             // Never punch holes in a fully allocated file: other files could take the freed space.
-            discard: file_geometry.discard && (sparse || kind.is_block_device()),
-            sparse,
+            discard: file_geometry.discard && !is_allocated,
+            sparse: kind.is_file(),
         };
         let discarder = if geometry.discard && kind.is_block_device() {
             Some(Discarder::start().map_err(system_error("start the discard thread for"))?)
@@ -140,6 +148,9 @@ impl FileDevice {
                 discarder,
                 file_geometry,
                 geometry,
+                blocks: AtomicU64::new(geometry.blocks),
+                has_cache: AtomicBool::new(geometry.volatile_cache),
+                allocated_blocks: if is_allocated { geometry.blocks } else { 0 },
                 flush_failed: AtomicBool::new(false),
                 full: AtomicBool::new(false),
                 shortage: Shortage::new(),
@@ -162,9 +173,14 @@ impl FileDevice {
         self.state.file_geometry.logical_block_bytes
     }
 
-    /// Returns the device's size and capabilities.
+    /// Returns the device's capabilities at the claim, and its size including what [`Self::refresh`] has found added.
     pub fn geometry(&self) -> DiskGeometry {
-        self.state.geometry
+        DiskGeometry { blocks: self.blocks(), ..self.state.geometry }
+    }
+
+    #[inline]
+    pub(super) fn blocks(&self) -> u64 {
+        self.state.blocks.load(Ordering::Relaxed)
     }
 
     /// Returns the NUMA node of the block device, or of the one that holds the file. Blocks briefly.
@@ -193,13 +209,30 @@ impl FileDevice {
         })
     }
 
-    /// Queries the current size in bytes, which changes if the file is truncated or the device is removed. Blocks
-    /// briefly.
+    /// Queries the kernel's current view of the device, and lets I/O reach the space that was added. Blocks briefly.
     ///
     /// # Errors
-    /// If the size cannot be queried.
-    pub fn current_size_bytes(&self) -> io::Result<u64> {
-        geometry(self.state.file.as_fd()).map(|file_geometry| file_geometry.bytes)
+    /// If the open file cannot be examined.
+    pub fn refresh(&self) -> io::Result<DiskState> {
+        let DeviceState { file, geometry, blocks, has_cache, .. } = &*self.state;
+        let fd = file.as_fd();
+        let (bytes, is_read_only) = match sys::block_device_number(fd)? {
+            Some(number) => {
+                // Reading sysfs fails if the process lacks file descriptors, which says nothing about the drive.
+                if let Some(is_on) = has_volatile_cache(number) {
+                    has_cache.store(is_on, Ordering::Relaxed);
+                }
+                (sys::block_device_sizes(fd)?.bytes, sys::is_read_only(fd)?)
+            }
+            None => (file.metadata()?.len(), fstatvfs(fd)?.f_flag.contains(StatVfsMountFlags::RDONLY)),
+        };
+        let current_blocks = bytes / BLOCK_BYTES as u64;
+        blocks.store(current_blocks.max(geometry.blocks), Ordering::Relaxed);
+        Ok(DiskState {
+            blocks: current_blocks,
+            volatile_cache: has_cache.load(Ordering::Relaxed),
+            is_read_only,
+        })
     }
 
     /// Returns whether the path still refers to this file. A deleted or moved file keeps working but would be missing

@@ -4,6 +4,9 @@
 //! All further writes and flushes to the device therefore fail, on all cores, until it is reopened and recovered. Reads
 //! continue.
 //!
+//! A drive's cache can be turned on at any time. A device that was claimed without one therefore writes with Force Unit
+//! Access. The kernel ignores that flag for as long as it knows of no cache, and honors it from then on (PROTOCOL S30).
+//!
 //! Space in a sparse file is reserved before it is written, so a full file system fails only new allocations, before
 //! any data has changed.
 //!
@@ -48,6 +51,8 @@ struct FileDiskInner {
     device: FileDevice,
     /// Cached from the device for the hot path.
     geometry: DiskGeometry,
+    /// That of [`Disk::write`].
+    durability: Durability,
 }
 
 impl fmt::Debug for FileDisk {
@@ -69,13 +74,14 @@ fn disk_error(operation: DiskOperation, block: u64, cause: impl fmt::Display) ->
 impl FileDisk {
     pub(super) fn new(file: File, device: FileDevice) -> Self {
         let geometry = device.geometry();
-        Self { inner: Rc::new(FileDiskInner { file, device, geometry }) }
+        let durability = if geometry.volatile_cache { Durability::Cached } else { Durability::Through };
+        Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability }) }
     }
 
     /// Checks bounds and alignment, and returns the byte offset of `block`. An unchecked write past the end would
     /// extend a file.
     fn offset(&self, operation: DiskOperation, block: u64, len: usize) -> Result<u64, DiskError> {
-        check_bounds(self.inner.geometry.blocks, operation, block, len)?;
+        check_bounds(self.inner.device.blocks(), operation, block, len)?;
         Ok(block * BLOCK)
     }
 
@@ -99,8 +105,30 @@ impl FileDisk {
         poll_fn(move |context| {
             let request = Request { operation: DiskOperation::Write, block, len };
             let resubmit = move |file: &File, data| file.write_frozen_at(data, block * BLOCK, durability);
-            writing.poll(self, request, resubmit, context).map(|(result, _)| result)
+            writing.poll(self, request, resubmit, context).map(|(result, _)| match result {
+                // Its data may have been in the cache when the flush of another write failed.
+                Ok(()) => self.check_no_failed_flush(DiskOperation::Write, block),
+                Err(error) => Err(self.write_failed(error)),
+            })
         })
+    }
+
+    /// Treats a failed write as a failed flush if it may have been one: the kernel emulates Force Unit Access with a
+    /// flush where the drive lacks it.
+    #[cold]
+    fn write_failed(&self, error: DiskError) -> DiskError {
+        let has_cache = self.inner.device.state.has_cache.load(Ordering::Relaxed);
+        if has_cache && self.inner.durability == Durability::Through {
+            self.record_failed_flush(&error);
+        }
+        error
+    }
+
+    fn record_failed_flush(&self, error: &dyn fmt::Display) {
+        if !self.inner.device.state.flush_failed.swap(true, Ordering::Relaxed) {
+            let path = self.inner.device.path().display();
+            tracing::error!(%path, %error, "flush failed; rejecting further writes and flushes to this device");
+        }
     }
 
     /// Records a shortage, and waits until the operation that it has failed may be repeated.
@@ -278,7 +306,7 @@ impl Disk for FileDisk {
 
     #[inline(always)]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        self.submit_write(block, data, Durability::Cached)
+        self.submit_write(block, data, self.inner.durability)
     }
 
     fn write_fua(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
@@ -296,10 +324,7 @@ impl Disk for FileDisk {
             Err(error) => Box::pin(self.repeat_flush(error)).await,
         };
         if let Err(error) = result {
-            if !self.inner.device.state.flush_failed.swap(true, Ordering::Relaxed) {
-                let path = self.inner.device.path().display();
-                tracing::error!(%path, %error, "flush failed; rejecting further writes and flushes to this device");
-            }
+            self.record_failed_flush(&error);
             return Err(disk_error(DiskOperation::Flush, 0, error));
         }
         // A concurrent flush on another core may have failed and consumed the kernel's error report.
@@ -308,10 +333,10 @@ impl Disk for FileDisk {
 
     async fn reserve(&self, blocks: Range<u64>) -> Result<(), DiskFull> {
         let Some(count) = count(&blocks) else { return Ok(()) };
-        if !self.inner.geometry.sparse {
+        let device = &self.inner.device;
+        if !self.inner.geometry.sparse || blocks.end <= device.state.allocated_blocks {
             return Ok(());
         }
-        let device = &self.inner.device;
         let path = device.path().display();
         match self.inner.file.allocate(blocks.start * BLOCK, count * BLOCK).await {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => {
@@ -335,8 +360,8 @@ impl Disk for FileDisk {
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
         let Some(count) = count(&blocks) else { return Ok(()) };
-        if blocks.end > self.inner.geometry.blocks {
-            let disk_blocks = self.inner.geometry.blocks;
+        let disk_blocks = self.inner.device.blocks();
+        if blocks.end > disk_blocks {
             let cause = format_args!("{count} blocks extend past the disk size of {disk_blocks} blocks");
             return Err(disk_error(DiskOperation::Discard, blocks.start, cause));
         }

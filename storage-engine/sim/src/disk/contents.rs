@@ -131,6 +131,14 @@ impl Contents {
         Self { volatile, stable: HashMap::new(), cached: BTreeMap::new(), sequence: 0 }
     }
 
+    /// Turns the cache on or off. As the drive specifications require, turning it off flushes it.
+    pub(crate) fn set_volatile(&mut self, volatile: bool) {
+        if !volatile {
+            self.flush(self.sequence);
+        }
+        self.volatile = volatile;
+    }
+
     pub(crate) fn get(&self, block: u64) -> Content {
         let cached = self.cached.get(&block).and_then(|versions| versions.last()).map(|(_, content)| content);
         cached.or_else(|| self.stable.get(&block)).cloned().unwrap_or(Content::ZERO)

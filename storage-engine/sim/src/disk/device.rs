@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{DiskFull, DiskGeometry};
+use ashlar_io::{Bug, DiskFull, DiskGeometry, DiskState, World as _};
 
 use super::contents::{Content, Contents, Image};
 use super::fault::Faults;
@@ -18,6 +18,7 @@ use crate::executor::{ProcessObserver, Simulation, TimerAction, nanos};
 use crate::fault_matrix::Zone;
 use crate::process::ProcessId;
 use crate::trace::Event;
+use crate::world::SimWorld;
 
 /// The device is open in another process or still has I/O in flight from a dead one (PROTOCOL S18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +27,13 @@ pub struct Busy;
 
 /// Exclusive access to a device. Released when the process dies, or when all clones and open disks are dropped.
 #[derive(Debug, Clone)]
-pub struct DeviceLock(pub(super) Arc<ProcessId>);
+pub struct DeviceLock {
+    pub(super) process: Arc<ProcessId>,
+    /// At the time of locking.
+    pub(super) geometry: DiskGeometry,
+    /// Whether every write has Force Unit Access (PROTOCOL S30).
+    pub(super) writes_through: bool,
+}
 
 /// A shared handle to a simulated device.
 #[derive(Clone)]
@@ -103,17 +110,31 @@ impl Device {
         owner.is_some_and(|owner| self.inner.simulation.process(*owner).is_alive()) || self.in_flight() > 0
     }
 
-    pub(super) fn force_lock(&self, process: ProcessId) -> DeviceLock {
+    pub(super) fn force_lock(&self, world: &SimWorld) -> DeviceLock {
+        let process = world.process();
         let owner = Arc::new(process);
         let mut state = self.inner.state.borrow_mut();
         state.owner = Arc::downgrade(&owner);
         state.opens += 1;
         state.last_owner = Some(process);
-        DeviceLock(owner)
+        let geometry = state.geometry;
+        let writes_through = !geometry.volatile_cache && !world.bug(Bug::TrustCacheMode);
+        DeviceLock { process: owner, geometry, writes_through }
     }
 
-    pub(super) fn geometry(&self) -> DiskGeometry {
-        self.inner.state.borrow().geometry
+    /// Returns what the kernel would report now.
+    pub fn disk_state(&self) -> DiskState {
+        let DiskGeometry { blocks, volatile_cache, .. } = self.inner.state.borrow().geometry;
+        DiskState { blocks, volatile_cache, is_read_only: false }
+    }
+
+    /// Turns the volatile cache on, or flushes it and turns it off. Locked devices keep reporting the old mode.
+    pub fn set_cache(&self, is_on: bool) {
+        self.trace_fault(if is_on { "has its cache turned on" } else { "has its cache turned off" });
+        let mut state = self.inner.state.borrow_mut();
+        state.geometry.volatile_cache = is_on;
+        state.geometry.fua = is_on && self.inner.settings.geometry.fua;
+        state.contents.set_volatile(is_on);
     }
 
     /// Returns whether the device is neither hung nor failed.

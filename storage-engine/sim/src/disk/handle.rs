@@ -46,7 +46,7 @@ impl SimDisk {
     async fn transfer(&self, request: Request, bytes: usize) -> Result<Vec<Content>, DiskError> {
         let start_ns = self.device.now_ns();
         let is_write = request.operation() == DiskOperation::Write;
-        let result = self.device.submit(*self.lock.0, request).await;
+        let result = self.device.submit(*self.lock.process, request).await;
         let (_, latency, total_bytes) = &mut self.counts.borrow_mut()[usize::from(is_write)];
         latency.record(Duration::from_nanos(self.device.now_ns() - start_ns));
         *total_bytes += bytes as u64;
@@ -97,7 +97,7 @@ impl Disk for SimDisk {
     }
 
     async fn write(&self, block: u64, data: SimData) -> Result<(), DiskError> {
-        self.submit_write(block, data, false).await
+        self.submit_write(block, data, self.lock.writes_through).await
     }
 
     async fn write_fua(&self, block: u64, data: SimData) -> Result<(), DiskError> {
@@ -105,7 +105,11 @@ impl Disk for SimDisk {
     }
 
     async fn flush(&self) -> Result<(), DiskError> {
-        self.device.submit(*self.lock.0, Request::Flush { through: 0 }).await.map(drop)
+        // A real disk that was opened without a cache sends no flushes.
+        if !self.geometry.volatile_cache && self.device.disk_state().volatile_cache {
+            return Ok(());
+        }
+        self.device.submit(*self.lock.process, Request::Flush { through: 0 }).await.map(drop)
     }
 
     async fn reserve(&self, _: Range<u64>) -> Result<(), DiskFull> {
@@ -113,6 +117,6 @@ impl Disk for SimDisk {
     }
 
     async fn discard(&self, blocks: Range<u64>) -> Result<(), DiskError> {
-        self.device.submit(*self.lock.0, Request::Discard { blocks }).await.map(drop)
+        self.device.submit(*self.lock.process, Request::Discard { blocks }).await.map(drop)
     }
 }

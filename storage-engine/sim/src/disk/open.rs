@@ -1,5 +1,7 @@
 //! Opens simulated devices for a process (PROTOCOL S18).
 
+use ashlar_io::DiskGeometry;
+
 use super::device::{Busy, Device, DeviceLock};
 use super::handle::SimDisk;
 use crate::world::SimWorld;
@@ -12,7 +14,7 @@ impl Device {
 
     /// Opens the device despite in-flight I/O, in violation of PROTOCOL S18.
     pub fn open_busy(&self, world: &SimWorld) -> SimDisk {
-        self.open_locked(&self.force_lock(world.process()))
+        self.open_locked(&self.force_lock(world))
     }
 
     /// Locks the device for the process of `world`.
@@ -20,11 +22,15 @@ impl Device {
         if self.is_busy() {
             return Err(Busy);
         }
-        Ok(self.force_lock(world.process()))
+        Ok(self.force_lock(world))
     }
 
     /// Opens another handle under an existing lock.
     pub fn open_locked(&self, lock: &DeviceLock) -> SimDisk {
-        SimDisk::new(self.clone(), lock.clone(), self.geometry())
+        SimDisk::new(
+            self.clone(),
+            lock.clone(),
+            DiskGeometry { blocks: self.disk_state().blocks, ..lock.geometry },
+        )
     }
 }

@@ -12,7 +12,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, PoolId, World};
-use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
+use ashlar_store::device::{OpenError, open, restore};
 use ashlar_store::format::{BadSuperblock, Superblock};
 
 use super::pools::{ClaimRules, Pools};
@@ -177,7 +177,13 @@ impl<P: Platform> Discovery<P> {
                     logged.remove(&path);
                     found.push(device);
                 }
-                Err(error) => log_skipped_once(logged, &rules.state, &path, &error),
+                Err(error) => {
+                    // The device is there, so its status must not send the operator looking for it.
+                    if matches!(error, DeviceError::Open(OpenError::Shrunk { .. })) {
+                        self.devices.record_fault(id, error.to_string());
+                    }
+                    log_skipped_once(logged, &rules.state, &path, &error);
+                }
             }
         }
         Ok(without_duplicates(found))
@@ -224,8 +230,17 @@ impl<P: Platform> Discovery<P> {
         let cache_id =
             if is_volatile { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
         let drive = self.platform.drive_info(&handle).await;
-        let mut device =
-            Device { superblock, path: path.to_owned(), is_volatile, cache_id, drive: None, handle };
+        let mut device = Device {
+            superblock,
+            path: path.to_owned(),
+            is_volatile,
+            uses_cache: is_volatile,
+            is_unprotected: false,
+            polls_without_cache: 0,
+            cache_id,
+            drive: None,
+            handle,
+        };
         if let Some(drive) = drive {
             device.record_drive(drive);
         }
@@ -248,7 +263,7 @@ fn without_duplicates<P: Platform>(mut found: Vec<Device<P>>) -> Vec<Device<P>> 
     unique
 }
 
-/// Validates a device's ownership, and claims it, repairs its superblock or extends its layout as needed.
+/// Validates a device's ownership, and claims it or repairs its superblock as needed.
 async fn claim<W: World>(
     world: &W,
     disk: &W::Disk,
@@ -281,19 +296,6 @@ async fn claim<W: World>(
             device = %id, configured = state.pool_name(configured), pool = state.pool_name(superblock.pool),
             "ignoring configured pool: device already belongs to a different pool"
         );
-    }
-    if opened.grown_by > 0 {
-        match grow(world, disk, &superblock).await {
-            Ok(grown) if grown == superblock => {}
-            Ok(grown) => {
-                superblock = grown;
-                tracing::info!(device = %id, blocks = superblock.layout.device_blocks(), "device has grown");
-            }
-            Err(GrowError::Full(reason)) => {
-                tracing::warn!(device = %id, %reason, "cannot use the device's additional capacity")
-            }
-            Err(error) => return Err(error.into()),
-        }
     }
     Ok(superblock)
 }

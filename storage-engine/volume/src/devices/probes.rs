@@ -73,7 +73,7 @@ impl<P: Platform> Prober<P> {
     /// Probes writes and reads of a device's scratch block, and returns the worse result. The I/O bypasses the device
     /// queue and the metrics. Returns `None` if the device is detached or fails.
     pub async fn probe_device(&self, id: DeviceId) -> Option<ProbeResult> {
-        let Device { superblock, handle, is_volatile, .. } = self.devices.get(id)?;
+        let Device { superblock, handle, uses_cache, .. } = self.devices.get(id)?;
         let block = superblock.layout.scratch_block();
         let core = CoreId((id.0.as_u128() % u128::from(self.platform.core_count())) as u16);
         let probe = self.platform.run_on(core, move |core| async move {
@@ -84,7 +84,7 @@ impl<P: Platform> Prober<P> {
                 let mut data = world.spare_buffer(1);
                 data.fill(0xa5);
                 disk.write(block, data.freeze()).await.ok()?;
-                if is_volatile && (index + 1).is_multiple_of(WRITES_PER_FLUSH) {
+                if uses_cache && (index + 1).is_multiple_of(WRITES_PER_FLUSH) {
                     disk.flush().await.ok()?;
                 }
                 Some(())

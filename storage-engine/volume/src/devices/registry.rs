@@ -1,7 +1,7 @@
 //! The attached devices, and the faults of those that could not be attached.
 
 use std::cell::{Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use ashlar_io::sync::Notify;
@@ -11,12 +11,23 @@ use ashlar_store::format::Superblock;
 use crate::platform::{DeviceOf, Platform};
 use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
 
+/// Number of polls in a row that must find a cache turned off before that is reported. It limits the events and the
+/// commits that a flapping mode causes.
+const CACHE_OFF_POLLS: u32 = 10;
+
 /// A locked device of this node.
 #[derive(Clone)]
 pub(crate) struct Device<P: Platform> {
     pub(crate) superblock: Superblock,
     pub(crate) path: PathBuf,
+    /// Whether the drive has a volatile write cache now.
     pub(crate) is_volatile: bool,
+    /// Whether it had one when it was opened. Only then do its lanes leave writes in the cache (PROTOCOL S30).
+    pub(crate) uses_cache: bool,
+    /// Whether the drive has reported that its power-loss protection has failed.
+    pub(crate) is_unprotected: bool,
+    /// Number of polls since the cache was last found turned on.
+    pub(crate) polls_without_cache: u32,
     /// See [`Devices::cache_id`].
     pub(crate) cache_id: Option<String>,
     /// The latest report of the drive, if it gives any.
@@ -33,6 +44,10 @@ impl<P: Platform> Device<P> {
         self.superblock.pool
     }
 
+    fn can_lose_writes(&self) -> bool {
+        self.uses_cache || self.is_unprotected
+    }
+
     /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.
     pub(crate) fn record_drive(&mut self, drive: DriveInfo) {
         let warnings = |drive: &DriveInfo| drive.smart.map(|smart| smart.warnings()).unwrap_or_default();
@@ -45,6 +60,7 @@ impl<P: Platform> Device<P> {
         }
         if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
             self.is_volatile = true;
+            self.is_unprotected = true;
             self.cache_id = None;
         }
         self.drive = Some(drive);
@@ -56,12 +72,19 @@ pub struct Devices<P: Platform> {
     attached: RefCell<BTreeMap<DeviceId, Device<P>>>,
     /// Errors of devices that are present but failed to open.
     faults: RefCell<BTreeMap<DeviceId, String>>,
+    /// The pools in which this process has had a device that can lose writes.
+    caching_pools: RefCell<BTreeSet<PoolId>>,
     changed: Notify,
 }
 
 impl<P: Platform> Devices<P> {
     pub(crate) fn new() -> Self {
-        Self { attached: RefCell::default(), faults: RefCell::default(), changed: Notify::new() }
+        Self {
+            attached: RefCell::default(),
+            faults: RefCell::default(),
+            caching_pools: RefCell::default(),
+            changed: Notify::new(),
+        }
     }
 
     pub fn is_attached(&self, device: DeviceId) -> bool {
@@ -74,9 +97,37 @@ impl<P: Platform> Devices<P> {
     }
 
     /// Returns the [`Platform::cache_id`] that a device had when it was attached, or `None` if it is not attached. The
-    /// ID of a device without a volatile write cache never changes.
+    /// ID of a device that was opened without a volatile write cache never changes.
     pub fn cache_id(&self, device: DeviceId) -> Option<String> {
         self.attached.borrow().get(&device)?.cache_id.clone()
+    }
+
+    /// Returns whether a device is attached, and may lose completed writes in a power failure.
+    pub fn can_lose_writes(&self, device: DeviceId) -> bool {
+        self.attached.borrow().get(&device).is_some_and(Device::can_lose_writes)
+    }
+
+    /// Returns whether this process may ever have left writes in a volatile cache of `pool`.
+    pub fn has_used_cache(&self, pool: PoolId) -> bool {
+        self.caching_pools.borrow().contains(&pool)
+    }
+
+    /// Returns whether the power-loss protection of an attached device has failed.
+    pub fn is_unprotected(&self, device: DeviceId) -> bool {
+        self.attached.borrow().get(&device).is_some_and(|device| device.is_unprotected)
+    }
+
+    /// Records the cache mode that a poll has found. The lanes keep the way in which they make writes durable.
+    pub(crate) fn record_cache(&self, id: DeviceId, is_on: bool) {
+        self.update(id, |device| {
+            device.polls_without_cache = if is_on { 0 } else { device.polls_without_cache.saturating_add(1) };
+            let stays_volatile = device.is_volatile && device.polls_without_cache < CACHE_OFF_POLLS;
+            let is_volatile = is_on || stays_volatile || device.is_unprotected;
+            if is_volatile != device.is_volatile {
+                tracing::warn!(device = %id, is_volatile, "write cache mode of a device has changed");
+                device.is_volatile = is_volatile;
+            }
+        });
     }
 
     /// Returns the attached devices whose drives report a defect.
@@ -102,7 +153,7 @@ impl<P: Platform> Devices<P> {
         pool_capacity(&Vec::from_iter(writable)) * EXTENT_BYTES
     }
 
-    /// Waits until a device has been attached, detached or removed since the last call. Supports one waiter.
+    /// Waits until a device has been attached, detached, changed or removed since the last call. Supports one waiter.
     pub async fn devices_changed(&self) {
         self.changed.notified().await;
     }
@@ -126,6 +177,7 @@ impl<P: Platform> Devices<P> {
     pub(crate) fn insert(&self, device: Device<P>) {
         debug_assert!(!self.is_attached(device.id()), "device {} is attached twice", device.id());
         self.faults.borrow_mut().remove(&device.id());
+        self.note_cache_use(&device);
         self.attached.borrow_mut().insert(device.id(), device);
     }
 
@@ -133,6 +185,13 @@ impl<P: Platform> Devices<P> {
     pub(crate) fn update(&self, device: DeviceId, change: impl FnOnce(&mut Device<P>)) {
         if let Some(device) = self.attached.borrow_mut().get_mut(&device) {
             change(device);
+            self.note_cache_use(device);
+        }
+    }
+
+    fn note_cache_use(&self, device: &Device<P>) {
+        if device.can_lose_writes() {
+            self.caching_pools.borrow_mut().insert(device.pool());
         }
     }
 

@@ -7,9 +7,11 @@
 //! |---|---|
 //! | `poller` | the task that checks the attached devices and looks for others |
 //! | `attacher` | attaching and detaching a device |
+//! | `growth` | extending a device whose disk has been enlarged |
 //! | `recovery` | reconciling the contents of a newly opened device with the node state |
 
 mod attacher;
+mod growth;
 mod poller;
 mod recovery;
 

@@ -1,4 +1,4 @@
-//! Polls for devices that have failed, returned or are new, and warns about those that are nearly full.
+//! Polls for devices that have failed, changed, returned or are new, and warns about those that are nearly full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -7,9 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, DeviceId, Instant};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 
 use super::attacher::Attacher;
+use super::growth::Growth;
 use crate::data_core::ProbeFailure;
 use crate::devices::{Device, Devices, Discovery, ScanScope};
 use crate::error::EngineError;
@@ -48,6 +49,7 @@ pub(crate) struct DevicePoller<P: Platform> {
     placement: Rc<Placement>,
     lanes: Rc<Lanes<P>>,
     attacher: Rc<Attacher<P>>,
+    growth: Rc<Growth<P>>,
     reporter: Rc<StatusReporter<P>>,
     /// The last error logged for each unusable path.
     logged: BTreeMap<PathBuf, String>,
@@ -67,6 +69,7 @@ impl<P: Platform> DevicePoller<P> {
         reporter: Rc<StatusReporter<P>>,
     ) -> Self {
         Self {
+            growth: Rc::new(Growth::new(platform.clone(), devices.clone(), placement.clone())),
             platform,
             devices,
             discovery,
@@ -80,7 +83,11 @@ impl<P: Platform> DevicePoller<P> {
         }
     }
 
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        join(Rc::clone(&self.growth).run(), self.poll_periodically()).await;
+    }
+
+    async fn poll_periodically(mut self) {
         for poll in 1_u64.. {
             self.platform.tick(POLL_INTERVAL).await;
             let scope = if poll % POLLS_PER_FULL_SCAN == 0 {
@@ -133,21 +140,29 @@ impl<P: Platform> DevicePoller<P> {
     /// Returns the reason if a device has disappeared, shrunk, failed or stopped responding.
     async fn check_device(&self, device: &Device<P>) -> Option<String> {
         let id = device.id();
+        let state = match self.platform.refresh_device(&device.handle).await {
+            Ok(state) => state,
+            Err(error) => return Some(error.to_string()),
+        };
+        let bytes = state.blocks * BLOCK_BYTES as u64;
         let expected = device.superblock.layout.device_blocks() * BLOCK_BYTES as u64;
-        match self.platform.device_bytes(&device.handle).await {
-            Ok(0) => Some("device was unplugged or truncated".to_owned()),
-            Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
-            Ok(_) => {
-                let reason = self.probe(id).await?.to_string();
-                // The probe may never have reached the device (CONTROL C16).
-                if self.platform.is_starved(&device.handle) {
-                    return None;
-                }
-                // A device that was removed meanwhile has stopped lanes, but has not failed.
-                self.devices.is_attached(id).then_some(reason)
-            }
-            Err(error) => Some(error.to_string()),
+        if bytes == 0 {
+            return Some("device was unplugged or truncated".to_owned());
         }
+        if bytes < expected {
+            return Some(format!("device shrank from {expected} to {bytes} bytes"));
+        }
+        self.devices.record_cache(id, state.volatile_cache);
+        if !state.is_read_only {
+            self.growth.request(device, state.blocks);
+        }
+        let reason = self.probe(id).await?.to_string();
+        // The probe may never have reached the device (CONTROL C16).
+        if self.platform.is_starved(&device.handle) {
+            return None;
+        }
+        // A device that was removed meanwhile has stopped lanes, but has not failed.
+        self.devices.is_attached(id).then_some(reason)
     }
 
     /// Probes a device on all its cores. Returns `None` if it works.

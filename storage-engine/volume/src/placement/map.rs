@@ -189,6 +189,13 @@ impl PlacementMap {
         self.debug_assert_totals();
     }
 
+    /// Records that a device has grown, unless it has been detached.
+    pub(crate) fn set_slabs(&mut self, id: DeviceId, slabs: u64) {
+        if let Some(device) = self.devices.get_mut(&id) {
+            device.space.slabs = slabs;
+        }
+    }
+
     /// Checks the shard count and the quota of each lane, which are updated incrementally, against the placements.
     fn debug_assert_totals(&self) {
         if !cfg!(debug_assertions) {

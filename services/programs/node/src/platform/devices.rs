@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use ashlar_api::is_on_volume;
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, DiskState};
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
 use ashlar_reactor::{CoresHandle, shortage};
 use ashlar_store::device::{ExistingData, OpenError, TornBlocks};
@@ -34,22 +34,23 @@ pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
     })
 }
 
-/// Returns the size of a device. If the process lacks the resources to ask, the device counts as unchanged.
-pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
-    let claimed_bytes = device.geometry().blocks * BLOCK_BYTES as u64;
-    let AnyDevice::File(file) = device else { return Ok(claimed_bytes) };
-    let bytes = match file.is_at_path() {
-        Ok(true) => file.current_size_bytes(),
-        Ok(false) => Err(io::Error::other("device file was deleted or moved")),
-        Err(error) => Err(error),
+/// Returns the current state of a device.
+pub(super) fn refresh(device: &AnyDevice) -> io::Result<DiskState> {
+    let AnyDevice::File(file) = device else {
+        return Ok(DiskState {
+            blocks: device.geometry().blocks,
+            volatile_cache: false,
+            is_read_only: false,
+        });
     };
-    match bytes {
-        Err(error) if shortage::is_shortage(&error) => {
-            shortage::record(&error);
-            Ok(claimed_bytes)
-        }
-        bytes => bytes,
+    match file.is_at_path() {
+        Ok(true) => {}
+        Ok(false) => return Err(io::Error::other("device file was deleted or moved")),
+        // That says nothing about the device (CONTROL C16).
+        Err(error) if shortage::is_shortage(&error) => shortage::record(&error),
+        Err(error) => return Err(error),
     }
+    file.refresh()
 }
 
 /// Identifies a regular file and the mount of its file system, which keeps completed writes for as long as it stays

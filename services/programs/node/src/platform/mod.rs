@@ -17,7 +17,7 @@ use ashlar_api::DeviceProbes;
 use ashlar_control_server::timers;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::reactor_core::{self, ReactorCore, current_core};
-use ashlar_io::{DriveInfo, Instant};
+use ashlar_io::{DiskState, DriveInfo, Instant};
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::{BadBlock, BadSuperblock, Superblock};
@@ -153,9 +153,9 @@ impl Platform for NodePlatform {
         }
     }
 
-    async fn device_bytes(&self, device: &AnyDevice) -> io::Result<u64> {
+    async fn refresh_device(&self, device: &AnyDevice) -> io::Result<DiskState> {
         let device = device.clone();
-        spawn_blocking(move || devices::current_bytes(&device)).await?
+        spawn_blocking(move || devices::refresh(&device)).await?
     }
 
     fn resource_shortage(&self) -> Option<String> {
