@@ -322,6 +322,8 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
                 DeviceChange::Added => EventType::DeviceAdded,
                 DeviceChange::Failed => EventType::DeviceFailed,
                 DeviceChange::Recovered => EventType::DeviceRecovered,
+                DeviceChange::Enlarged => EventType::DeviceEnlarged,
+                DeviceChange::CacheVolatile | DeviceChange::CacheDurable => EventType::DeviceCacheChanged,
                 DeviceChange::Draining => EventType::DeviceDraining,
                 DeviceChange::RemovalCanceled => EventType::DeviceRemovalCanceled,
                 DeviceChange::Removed => EventType::DeviceRemoved,

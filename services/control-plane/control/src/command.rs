@@ -246,7 +246,7 @@ pub enum Command {
         /// The pool's name on the new owner.
         name: String,
     },
-    /// Records that a device was added, failed or recovered.
+    /// Records that a device was added, has failed, recovered or changed.
     SetDevice {
         device: DeviceId,
         /// The device's pool.
@@ -255,6 +255,8 @@ pub enum Command {
         path: String,
         /// The device is absent or has failed.
         is_missing: bool,
+        /// The device had a volatile write cache when it was last attached.
+        is_volatile: bool,
         /// Usable bytes when the device was last attached, or 0 if unknown.
         capacity_bytes: u64,
     },

@@ -106,7 +106,14 @@ pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Re
     let capacity_bytes = state.pools[&pool].capacity_bytes;
     apply_ok(
         state,
-        Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
+        Command::SetDevice {
+            device,
+            pool,
+            path: String::new(),
+            is_missing: false,
+            is_volatile: false,
+            capacity_bytes,
+        },
     );
     let mut report = NodeReport::default();
     let mut reports = Reports::default();

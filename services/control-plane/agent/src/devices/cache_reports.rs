@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, PoolId};
-use ashlar_control::state::CacheReport;
+use ashlar_control::state::{CacheReport, CacheUse};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
+use ashlar_volume::state::State as NodeState;
 
 use crate::devices::pool_wait::PoolWait;
 use crate::environment::Environment;
@@ -29,7 +30,7 @@ impl<E: Environment> CacheReporter<E> {
         Self { node: Rc::clone(node), pool_waits: RefCell::default() }
     }
 
-    /// Brings the cache records of this node's volatile pools up to date. The node must be registered.
+    /// Brings the cache records of this node's pools up to date. The node must be registered.
     pub(crate) async fn report(&self) -> Result<(), AgentError> {
         let state = self.node.env().read_local().await?.state;
         if self.node.bug(Bug::WaitForAllReplicas) {
@@ -39,7 +40,7 @@ impl<E: Environment> CacheReporter<E> {
         self.pool_waits.borrow_mut().retain(|pool, _| pools.contains(pool));
         for id in pools {
             let Some(pool) = state.pools.get(&id) else { continue };
-            if pool.node != self.node.id() || !pool.is_volatile {
+            if pool.node != self.node.id() {
                 continue;
             }
             let report = self.cache_report(id)?;
@@ -56,6 +57,7 @@ impl<E: Environment> CacheReporter<E> {
         let devices =
             local.devices.iter().filter(|(_, device)| device.pool == pool && !device.presence.is_removed());
         let devices = devices.map(|(id, _)| *id);
+        let cache_use = self.cache_use(pool, &local, &Vec::from_iter(devices.clone()));
         let cache_id = |device: DeviceId| {
             if self.node.bug(Bug::TrustLostCache) {
                 Some(String::new())
@@ -74,6 +76,22 @@ impl<E: Environment> CacheReporter<E> {
         let now = self.node.platform().now();
         let stage = self.pool_waits.borrow_mut().entry(pool).or_default().stage(attached, limit, now);
         let wait_s = limit.map(|limit| limit.as_secs());
-        Ok(CacheReport { instance: self.node.instance(), devices, wait_s, stage })
+        Ok(CacheReport { instance: self.node.instance(), cache_use, devices, wait_s, stage })
+    }
+
+    fn cache_use(&self, pool: PoolId, local: &NodeState, members: &[DeviceId]) -> CacheUse {
+        let devices = self.node.engine().devices();
+        // An empty pool or a missing device can start to cache writes before the next report has committed.
+        let may_return_volatile = |id: &DeviceId| !devices.is_attached(*id) && local.devices[id].is_volatile;
+        if members.iter().any(|id| devices.is_unprotected(*id)) {
+            CacheUse::Unprotected
+        } else if devices.has_used_cache(pool)
+            || members.is_empty()
+            || members.iter().any(may_return_volatile)
+        {
+            CacheUse::Used
+        } else {
+            CacheUse::Unused
+        }
     }
 }

@@ -215,6 +215,7 @@ impl<E: Environment> Registration<E> {
             let path = record.path.display().to_string();
             let is_missing = !self.node.engine().devices().is_attached(device)
                 && !self.node.bug(Bug::AgentHidesMissingDevice);
+            let is_volatile = record.is_volatile;
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
             let capacity_bytes = if self.node.engine().devices().is_attached(device) {
@@ -226,10 +227,18 @@ impl<E: Environment> Registration<E> {
                 known.pool == pool
                     && known.path == path
                     && known.is_missing == is_missing
+                    && known.is_volatile == is_volatile
                     && known.capacity_bytes == capacity_bytes
             });
             if !is_current {
-                commands.push(Command::SetDevice { device, pool, path, is_missing, capacity_bytes });
+                commands.push(Command::SetDevice {
+                    device,
+                    pool,
+                    path,
+                    is_missing,
+                    is_volatile,
+                    capacity_bytes,
+                });
             }
         }
         let removed = state

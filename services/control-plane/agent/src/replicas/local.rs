@@ -60,8 +60,9 @@ pub(crate) fn excluded_devices<E: Environment>(
         state.devices.iter().filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool));
     // Until a volatile cache is registered, the control plane would trust the device after a power failure.
     let local = node.engine().state()?;
-    let unannounced = local.devices.iter().filter(|(_, device)| {
-        device.is_volatile && state.pools.get(&device.pool).is_some_and(|pool| !pool.is_volatile)
+    let unannounced = local.devices.iter().filter(|(id, device)| {
+        node.engine().devices().can_lose_writes(**id)
+            && state.pools.get(&device.pool).is_some_and(|pool| !pool.can_lose_writes_of(node.instance()))
     });
     Ok(draining.map(|(id, _)| *id).chain(unannounced.map(|(id, _)| *id)).collect())
 }

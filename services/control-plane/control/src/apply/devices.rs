@@ -13,6 +13,7 @@ pub(super) fn set(
     pool: PoolId,
     path: &str,
     is_missing: bool,
+    is_volatile: bool,
     capacity_bytes: u64,
 ) -> Result<(), Rejection> {
     if !state.pools.contains_key(&pool) {
@@ -25,12 +26,20 @@ pub(super) fn set(
         (Some(true), false) => Some(DeviceChange::Recovered),
         _ => None,
     };
+    let has_grown = before.is_some_and(|before| (1..capacity_bytes).contains(&before.capacity_bytes));
+    let growth = has_grown.then_some(DeviceChange::Enlarged);
+    let cache_change = match (before.map(|device| device.is_volatile), is_volatile) {
+        (Some(false), true) => Some(DeviceChange::CacheVolatile),
+        (Some(true), false) => Some(DeviceChange::CacheDurable),
+        _ => None,
+    };
     let is_slow = before.is_some_and(|device| device.is_slow);
     let draining = before.and_then(|device| device.draining.clone());
-    state
-        .devices
-        .insert(id, Device { pool, path: path.to_owned(), is_missing, is_slow, capacity_bytes, draining });
-    if let Some(change) = change {
+    state.devices.insert(
+        id,
+        Device { pool, path: path.to_owned(), is_missing, is_slow, is_volatile, capacity_bytes, draining },
+    );
+    for change in [change, growth, cache_change].into_iter().flatten() {
         state.record_device_event(id, change);
     }
     match state.node_of(pool) {

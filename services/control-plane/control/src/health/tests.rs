@@ -535,7 +535,14 @@ fn thick_snapshots_warn_before_they_are_refused() {
         let capacity_bytes = segments * SEGMENT_BYTES;
         apply_ok(
             &mut seen.state,
-            Command::SetDevice { device, pool, path: String::new(), is_missing: false, capacity_bytes },
+            Command::SetDevice {
+                device,
+                pool,
+                path: String::new(),
+                is_missing: false,
+                is_volatile: false,
+                capacity_bytes,
+            },
         );
         expect(&seen, VolumeHealth::Healthy, expected);
     }

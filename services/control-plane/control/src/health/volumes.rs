@@ -115,8 +115,8 @@ fn slow_write_through(state: &State, id: VolumeId, volume: &Volume) -> Option<Co
     let cause =
         format!("every write is flushed, because pool {} has a volatile write cache", state.pool_name(pool));
     let remedy = format!(
-        "find the pool's volatile drives with `ashlar device list` and replace them with drives that have power-loss \
-         protection (`ashlar device replace OLD NEW`), or use a copy from \
+        "find the pool's volatile drives with `ashlar device list`, and turn their caches off or replace them with \
+         drives that have power-loss protection (`ashlar device replace OLD NEW`), or use a copy from \
          `ashlar volume clone {} NEW --write-cache write-back`",
         volume.name
     );

@@ -51,7 +51,17 @@ fn mirror_within_one_pool_is_explained() {
     for device in [1, 2].map(id).map(DeviceId) {
         let pool = PoolId(id(1));
         let path = String::new();
-        apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 1 });
+        apply_ok(
+            &mut state,
+            Command::SetDevice {
+                device,
+                pool,
+                path,
+                is_missing: false,
+                is_volatile: false,
+                capacity_bytes: 1,
+            },
+        );
     }
     let request = Request::CreateVolume { volume: VolumeId(id(1)), spec: new_volume(1, SEGMENT_BYTES) };
     assert_eq!(try_plan(&state, &request), Err(PlanError::SharedPool("n1/p1".to_owned())));
@@ -119,7 +129,10 @@ fn take_offline(state: &mut State, number: u128) {
     let path = String::new();
     let capacity_bytes = 3 * SEGMENT_BYTES;
     state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = 0;
-    apply_ok(state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes });
+    apply_ok(
+        state,
+        Command::SetDevice { device, pool, path, is_missing: true, is_volatile: false, capacity_bytes },
+    );
 }
 
 #[test]

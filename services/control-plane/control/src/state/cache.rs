@@ -3,6 +3,9 @@
 //! A node reports a *cache ID* for each device, which changes whenever the device may have lost its cache. If a new
 //! process reports the same IDs as its predecessor, the pool still has every write that the predecessor accepted.
 //!
+//! A drive's cache can be turned on or off, so the present mode does not tell whether an earlier process can have lost
+//! writes. Each process therefore reports its own [`CacheUse`], and the record remembers it.
+//!
 //! The node also measures the wait for absent replicas, on its monotonic clock, and reports the stage that it has
 //! reached. The wait thus belongs to the returning pool. Takeover attempts, primary epochs, leader changes and steps of
 //! the wall clock do not affect it.
@@ -28,12 +31,25 @@ pub enum WaitStage {
     Expired,
 }
 
-/// A node's report about a pool with volatile write caches.
+/// Whether the writes that one process has accepted in a pool depend on volatile caches (PROTOCOL S30).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CacheUse {
+    /// Every write was durable when it completed.
+    Unused,
+    /// Writes may have been durable only after a flush.
+    Used,
+    /// The power-loss protection of a drive has failed, possibly before this process started.
+    Unprotected,
+}
+
+/// A node's report about the write caches of a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CacheReport {
     /// The reporting process.
     pub instance: Instance,
+    pub cache_use: CacheUse,
     /// The cache ID of every device, or `None` if the device is missing or a loss of its cache cannot be detected.
     pub devices: BTreeMap<DeviceId, Option<String>>,
     /// The node's configured wait for absent replicas in seconds, or `None` if it is unlimited.
@@ -50,6 +66,8 @@ pub struct CacheRecord {
     pub report: CacheReport,
     /// The instances whose writes the pool provably still has, oldest first.
     pub kept: Vec<Instance>,
+    /// What the latest instances have reported last, oldest first.
+    pub uses: Vec<(Instance, CacheUse)>,
     /// When the wait began, in milliseconds since the Unix epoch. Used only for display.
     pub since_ms: u64,
 }
@@ -79,11 +97,25 @@ impl CacheRecord {
             }
             kept.drain(..kept.len().saturating_sub(KEPT_INSTANCES_MAX));
         }
+        let mut uses = previous.map_or_else(Vec::new, |previous| previous.uses.clone());
+        uses.retain(|(instance, _)| *instance != report.instance);
+        uses.push((report.instance, report.cache_use));
+        uses.drain(..uses.len().saturating_sub(KEPT_INSTANCES_MAX));
+        if report.cache_use == CacheUse::Unprotected {
+            for (_, cache_use) in &mut uses {
+                *cache_use = CacheUse::Unprotected;
+            }
+        }
         let since_ms = match previous {
             Some(previous) if is_same_process && report.stage != WaitStage::Returned => previous.since_ms,
             _ => now_ms,
         };
-        Self { report: report.clone(), kept, since_ms }
+        Self { report: report.clone(), kept, uses, since_ms }
+    }
+
+    /// Returns what `instance` has reported, if the record covers it.
+    pub(super) fn cache_use(&self, instance: Instance) -> Option<CacheUse> {
+        self.uses.iter().find(|(other, _)| *other == instance).map(|(_, cache_use)| *cache_use)
     }
 
     /// Estimates the seconds until the wait expires. Returns `None` if it is unlimited.
@@ -103,10 +135,36 @@ mod tests {
             let devices = (0..).zip(*caches).map(|(n, cache)| (DeviceId(id(n)), cache.map(str::to_owned)));
             let instance = Instance(id(*instance));
             let stage = WaitStage::Returned;
-            let report = CacheReport { instance, devices: devices.collect(), wait_s: None, stage };
+            let cache_use = CacheUse::Used;
+            let report = CacheReport { instance, cache_use, devices: devices.collect(), wait_s: None, stage };
             Some(CacheRecord::next(previous.as_ref(), &report, 0))
         });
         record.into_iter().flat_map(|record| record.kept).map(|instance| instance.0.as_u128()).collect()
+    }
+
+    /// Applies one report per instance, and returns what the record then says of each.
+    fn uses<const N: usize>(reported: [CacheUse; N]) -> [Option<CacheUse>; N] {
+        let instance = |number: usize| Instance(id(number as u128));
+        let mut record = None;
+        for (number, cache_use) in reported.into_iter().enumerate() {
+            let report = CacheReport {
+                instance: instance(number),
+                cache_use,
+                devices: BTreeMap::new(),
+                wait_s: None,
+                stage: WaitStage::Returned,
+            };
+            record = Some(CacheRecord::next(record.as_ref(), &report, 0));
+        }
+        std::array::from_fn(|number| record.as_ref()?.cache_use(instance(number)))
+    }
+
+    #[test]
+    fn only_failed_protection_changes_what_earlier_instances_have_reported() {
+        use CacheUse::{Unprotected, Unused, Used};
+        assert_eq!(uses([Unused, Used, Unused]), [Unused, Used, Unused].map(Some));
+        assert_eq!(uses([Unused, Unprotected, Unused]), [Unprotected, Unprotected, Unused].map(Some));
+        assert_eq!(uses([Unused; KEPT_INSTANCES_MAX + 1])[..2], [None, Some(Unused)]);
     }
 
     #[test]

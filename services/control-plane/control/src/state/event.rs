@@ -281,6 +281,12 @@ pub enum DeviceChange {
     Failed,
     /// The device is working again.
     Recovered,
+    /// The device has grown into space that was added to its disk.
+    Enlarged,
+    /// The drive's write cache was turned on, or has lost its power-loss protection.
+    CacheVolatile,
+    /// The drive's volatile write cache was turned off.
+    CacheDurable,
     /// The device is being drained for removal.
     Draining,
     /// The removal was canceled.
@@ -480,6 +486,9 @@ impl fmt::Display for EventKind {
                     DeviceChange::Added => "was added",
                     DeviceChange::Failed => "failed or is missing",
                     DeviceChange::Recovered => "recovered",
+                    DeviceChange::Enlarged => "has grown, and its pool can use the added space",
+                    DeviceChange::CacheVolatile => "now has a volatile write cache",
+                    DeviceChange::CacheDurable => "no longer has a volatile write cache",
                     DeviceChange::Draining => "is being drained",
                     DeviceChange::RemovalCanceled => "is no longer being removed",
                     DeviceChange::Removed => "was removed",

@@ -107,7 +107,7 @@ impl State {
         if member == instance {
             return Some(Standing::Running);
         }
-        if !pool.is_volatile || !self.may_diverge_on_restart(segment) {
+        if !pool.can_lose_writes_of(member) || !self.may_diverge_on_restart(segment) {
             return Some(Standing::Intact);
         }
         let Some(cache) = pool.cache.as_ref().filter(|cache| cache.report.instance == instance) else {
@@ -123,9 +123,12 @@ impl State {
     /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one
     /// node lose power together, so none of them is known to have more than another.
     pub(crate) fn may_diverge_on_restart(&self, segment: &Segment) -> bool {
-        let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-        let mut pools = in_sync.filter_map(|replica| self.pools.get(&replica.pool));
-        let first = pools.clone().next().map(|pool| pool.node);
-        pools.clone().any(|pool| pool.is_volatile) && pools.any(|pool| Some(pool.node) != first)
+        let mut members = segment
+            .replicas
+            .values()
+            .filter_map(|replica| Some((replica.in_sync?, self.pools.get(&replica.pool)?)));
+        let first = members.clone().next().map(|(_, pool)| pool.node);
+        members.clone().any(|(instance, pool)| pool.can_lose_writes_of(instance))
+            && members.any(|(_, pool)| Some(pool.node) != first)
     }
 }

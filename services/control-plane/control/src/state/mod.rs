@@ -70,7 +70,7 @@ pub use attachment::{HostAttachment, HostBinding, Sharing, is_attachment};
 pub use background::BackgroundPriority;
 pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
 pub use backup_job::{JobFailure, RunLink};
-pub use cache::{CacheRecord, CacheReport, WaitStage};
+pub use cache::{CacheRecord, CacheReport, CacheUse, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, HostScope, Secret};
 pub use dropouts::{Dropouts, LostBy};

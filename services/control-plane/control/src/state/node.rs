@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheRecord, Dropouts, Impairment};
+use super::{CacheRecord, CacheUse, Dropouts, Impairment};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
 /// The topology label that every node has, with its name as the value.
@@ -108,7 +108,7 @@ pub struct Pool {
     /// The provisioning limit as a percentage of the capacity, or `None` without overcommit (CONTROL C11).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overcommit_percent: Option<u32>,
-    /// The devices have a volatile write cache and may lose unflushed writes on power loss.
+    /// A device has a volatile write cache now. See also [`Pool::can_lose_writes_of`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
     /// What those caches have kept across restarts, once the node has reported it.
@@ -131,6 +131,9 @@ pub struct Device {
     /// The device is much slower than the others of its class.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_slow: bool,
+    /// The device had a volatile write cache when it was last attached.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_volatile: bool,
     /// Usable bytes when the device was last attached, or 0 if unknown.
     pub capacity_bytes: u64,
     /// The replicas that must move before the device can be removed, or `None` if it is not being drained.
@@ -139,6 +142,12 @@ pub struct Device {
 }
 
 impl Pool {
+    /// Returns whether a power failure can lose writes that `instance` has accepted in this pool (PROTOCOL R3).
+    pub fn can_lose_writes_of(&self, instance: Instance) -> bool {
+        let reported = self.cache.as_ref().and_then(|cache| cache.cache_use(instance));
+        reported.map_or(self.is_volatile, |cache_use| cache_use != CacheUse::Unused)
+    }
+
     /// Returns `bytes` in parts per million of the capacity.
     pub(crate) fn share_ppm(&self, bytes: u64) -> u64 {
         u64::try_from(u128::from(bytes) * 1_000_000 / u128::from(self.capacity_bytes.max(1)))

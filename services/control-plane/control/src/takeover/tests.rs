@@ -8,7 +8,8 @@ use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::operator::{self, Request};
 use crate::state::{
-    CacheReport, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange, WaitStage,
+    CacheReport, CacheUse, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange,
+    WaitStage,
 };
 use crate::{Command, Entry, Outcome, Rejection, apply};
 
@@ -20,7 +21,8 @@ const RETURNED: Instance = Instance(uuid::Uuid::from_u128(101));
 fn report(state: &mut State, cache: &str, stage: WaitStage) {
     let instance = state.nodes[&NodeId(id(1))].instance;
     let devices = [(DeviceId(id(1)), Some(cache.to_owned()))];
-    let report = CacheReport { instance, devices: devices.into(), wait_s: Some(60), stage };
+    let report =
+        CacheReport { instance, cache_use: CacheUse::Used, devices: devices.into(), wait_s: Some(60), stage };
     apply_ok(state, Command::ReportCache { pool: PoolId(id(1)), report });
 }
 

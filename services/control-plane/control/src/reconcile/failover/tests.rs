@@ -73,7 +73,14 @@ fn device_drain_triggers_switchover() {
     let pool = PoolId(id(1));
     apply_ok(
         &mut state,
-        Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },
+        Command::SetDevice {
+            device,
+            pool,
+            path: "x".to_owned(),
+            is_missing: false,
+            is_volatile: false,
+            capacity_bytes: 0,
+        },
     );
     let replicas = Some(BTreeSet::from([ReplicaId(id(11))]));
     apply_ok(&mut state, Command::DrainDevice { device, replicas });
@@ -87,8 +94,14 @@ fn volume_waits_for_missing_device_with_last_replica() {
     assert_eq!(reconcile(&mut state, &[2]), [1]);
     let device = DeviceId(id(7));
     let pool = PoolId(id(1));
-    let set_device =
-        |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
+    let set_device = |is_missing| Command::SetDevice {
+        device,
+        pool,
+        path: "x".to_owned(),
+        is_missing,
+        is_volatile: false,
+        capacity_bytes: 0,
+    };
     let demote = |state: &mut State| {
         let volume = VolumeId(id(1));
         let epoch = state.volumes[&VolumeId(id(1))].primary_epoch;

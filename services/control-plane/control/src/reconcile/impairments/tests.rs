@@ -18,7 +18,17 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
         let device = DeviceId(id(number));
         let pool = PoolId(id(number));
         let path = String::new();
-        apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes: 0 });
+        apply_ok(
+            &mut state,
+            Command::SetDevice {
+                device,
+                pool,
+                path,
+                is_missing: false,
+                is_volatile: false,
+                capacity_bytes: 0,
+            },
+        );
     }
     // Each round is seen twice and must count once.
     let plans = (2..12).flat_map(|pass| {

@@ -304,7 +304,10 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     let device = DeviceId(id(5));
     let pool = PoolId(id(2));
     let path = "/dev/x".to_owned();
-    apply_ok(&mut state, Command::SetDevice { device, pool, path, is_missing: true, capacity_bytes: 0 });
+    apply_ok(
+        &mut state,
+        Command::SetDevice { device, pool, path, is_missing: true, is_volatile: false, capacity_bytes: 0 },
+    );
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
     let live_nodes = nodes([1, 2, 3]);
     let expired = ExpiredOutages::default();
@@ -457,8 +460,14 @@ fn device_drain_moves_replicas() {
     set_primary(&mut state, 1, 1);
     let device = DeviceId(id(7));
     let pool = PoolId(id(2));
-    let set_device =
-        |is_missing| Command::SetDevice { device, pool, path: "x".to_owned(), is_missing, capacity_bytes: 0 };
+    let set_device = |is_missing| Command::SetDevice {
+        device,
+        pool,
+        path: "x".to_owned(),
+        is_missing,
+        is_volatile: false,
+        capacity_bytes: 0,
+    };
     apply_ok(&mut state, set_device(false));
     let replicas = Some(BTreeSet::from([ReplicaId(id(12))]));
     apply_ok(&mut state, Command::DrainDevice { device, replicas });
@@ -653,7 +662,14 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
     let pool = PoolId(id(1));
     apply_ok(
         &mut state,
-        Command::SetDevice { device, pool, path: "x".to_owned(), is_missing: false, capacity_bytes: 0 },
+        Command::SetDevice {
+            device,
+            pool,
+            path: "x".to_owned(),
+            is_missing: false,
+            is_volatile: false,
+            capacity_bytes: 0,
+        },
     );
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) });
     assert_eq!(converge(&mut state), [11, 21].into());

@@ -92,7 +92,8 @@ fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
         let pool = PoolId(id(node));
         let path = String::new();
         let capacity_bytes = segments * SEGMENT_BYTES;
-        let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
+        let command =
+            Command::SetDevice { device, pool, path, is_missing: false, is_volatile: false, capacity_bytes };
         model.apply(command).expect("add device");
     }
 }
@@ -195,8 +196,14 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     let replace =
         Command::ReplaceUnwrittenSets { volume: clone, primary, primary_epoch: proposer.epoch, sets };
     assert!(matches!(refusal(model.apply(replace)), SnapshotError::SourceNotInSync { .. }));
-    let missing =
-        Command::SetDevice { device, pool, path: String::new(), is_missing: true, capacity_bytes: 0 };
+    let missing = Command::SetDevice {
+        device,
+        pool,
+        path: String::new(),
+        is_missing: true,
+        is_volatile: false,
+        capacity_bytes: 0,
+    };
     for command in [missing, Command::DrainDevice { device, replicas: Some([old[0]].into()) }] {
         model.apply(command).expect("remove device");
     }

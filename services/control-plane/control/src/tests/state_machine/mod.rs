@@ -94,7 +94,7 @@ fn command() -> impl Strategy<Value = Command> {
                 is_volatile: false,
             }),
             1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| Command::SetDevice {
-                device, pool, path: device.to_string(), is_missing, capacity_bytes: 0,
+                device, pool, path: device.to_string(), is_missing, is_volatile: false, capacity_bytes: 0,
             }),
             1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
                 .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
@@ -676,7 +676,14 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
     let mut set = |is_missing, capacity_bytes| {
         let device = DeviceId(uuid(6, 0));
         for command in [
-            Command::SetDevice { device, pool, path: "/dev/x".to_owned(), is_missing, capacity_bytes: 0 },
+            Command::SetDevice {
+                device,
+                pool,
+                path: "/dev/x".to_owned(),
+                is_missing,
+                is_volatile: false,
+                capacity_bytes: 0,
+            },
             Command::SetPool {
                 pool,
                 node: NodeId(uuid(1, 1)),
