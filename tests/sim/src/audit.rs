@@ -191,7 +191,7 @@ async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
         let Some(pool) = state.devices.get(&drive.id).map(|device| device.pool) else { continue };
         let disk = drive.device.open(world)?;
         let device = drive.id;
-        let layout = drive.layout;
+        let layout = drive.superblock().ok_or("a drive has no superblock")?.layout;
         let slabs = Arc::new(SlabMap::read(world, &disk, device, &layout).await?);
         for lane in 0..layout.lanes() {
             let location = LaneLocation { device, layout, lane };

@@ -32,7 +32,10 @@ pub(crate) struct Drive {
     pub(crate) path: PathBuf,
     pub(crate) pool: String,
     pub(crate) device: Device,
+    /// As formatted. See [`Self::superblock`] for a drive that may have grown.
     pub(crate) layout: Layout,
+    /// Every size in blocks that the drive has had.
+    pub(crate) sizes: RefCell<Vec<u64>>,
     /// Empty unless [`Self::track_writes`] was called.
     pub(crate) inventory: Rc<RefCell<Inventory>>,
     /// Set if the drive stays failed when faults are cleared.
@@ -96,6 +99,7 @@ impl Drive {
             pool: pool.to_owned(),
             device,
             layout,
+            sizes: RefCell::new(vec![layout.device_blocks()]),
             inventory: Rc::new(RefCell::new(Inventory::new(layout, id))),
             is_broken: Cell::new(false),
             may_revive_shards: Cell::new(false),
@@ -104,6 +108,12 @@ impl Drive {
             smart: Cell::new(None),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
+    }
+
+    pub(crate) fn enlarge(&self, added_blocks: u64) {
+        let blocks = self.device.disk_state().blocks + added_blocks;
+        self.sizes.borrow_mut().push(blocks);
+        self.device.resize(blocks);
     }
 
     /// Records all future writes in the inventory.
@@ -149,11 +159,9 @@ impl Drive {
             return None;
         }
         let decode = |address| Superblock::decode(self.device.peek(address).bytes()?, address).ok();
-        self.layout
-            .superblocks()
-            .into_iter()
-            .filter_map(decode)
-            .max_by_key(|superblock| superblock.generation)
+        let sizes = self.sizes.borrow();
+        let back = sizes.iter().flat_map(|blocks| [blocks - 2, blocks - 1]);
+        [0, 1].into_iter().chain(back).filter_map(decode).max_by_key(|superblock| superblock.generation)
     }
 }
 

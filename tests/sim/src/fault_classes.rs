@@ -41,6 +41,10 @@ pub enum FaultClass {
     Schedules,
     /// Most blocks embed their own CRC-32C, so that their versions have the same CRC.
     SelfChecksums,
+    /// The write caches of drives are turned on and off.
+    CacheMode,
+    /// Drives are enlarged.
+    Growth,
 }
 
 impl fmt::Display for FaultClass {
@@ -51,7 +55,7 @@ impl fmt::Display for FaultClass {
 
 /// A set of fault classes.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct FaultClasses(u16);
+pub struct FaultClasses(u32);
 
 impl FaultClasses {
     /// The faults that damage single blocks.
@@ -59,7 +63,7 @@ impl FaultClasses {
         [FaultClass::BitRot, FaultClass::BadSector, FaultClass::LostWrite, FaultClass::MisdirectedWrite];
 
     pub(crate) fn has(self, class: FaultClass) -> bool {
-        self.0 & 1 << class as u16 != 0
+        self.0 & 1 << class as u32 != 0
     }
 
     /// Returns the enabled faults that damage single blocks.
@@ -81,7 +85,7 @@ impl FaultClasses {
 
 impl FromIterator<FaultClass> for FaultClasses {
     fn from_iter<I: IntoIterator<Item = FaultClass>>(classes: I) -> Self {
-        Self(classes.into_iter().fold(0, |set, class| set | 1 << class as u16))
+        Self(classes.into_iter().fold(0, |set, class| set | 1 << class as u32))
     }
 }
 
@@ -108,7 +112,7 @@ impl FaultSelection {
         let one_in = *random.pick(&[2, 2, 4]);
         let all = FaultClass::value_variants().iter().copied();
         let (media, others): (Vec<_>, Vec<_>) =
-            all.partition(|class| (*class as u16) < FaultClass::Zones as u16);
+            all.partition(|class| (*class as u32) < FaultClass::Zones as u32);
         let mut classes = draw_each(media, one_in, random);
         // A copy of the generator, so that further classes do not change what existing seeds do otherwise.
         classes.extend(draw_each(others, one_in, &mut random.clone()));

@@ -8,14 +8,14 @@ use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use futures_util::future::join;
+use futures_util::future::join3;
 
 use crate::cluster::{Cluster, Machine};
 use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
 use crate::media_faults::Media;
 use crate::rpc::{run_in, timeout};
-use crate::{full_pools, host, multipath};
+use crate::{drive_changes, full_pools, host, multipath};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -146,7 +146,8 @@ impl Faults {
             let jump_ms = if jumps { CLOCK_JUMP_MS } else { 0 };
             offset_ms.update(|ms| ms + jump_ms);
             let pools = faults.fill_pools(random.clone());
-            join(faults.run(&mut random), pools).await;
+            let drives = drive_changes::inject(&faults.cluster, random.clone());
+            join3(faults.run(&mut random), pools, drives).await;
             offset_ms.update(|ms| ms - jump_ms);
             faults.active.update(|active| active - 1);
         });

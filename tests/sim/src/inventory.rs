@@ -10,6 +10,7 @@ use ashlar_sim::tiny_layout::zone;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
     DeviceId, JournalBlock, JournalHeader, Layout, PackMap, PhysicalExtent, Record, RootHeader, Slab, Slot,
+    Superblock,
 };
 use ashlar_store::lane::JournalPosition;
 use ashlar_store::{ExtentId, ShardId, ShardIndex};
@@ -100,6 +101,7 @@ impl Inventory {
     }
 
     pub(crate) fn record_write(&mut self, address: u64, previous: Content, content: &Content) {
+        self.follow_growth(address, content);
         let structure = match zone(&self.layout, address) {
             Zone::Catalog if address == self.layout.scratch_block() => return,
             Zone::Data if self.is_pack_map(address) => Structure::PackMap,
@@ -116,6 +118,27 @@ impl Inventory {
             self.records.remove(&address);
         }
         self.writes.insert(address, Write { structure, previous, content, order, is_damaged: false });
+    }
+
+    /// Adopts a larger layout at the first write of its superblock.
+    fn follow_growth(&mut self, address: u64, content: &Content) {
+        if address + 1 < self.layout.device_blocks() {
+            return;
+        }
+        let Some(Ok(superblock)) = content.bytes().map(|bytes| Superblock::decode(bytes, address)) else {
+            return;
+        };
+        if superblock.layout.device_blocks() > self.layout.device_blocks() {
+            for old in &self.layout.superblocks()[2..] {
+                self.writes.remove(old);
+            }
+            self.layout = superblock.layout;
+        }
+    }
+
+    /// Returns whether the back copies of the superblock can be found even if they are not at the end of the drive.
+    pub(crate) fn has_front_superblock(&self) -> bool {
+        !self.is_damaged(0) || !self.is_damaged(1)
     }
 
     fn is_pack_map(&self, address: u64) -> bool {
@@ -241,6 +264,10 @@ impl Inventory {
     pub(crate) fn stored(&self, device: &Device) -> Vec<u64> {
         let mut stored = Vec::from_iter(self.writes.keys().copied().filter(|at| self.is_stored(device, *at)));
         stored.retain(|address| self.may_damage(*address));
+        // Until an enlarged drive has grown, only a front copy tells where the back copies are.
+        if device.disk_state().blocks > self.layout.device_blocks() {
+            stored.retain(|address| *address > 1 || !self.is_damaged(address ^ 1));
+        }
         stored.sort_by_key(|address| std::cmp::Reverse(self.writes[address].order));
         stored
     }

@@ -53,6 +53,7 @@ mod cluster;
 mod controller;
 mod database;
 mod drive;
+mod drive_changes;
 mod drive_move;
 mod encryption;
 mod fault_classes;

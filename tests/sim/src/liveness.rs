@@ -49,7 +49,9 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
             .map_err(|problem| format!("{problem}: {}", describe(&state, *id)))?;
     }
     for machine in cluster.machines() {
-        check_node(&state, &machine).map_err(|problem| format!("{} {problem}", machine.name))?;
+        check_node(&state, &machine)
+            .and_then(|()| check_drives(&state, &machine))
+            .map_err(|problem| format!("{} {problem}", machine.name))?;
     }
     multipath::check_served(cluster)?;
     // The tombstones of a removed node are kept in case it rejoins.
@@ -129,6 +131,23 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
             actual == expected,
             "exports (bytes, primary, read-only) {actual:?} instead of {expected:?}: {}",
             describe(state, id)
+        );
+    }
+    Ok(())
+}
+
+/// Checks that the cluster has followed every change of a machine's drives (PROTOCOL S30, S31).
+fn check_drives(state: &State, machine: &Machine) -> Result<(), String> {
+    for drive in machine.drives.borrow().iter() {
+        let Some(device) = state.devices.get(&drive.id) else { continue };
+        let Some(superblock) = drive.superblock() else { continue };
+        let disk = drive.device.disk_state();
+        let name = drive.device.name();
+        ensure!(superblock.layout.device_blocks() == disk.blocks, "has not grown {name}");
+        let is_unprotected = drive.smart.get().is_some_and(|smart| smart.has_failed_backup());
+        ensure!(
+            is_unprotected || device.is_volatile == disk.volatile_cache,
+            "misreports the cache of {name}"
         );
     }
     Ok(())

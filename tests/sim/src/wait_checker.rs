@@ -7,6 +7,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -16,6 +17,7 @@ use ashlar_io::{Instant, World};
 use ashlar_sim::SimWorld;
 
 use crate::history::Ending;
+use crate::platform::OpenedCaches;
 
 #[derive(Default)]
 pub(crate) struct WaitChecker {
@@ -23,6 +25,8 @@ pub(crate) struct WaitChecker {
     registered: RefCell<BTreeMap<Instance, Instant>>,
     /// For each power loss, the instances whose cached writes it has dropped.
     power_losses: RefCell<Vec<Vec<Instance>>>,
+    /// Those of them that had opened a drive without a cache, and whose replicas may therefore have lost nothing.
+    durable: RefCell<BTreeSet<Instance>>,
     /// Volumes that need not wait, because an operator has recovered them or a primary has found a damaged replica.
     excused: RefCell<BTreeSet<VolumeId>>,
 }
@@ -54,8 +58,10 @@ impl WaitChecker {
         }
     }
 
-    pub(crate) fn note_power_loss(&self, instances: Vec<Instance>) {
-        self.power_losses.borrow_mut().push(instances);
+    pub(crate) fn note_power_loss(&self, instances: &BTreeMap<Instance, Rc<OpenedCaches>>) {
+        self.power_losses.borrow_mut().push(instances.keys().copied().collect());
+        let durable = instances.iter().filter(|(_, opened)| opened.durable.get());
+        self.durable.borrow_mut().extend(durable.map(|(instance, _)| *instance));
     }
 
     /// Checks the commits between two states.
@@ -77,6 +83,7 @@ impl WaitChecker {
             let affected = power_losses.iter().find(|affected| affected.contains(instance));
             let Some(node) = before.nodes.get(node) else { return false };
             affected.is_some_and(|affected| !affected.contains(&node.instance))
+                && !self.durable.borrow().contains(instance)
         };
         // A node's clock may run up to 1% fast.
         let has_waited = |(node, _): &(NodeId, Instance)| {

@@ -118,7 +118,10 @@ impl Cluster {
                 single_copy: Duration::from_millis(60),
             },
         });
-        machine.instances.borrow_mut().push(agent.local().instance);
+        machine
+            .instances
+            .borrow_mut()
+            .insert(agent.local().instance, Rc::clone(&process.platform.opened_caches));
         let node = process.agent.get_or_init(|| agent).local().node;
         self.supply_keys(&process);
         backups::run_jobs(&self, &process, node);

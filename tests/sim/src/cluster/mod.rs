@@ -25,11 +25,12 @@ use crate::associations::{Host, HostState, Workload};
 use crate::backups::Backups;
 use crate::database::{RaftDatabase, Rows, StateDisk};
 use crate::drive::{Drive, DriveGeometry};
+use crate::fault_classes::FaultClass;
 use crate::history::{Ending, History};
 use crate::host_log::{FullPeriods, HostLog};
 use crate::keys::Keys;
 use crate::oracle::{Histories, Oracle};
-use crate::platform::{Drives, SimPlatform};
+use crate::platform::{Drives, OpenedCaches, SimPlatform};
 use crate::raft::{SimMember, revision};
 use crate::rpc::{address, address_on, new_id, run_in, timeout, wait_until};
 use crate::settings::ClusterSettings;
@@ -70,7 +71,7 @@ pub(crate) struct Machine {
     pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
     raft: RefCell<RaftDatabase>,
     disk: Cell<DiskId>,
-    instances: RefCell<Vec<Instance>>,
+    instances: RefCell<BTreeMap<Instance, Rc<OpenedCaches>>>,
     process: RefCell<Option<Rc<Process>>>,
 }
 
@@ -227,7 +228,7 @@ impl Cluster {
     }
 
     pub(crate) fn is_volatile(&self) -> bool {
-        self.settings.drive.geometry.volatile_cache
+        self.settings.drive.geometry.volatile_cache || self.settings.faults.has(FaultClass::CacheMode)
     }
 
     pub(crate) fn history(&self, volume: VolumeId) -> RefMut<'_, History> {
@@ -382,7 +383,8 @@ impl Cluster {
             self.simulation.kill(process.world.process());
             self.network.process_ended();
             process.environment.raft.stop();
-            self.record_ending(machine.instances.borrow().clone(), Ending::Killed);
+            let instances = machine.instances.borrow().keys().copied().collect();
+            self.record_ending(instances, Ending::Killed);
         }
     }
 
@@ -404,8 +406,11 @@ impl Cluster {
         }
         machine.raft.borrow().lose_power(&mut self.simulation.random());
         if self.is_volatile() {
-            self.wait_checker.note_power_loss(machine.instances.borrow().clone());
-            self.record_ending(machine.instances.take(), Ending::LostCache);
+            let mut instances = machine.instances.take();
+            self.wait_checker.note_power_loss(&instances);
+            // Such a process has made every write durable, even if the caches were turned on later (PROTOCOL S30).
+            instances.retain(|_, opened| opened.volatile.get() || !opened.durable.get());
+            self.record_ending(instances.into_keys().collect(), Ending::LostCache);
         }
     }
 

@@ -7,6 +7,7 @@ mod capacity;
 mod clone_spread;
 mod cores;
 mod devices;
+mod drive_changes;
 mod encryption;
 mod failover;
 mod family_moves;
@@ -139,6 +140,12 @@ scripts! {
     devices::drive_fails_during_resync: Setup { nodes: &[&["a", "b"]], ..PAIR },
     devices::corrupt_drive_is_replaced: TWO_CORES,
     devices::failing_drive_is_evacuated: PAIR,
+    drive_changes::cache_is_turned_on: Setup { replicas: 3, ..DURABLE_PAIR },
+    drive_changes::cache_mode_flaps: Setup { cache: Cache::Durable, ..BUSY_PAIR },
+    drive_changes::cache_is_off_after_outage: VOLATILE_TRIPLE,
+    drive_changes::enlarged_drive_is_filled: Setup { shards: 16, shard_extents: 8, ..ONE_SHARD },
+    drive_changes::power_fails_during_growth: BUSY_PAIR,
+    drive_changes::drive_shrinks: PAIR,
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },

@@ -266,7 +266,7 @@ pub(super) async fn grow_over_mixed_drives(h: &Harness) {
     fill(h).await;
 }
 
-async fn grow_to_capacity(h: &Harness) {
+pub(super) async fn grow_to_capacity(h: &Harness) {
     let epoch = h.volume().primary_epoch;
     let bytes = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min();
     let update = VolumeUpdate { bytes, ..VolumeUpdate::default() };

@@ -20,7 +20,7 @@ const WAIT: Duration = Duration::from_secs(20);
 const SECOND_SEGMENT: u64 = 2 * EXTENT_BLOCKS as u64;
 
 /// Writes some blocks with a flush, and others without.
-async fn fill(h: &Harness) {
+pub(super) async fn fill(h: &Harness) {
     let primary = h.primary().await;
     for block in 0..BLOCKS {
         h.write(primary, block).await;
@@ -31,7 +31,7 @@ async fn fill(h: &Harness) {
 }
 
 /// Reads and overwrites what [`fill`] wrote.
-async fn verify(h: &Harness) {
+pub(super) async fn verify(h: &Harness) {
     let primary = h.primary().await;
     for block in 0..BLOCKS {
         h.read(primary, block).await;
@@ -39,7 +39,7 @@ async fn verify(h: &Harness) {
     }
 }
 
-fn has_reported_loss(h: &Harness) -> bool {
+pub(super) fn has_reported_loss(h: &Harness) -> bool {
     let state = h.cluster.state();
     let mut events = state.events.values();
     events
