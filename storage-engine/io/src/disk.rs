@@ -73,6 +73,14 @@ impl fmt::Display for DiskOperation {
     }
 }
 
+/// What an error says about the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskErrorKind {
+    /// The storage behind a thin disk is full, so the blocks themselves are not at fault.
+    NoSpace,
+    Other,
+}
+
 /// A failed disk operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{operation} at block {block} failed: {cause}")]
@@ -81,6 +89,7 @@ pub struct DiskError {
     pub operation: DiskOperation,
     /// First block of the operation.
     pub block: u64,
+    pub kind: DiskErrorKind,
     /// Error reported by the device or the operating system.
     pub cause: String,
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 pub use buffer::{BLOCK_BYTES, Buffer, Data};
 pub use bug::{Bug, Bugs, UnknownBug};
 pub use clock::Instant;
-pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, DiskState, Tearing};
+pub use disk::{Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation, DiskState, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
 pub use ids::{CoreId, DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};

@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
+use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
 use crate::buffer::IoBuf;
@@ -68,7 +68,7 @@ fn count(blocks: &Range<u64>) -> Option<u64> {
 
 #[cold]
 fn disk_error(operation: DiskOperation, block: u64, cause: impl fmt::Display) -> DiskError {
-    DiskError { operation, block, cause: cause.to_string() }
+    DiskError { operation, block, kind: DiskErrorKind::Other, cause: cause.to_string() }
 }
 
 impl FileDisk {
@@ -237,9 +237,19 @@ fn transfer_error(kind: FileKind, request: Request, result: io::Result<usize>) -
     let Request { operation, block, len } = request;
     match result {
         Ok(done) => disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")),
-        // The kernel's response to a write beyond the end. A device that is gone has a size of zero.
-        Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && kind == FileKind::BlockDevice => {
-            disk_error(operation, block, "the device was unplugged or has shrunk")
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) => {
+            let cause = match kind {
+                // Also the kernel's response to a write beyond the end. A device that is gone has a size of zero.
+                FileKind::BlockDevice => {
+                    "the device's backing storage is full, or it was unplugged or has shrunk".to_owned()
+                }
+                _ => error.to_string(),
+            };
+            DiskError { operation, block, kind: DiskErrorKind::NoSpace, cause }
+        }
+        // The file could be opened only for reading.
+        Err(error) if error.raw_os_error() == Some(libc::EBADF) => {
+            disk_error(operation, block, "the device is read-only")
         }
         Err(error) => disk_error(operation, block, error),
     }

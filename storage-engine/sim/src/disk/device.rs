@@ -13,7 +13,7 @@ use super::contents::{Content, Contents, Image};
 use super::fault::Faults;
 use super::operation::{Completion, CompletionFuture, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts};
-use super::state::{Health, RequestFault, State, WriteObserver, Zones, error};
+use super::state::{Health, Refusal, RequestFault, State, WriteObserver, Zones, error};
 use crate::executor::{ProcessObserver, Simulation, TimerAction, nanos};
 use crate::fault_matrix::Zone;
 use crate::process::ProcessId;
@@ -69,6 +69,9 @@ impl Device {
             channels: vec![0; settings.channels.max(1)],
             bus_free_ns: 0,
             unreadable: BTreeSet::new(),
+            unwritable: BTreeSet::new(),
+            refused_blocks: Vec::new(),
+            refusal: None,
             faults: Faults::NONE,
             counts: BTreeMap::new(),
             flushes: 0,
@@ -124,8 +127,9 @@ impl Device {
 
     /// Returns what the kernel would report now.
     pub fn disk_state(&self) -> DiskState {
-        let DiskGeometry { blocks, volatile_cache, .. } = self.inner.state.borrow().geometry;
-        DiskState { blocks, volatile_cache, is_read_only: false }
+        let state = self.inner.state.borrow();
+        let DiskGeometry { blocks, volatile_cache, .. } = state.geometry;
+        DiskState { blocks, volatile_cache, is_read_only: state.refusal == Some(Refusal::Flagged) }
     }
 
     /// Turns the volatile cache on, or flushes it and turns it off. Locked devices keep reporting the old mode.
@@ -235,6 +239,30 @@ impl Device {
     pub fn make_unreadable(&self, block: u64) {
         self.trace_fault(format!("block {block} cannot be read"));
         self.inner.state.borrow_mut().unreadable.insert(block);
+    }
+
+    /// Makes these blocks unwritable, and all others writable.
+    pub fn set_unwritable(&self, blocks: impl IntoIterator<Item = u64>) {
+        let blocks = BTreeSet::from_iter(blocks);
+        self.malfunction(&format!("blocks {blocks:?} cannot be written"));
+        self.inner.state.borrow_mut().unwritable = blocks;
+    }
+
+    /// Returns what writes have tried to store in unwritable blocks since the last call.
+    pub fn take_refused_blocks(&self) -> Vec<Content> {
+        std::mem::take(&mut self.inner.state.borrow_mut().refused_blocks)
+    }
+
+    /// Returns whether the device refuses some writes or all.
+    pub fn refuses_writes(&self) -> bool {
+        let state = self.inner.state.borrow();
+        state.refusal.is_some() || !state.unwritable.is_empty()
+    }
+
+    /// Stops taking writes, or with `None` takes them again.
+    pub fn set_refusal(&self, refusal: Option<Refusal>) {
+        self.malfunction(&format!("refuses {refusal:?}"));
+        self.inner.state.borrow_mut().refusal = refusal;
     }
 
     /// Returns a hash of the device's contents.

@@ -18,4 +18,4 @@ pub use device::{Busy, Device, DeviceLock};
 pub use fault::{Faults, Injector};
 pub use handle::SimDisk;
 pub use settings::{DeviceSettings, IoCounts, Latency};
-pub use state::{WriteObserver, Zones};
+pub use state::{Refusal, WriteObserver, Zones};

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Weak;
 
-use ashlar_io::{DiskError, DiskGeometry, DiskOperation};
+use ashlar_io::{DiskError, DiskErrorKind, DiskGeometry, DiskOperation};
 
 use super::contents::{Content, Contents, interrupted_write};
 use super::fault::Faults;
@@ -29,6 +29,23 @@ pub(super) enum Health {
     Hung,
     /// Fails all operations.
     Dead,
+}
+
+/// The ways in which a device that can still be read stops taking writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// All writes fail, as on a worn-out drive.
+    Writes,
+    /// So do flushes.
+    WritesAndFlushes,
+    /// All writes fail, and the disk reports that it is read-only.
+    Flagged,
+    /// Writes fail if they include a block that reads as zeroes, as on a thin disk whose storage is full.
+    Holes,
+}
+
+impl Refusal {
+    pub const ALL: [Self; 4] = [Self::Writes, Self::WritesAndFlushes, Self::Flagged, Self::Holes];
 }
 
 /// What goes wrong with a request. By default, nothing does.
@@ -57,6 +74,11 @@ pub(super) struct State {
     pub(super) bus_free_ns: u64,
     /// Blocks that cannot be read until they are written.
     pub(super) unreadable: BTreeSet<u64>,
+    /// Blocks that keep their contents, and fail every write that includes them.
+    pub(super) unwritable: BTreeSet<u64>,
+    /// What those writes would have stored in them.
+    pub(super) refused_blocks: Vec<Content>,
+    pub(super) refusal: Option<Refusal>,
     pub(super) faults: Faults,
     pub(super) counts: BTreeMap<Zone, IoCounts>,
     pub(super) flushes: u64,
@@ -75,8 +97,11 @@ pub(super) struct State {
     pub(super) random: Random,
 }
 
+const NO_SPACE: &str = "no space left";
+
 pub(super) fn error(request: &Request, cause: &str) -> DiskError {
-    DiskError { operation: request.operation(), block: request.blocks().start, cause: cause.to_owned() }
+    let kind = if cause == NO_SPACE { DiskErrorKind::NoSpace } else { DiskErrorKind::Other };
+    DiskError { operation: request.operation(), block: request.blocks().start, kind, cause: cause.to_owned() }
 }
 
 impl State {
@@ -101,10 +126,15 @@ impl State {
         }
     }
 
-    /// Passes each block of a write to the observer, if there is one.
+    /// Passes each block of a write to the observer, if there is one and the write is not refused.
     pub(super) fn report_write(&mut self, request: &Request) {
-        let Some(observer) = &mut self.observer else { return };
         let Request::Write { pieces, .. } = request else { return };
+        if self.check_refusal(request).is_err() {
+            let unwritable = pieces.iter().filter(|(block, _)| self.unwritable.contains(block));
+            self.refused_blocks.extend(unwritable.map(|(_, content)| content.clone()));
+            return;
+        }
+        let Some(observer) = &mut self.observer else { return };
         for (block, content) in pieces {
             observer(*block, self.contents.get(*block), content);
         }
@@ -119,10 +149,33 @@ impl State {
         if self.health == Health::Dead || (is_change && self.changes_left == 0) {
             return Err("device has failed".to_owned());
         }
+        self.check_refusal(request)?;
         if is_change {
             self.changes_left -= 1;
         }
         Ok(())
+    }
+
+    /// Returns the reason if the device refuses a write, flush or discard.
+    fn check_refusal(&self, request: &Request) -> Result<(), String> {
+        let mut blocks = request.blocks();
+        let cause = match (request.operation(), self.refusal) {
+            (
+                DiskOperation::Write | DiskOperation::Discard,
+                Some(Refusal::Writes | Refusal::WritesAndFlushes | Refusal::Flagged),
+            )
+            | (DiskOperation::Flush, Some(Refusal::WritesAndFlushes)) => "device is read-only",
+            (DiskOperation::Write, _) if self.unwritable.range(blocks.clone()).next().is_some() => {
+                "write fault"
+            }
+            (DiskOperation::Write, Some(Refusal::Holes))
+                if blocks.any(|block| self.contents.get(block) == Content::ZERO) =>
+            {
+                NO_SPACE
+            }
+            _ => return Ok(()),
+        };
+        Err(cause.to_owned())
     }
 
     /// Possibly injects a fault into `request`.

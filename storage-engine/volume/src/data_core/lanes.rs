@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, VolumeId, World};
+use ashlar_io::{DeviceId, DiskError, DiskErrorKind, DiskOperation, ReplicaId, VolumeId, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, RemovalReason};
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneCounters, LaneLocation, Occupancy, OpenError,
@@ -87,7 +87,12 @@ impl<C: CoreCalls> DataCore<C> {
         config: LaneConfig,
     ) -> Result<Vec<(ShardId, ShardStage)>, OpenError> {
         let disk = self.platform.open_disk(&device).map_err(|error| {
-            OpenError::Disk(DiskError { operation: DiskOperation::Read, block: 0, cause: error.to_string() })
+            OpenError::Disk(DiskError {
+                operation: DiskOperation::Read,
+                block: 0,
+                kind: DiskErrorKind::Other,
+                cause: error.to_string(),
+            })
         })?;
         let lane = self.platform.open_lane(disk, location, slabs, config).await?;
         let shards = lane.shards().into_values().filter_map(|id| Some((id, lane.stage(id)?))).collect();
