@@ -87,6 +87,14 @@ bugs! {
     SkipUnwrittenRepair = "S23",
     /// A lane is served although its journal ends before the position that its node has recorded.
     IgnoreJournalPosition = "S25",
+    /// One unwritable block stops all writes to its device.
+    FailDeviceOnUnwritableBlock = "S34",
+    /// Every block that cannot be written counts as bad, even if the device takes no writes at all.
+    SkipControlWrite = "S34",
+    /// Recovery can still accept the old contents of a block after its new ones have become unrecoverable.
+    StrandBeforeLanded = "S34",
+    /// The node does not record which shards have left a read-only device.
+    ForgetDeferredSteps = "S35",
     /// FUA does not flush a volatile cache.
     FuaWithoutFlush = "S6",
     /// The tail moves before the data is flushed.

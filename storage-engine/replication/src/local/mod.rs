@@ -64,8 +64,7 @@ impl<W: World> LocalPeer<W> {
         condition: Condition,
     ) -> Result<Self, PeerError> {
         let slot = lane.shard(id).await.map_err(peer_error)?;
-        let recovered = lane.report(id).cloned();
-        Ok(Self { condition, recovered: RefCell::new(recovered), ..Self::new(world, lane, id, slot) })
+        Ok(Self { condition, ..Self::new(world, lane, id, slot) })
     }
 
     /// Opens a shard that has just moved to `lane`, even if the lane has stopped.
@@ -82,13 +81,14 @@ impl<W: World> LocalPeer<W> {
             Some(marks) if marks.base != BASE_UNSET => Some(marks.base),
             _ => None,
         };
+        let recovered = RefCell::new(lane.report(id));
         Self {
             world,
             lane,
             id,
             slot,
             condition: Condition::Intact,
-            recovered: RefCell::default(),
+            recovered,
             committed: Cell::new(committed),
             base: Cell::new(base),
             changes: RefCell::default(),

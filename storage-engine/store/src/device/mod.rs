@@ -21,7 +21,6 @@ pub mod inspect;
 mod journal_scan;
 mod lane_view;
 pub mod open;
-mod read_only;
 pub mod salvage;
 pub mod signature;
 

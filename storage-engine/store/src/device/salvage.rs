@@ -1,18 +1,17 @@
 //! Reads what is left of a volume from its devices, offline and without modifying them.
 //!
-//! The lanes are opened by ordinary recovery, whose writes stay in memory. Salvage therefore sees exactly what a node
-//! would. Unlike a node, it also returns blocks that cannot be verified, and says which those are.
+//! The lanes are opened read-only, like those of a worn-out drive (PROTOCOL S35). Salvage therefore sees exactly what a
+//! node would. Unlike a node, it also returns blocks that cannot be verified, and says which those are.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ashlar_io::{BLOCK_BYTES, PoolId, SegmentIndex, VolumeId, World};
 
-use super::read_only::{ReadOnlyDisk, ReadOnlyWorld};
 use crate::format::Superblock;
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
 use crate::lane::{
-    Ancestor, Lane, LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap, View,
+    Access, Ancestor, Lane, LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap, View,
 };
 
 /// The volume or snapshot to read.
@@ -66,15 +65,15 @@ pub struct DefectRange {
 /// The open lanes of the devices to salvage.
 #[derive(Debug)]
 pub struct Salvage<W: World> {
-    world: ReadOnlyWorld<W>,
+    world: W,
     /// Each with its pool.
-    lanes: Vec<(PoolId, Lane<ReadOnlyWorld<W>>)>,
+    lanes: Vec<(PoolId, Lane<W>)>,
     has_failed_lanes: bool,
 }
 
 /// A lane's copy of a shard.
 struct Source<'a, W: World> {
-    lane: &'a Lane<ReadOnlyWorld<W>>,
+    lane: &'a Lane<W>,
     /// Version of its newest change, committed or not.
     newest: Version,
     is_outdated: bool,
@@ -93,14 +92,13 @@ struct ShardSources<'a, W: World> {
 impl<W: World> Salvage<W> {
     /// Starts without any device.
     pub fn new(world: W) -> Self {
-        Self { world: ReadOnlyWorld(world), lanes: Vec::new(), has_failed_lanes: false }
+        Self { world, lanes: Vec::new(), has_failed_lanes: false }
     }
 
     /// Opens the lanes of a device. Returns those that cannot be opened, whose shards will be missing.
     pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<(u32, OpenError)> {
-        let disk = ReadOnlyDisk::new(disk);
         let &Superblock { device, layout, pool, .. } = superblock;
-        let slabs = SlabMap::read(&self.world, &disk, device, &layout).await.map(Arc::new);
+        let slabs = SlabMap::open(&self.world, &disk, device, &layout, Access::ReadOnly).await.map(Arc::new);
         let config = LaneConfig::default();
         let mut failed = Vec::new();
         for number in 0..layout.lanes() {
@@ -109,7 +107,7 @@ impl<W: World> Salvage<W> {
                 async { Lane::open(self.world.clone(), disk.clone(), site, slabs.clone()?, config).await };
             match Box::pin(open).await {
                 Ok(lane) => {
-                    // Checkpoints would only fill the memory.
+                    // Nothing closes the lane, so its tasks would keep the device locked.
                     lane.stop_background_tasks();
                     self.lanes.push((pool, lane));
                 }
@@ -213,7 +211,7 @@ impl<W: World> Salvage<W> {
     /// Returns the extents in which any of `levels` has anything, or `None` if one cannot be listed. Each level is the
     /// shard `id` or an ancestor, with its newest visible layer.
     fn view_extents(
-        lane: &Lane<ReadOnlyWorld<W>>,
+        lane: &Lane<W>,
         plan: &SalvagePlan,
         id: ShardId,
         levels: impl Iterator<Item = (ShardId, Layer)>,

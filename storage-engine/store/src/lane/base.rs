@@ -12,6 +12,7 @@ use super::journal::Journal;
 use super::journal_sync::JournalSync;
 use super::log::WriteLog;
 use super::slabs::SlabMap;
+use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::tasks::BackgroundTasks;
 use super::write_load::WriteLoad;
@@ -24,6 +25,7 @@ pub(super) struct LaneBase<W: World> {
     pub(super) flushes: Rc<FlushCoalescer<W>>,
     pub(super) journal: Rc<Journal<W>>,
     pub(super) load: Rc<WriteLoad>,
+    pub(super) stranded: Rc<StrandedBlocks<W>>,
     pub(super) log: Rc<WriteLog<W>>,
     pub(super) journal_sync: Rc<JournalSync<W>>,
     pub(super) tables: Rc<RefCell<Tables>>,
@@ -39,20 +41,17 @@ impl<W: World> LaneBase<W> {
         tables: Tables,
     ) -> Self {
         let load = Rc::<WriteLoad>::default();
-        let log =
-            WriteLog::new(Rc::clone(&device), Rc::clone(&journal), Rc::clone(&flushes), Rc::clone(&load));
+        let tables = Rc::new(RefCell::new(tables));
+        let stranded = StrandedBlocks::new(Rc::clone(&device), Rc::clone(&tables));
+        let log = WriteLog::new(
+            Rc::clone(&device),
+            Rc::clone(&journal),
+            Rc::clone(&flushes),
+            Rc::clone(&load),
+            Rc::clone(&stranded),
+        );
         let journal_sync = JournalSync::new(Rc::clone(&device), Rc::clone(&journal), Rc::clone(&log));
         let tasks = BackgroundTasks::new(device.world.clone());
-        Self {
-            device,
-            tasks,
-            slabs,
-            flushes,
-            journal,
-            load,
-            log,
-            journal_sync,
-            tables: Rc::new(RefCell::new(tables)),
-        }
+        Self { device, tasks, slabs, flushes, journal, load, stranded, log, journal_sync, tables }
     }
 }

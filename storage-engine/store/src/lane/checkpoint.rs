@@ -117,6 +117,9 @@ impl<W: World> Checkpointer<W> {
     }
 
     fn is_checkpoint_due(&self) -> bool {
+        if self.device.medium.is_read_only() {
+            return self.journal.is_checkpoint_due();
+        }
         self.journal.is_checkpoint_due()
             || self.checksums.cache().is_checkpoint_due()
             || self.journal.is_checkpoint_requested()
@@ -142,6 +145,11 @@ impl<W: World> Checkpointer<W> {
     pub(super) async fn checkpoint(&self) -> Result<(), LaneError> {
         self.assert_consistent();
         self.journal.clear_checkpoint_request();
+        if self.device.medium.is_read_only() {
+            // No recovery will see these records, and the pages stay dirty, which keeps them in memory.
+            self.journal.move_tail(self.journal.next_tail().sequence);
+            return Ok(());
+        }
         self.checksums.cache_mut().updates = 0;
         self.log.drain().await?;
         let target = self.journal.next_tail();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, Disk, DiskError, Tearing, World};
 
 use super::journal::Journal;
-use super::retry;
+use super::medium::Medium;
 use super::types::{LaneConfig, LaneError, LaneLocation};
 use crate::format::Slot;
 
@@ -18,10 +18,13 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct LaneDevice<W: World> {
     pub(super) world: W,
     pub(super) disk: W::Disk,
+    pub(super) medium: Rc<Medium<W>>,
     /// Has the largest layout of the device. The slab map says which of its slabs exist.
     pub(super) site: LaneLocation,
     /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S2).
     pub(super) tears_blocks: bool,
+    /// Whether a write cannot start without the write log. A read-only lane never has one.
+    pub(super) requires_log: bool,
     journal: Rc<Journal<W>>,
     metadata_ios: Cell<u64>,
 }
@@ -36,7 +39,23 @@ impl<W: World> LaneDevice<W> {
         journal: Rc<Journal<W>>,
     ) -> Rc<Self> {
         let tears_blocks = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
-        Rc::new(Self { world, disk, site, tears_blocks, journal, metadata_ios: Cell::new(0) })
+        let medium = Rc::clone(&journal.medium);
+        let requires_log = tears_blocks || medium.is_read_only();
+        Rc::new(Self {
+            world,
+            disk,
+            medium,
+            site,
+            tears_blocks,
+            requires_log,
+            journal,
+            metadata_ios: Cell::new(0),
+        })
+    }
+
+    /// Fails if the lane is read-only.
+    pub(super) fn check_writable(&self) -> Result<(), LaneError> {
+        if self.medium.is_read_only() { Err(LaneError::ReadOnly) } else { Ok(()) }
     }
 
     /// Returns the number of reads and writes of metadata since the lane was opened.
@@ -75,6 +94,6 @@ impl<W: World> LaneDevice<W> {
     /// Writes metadata with retries. An error does not stop the lane.
     pub(super) async fn write_metadata(&self, address: u64, buffer: W::Buffer) -> Result<(), LaneError> {
         self.count_metadata_io();
-        Ok(retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?)
+        Ok(self.medium.write(address, &buffer.freeze()).await?)
     }
 }

@@ -38,9 +38,9 @@ pub enum TransferError {
     /// The destination lane already stores the shard.
     #[error("the destination already stores the shard")]
     Exists,
-    /// Recovery found writes that did not land, and no primary has resolved them yet (PROTOCOL R8).
-    #[error("the shard has in-doubt writes from a crash; its volume must be opened or resynced first")]
-    InDoubt,
+    /// Some of the copy is only in memory (PROTOCOL S34).
+    #[error("the destination device has unwritable blocks; replace it")]
+    Unwritable,
     /// The shard has uncertain blocks (PROTOCOL S22).
     #[error(
         "the shard has lost metadata; its blocks must first be repaired from another replica, overwritten or accepted"

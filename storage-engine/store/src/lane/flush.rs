@@ -18,6 +18,7 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Disk, DiskError, World};
 use futures_util::task::AtomicWaker;
 
+use super::medium::{Access, Writability};
 use super::types::LaneError;
 use crate::format::layout::MAX_LANES;
 
@@ -104,6 +105,7 @@ pub(super) struct FlushCoalescer<W: World> {
     disk: W::Disk,
     lane: u32,
     device: Arc<DeviceFlushes>,
+    writability: Arc<Writability>,
     /// The highest counter value that a caller has waited for.
     required: Cell<u64>,
     task_running: Cell<bool>,
@@ -112,12 +114,19 @@ pub(super) struct FlushCoalescer<W: World> {
 }
 
 impl<W: World> FlushCoalescer<W> {
-    pub(super) fn new(world: W, disk: W::Disk, lane: u32, device: Arc<DeviceFlushes>) -> Rc<Self> {
+    pub(super) fn new(
+        world: W,
+        disk: W::Disk,
+        lane: u32,
+        device: Arc<DeviceFlushes>,
+        writability: Arc<Writability>,
+    ) -> Rc<Self> {
         Rc::new(Self {
             world,
             disk,
             lane,
             device,
+            writability,
             required: Cell::new(0),
             task_running: Cell::new(false),
             progressed: Notify::new(),
@@ -168,6 +177,15 @@ impl<W: World> FlushCoalescer<W> {
         Ok(())
     }
 
+    async fn flush_disk(&self) -> Result<(), DiskError> {
+        match self.writability.access {
+            Access::ReadWrite => {
+                self.disk.flush().await.inspect_err(|_| self.writability.record_refusal(0..0))
+            }
+            Access::ReadOnly => Ok(()),
+        }
+    }
+
     /// Issues or waits for flushes until all callers are served.
     async fn run(self: Rc<Self>) {
         let device = &*self.device;
@@ -184,7 +202,7 @@ impl<W: World> FlushCoalescer<W> {
                 device.wait(self.lane, sequence).await;
             } else if device.sequence.compare_exchange(sequence, sequence + 1, SeqCst, SeqCst).is_ok() {
                 let mut flush = RunningFlush { device, result: None };
-                flush.result = Some(self.disk.flush().await);
+                flush.result = Some(self.flush_disk().await);
                 drop(flush);
             }
         }

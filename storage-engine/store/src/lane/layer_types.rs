@@ -147,6 +147,6 @@ pub struct Reclaimed {
     pub freed_extents: u64,
     /// Blocks that stay where they are until they are repaired.
     pub corrupt_blocks: u64,
-    /// Whether work was left because the device has no space for a home, or because the shard is being moved.
+    /// Whether work was left because the device is read-only or has no space for a home, or the shard is moving.
     pub is_deferred: bool,
 }

@@ -12,11 +12,13 @@
 //! | module | part | purpose |
 //! |---|---|---|
 //! | `slabs`, `flush` | `SlabMap`, `FlushCoalescer` | slab ownership and cache flushes, shared by a device's lanes |
+//! | `medium` | `Medium` | writes that the device refuses, and read-only access |
 //! | `journal` | `Journal` | group commit, watermarks and journal space |
 //! | `device`, `tasks` | `LaneDevice`, `BackgroundTasks` | the disk, probes, metadata I/O and tasks |
+//! | `tables`, `pack_maps`, `census` | `Tables` | in-memory slab, extent and shard state |
+//! | `stranded` | `StrandedBlocks` | data that cannot be written to its place |
 //! | `log`, `write_load` | `WriteLog`, `WriteLoad` | the write log, and the queue depth that decides when it is used |
 //! | `journal_sync` | `JournalSync` | waits until writes have landed and the watermarks are durable |
-//! | `tables`, `pack_maps`, `census` | `Tables` | in-memory slab, extent and shard state |
 //! | `base` | `LaneBase` | handles to all of the above |
 //! | `checksums`, `checksum_cache` | `Checksums` | caching, loading and writing checksum pages |
 //! | `damage` | `DamageTracker` | blocks that are uncertain because metadata was lost |
@@ -50,6 +52,7 @@ mod layer_index;
 mod layer_types;
 mod layers;
 mod log;
+mod medium;
 mod metadata;
 mod pack_maps;
 mod read;
@@ -59,6 +62,7 @@ mod scratch;
 mod shard_guard;
 mod shards;
 mod slabs;
+mod stranded;
 mod tables;
 mod tasks;
 mod transfer;
@@ -76,6 +80,7 @@ pub use self::layer_types::{
     Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
     ViewUsage,
 };
+pub use self::medium::{Access, RefusedWrite};
 pub use self::recovery::error::OpenError;
 pub use self::slabs::SlabMap;
 pub use self::transfer::{BadSectors, Batch, ShardMetadata};

@@ -31,6 +31,8 @@ pub(super) struct Shards<W: World> {
     reports: Vec<ShardReport>,
     /// The shards in `reports` that have since been removed, and may have been added again.
     removed_shards: RefCell<BTreeSet<ShardId>>,
+    /// The reports that have come with shards from other lanes.
+    imported_reports: RefCell<BTreeMap<ShardId, ShardReport>>,
     import_lock: FifoMutex,
 }
 
@@ -44,6 +46,7 @@ impl<W: World> Shards<W> {
             damage: Rc::clone(&metadata.damage),
             reports,
             removed_shards: RefCell::default(),
+            imported_reports: RefCell::default(),
             import_lock: FifoMutex::new(),
         })
     }
@@ -90,11 +93,18 @@ impl<W: World> Shards<W> {
     }
 
     /// Implements [`crate::lane::Lane::report`].
-    pub(super) fn report(&self, shard: ShardId) -> Option<&ShardReport> {
+    pub(super) fn report(&self, shard: ShardId) -> Option<ShardReport> {
+        if let Some(imported) = self.imported_reports.borrow().get(&shard) {
+            return Some(imported.clone());
+        }
         if self.removed_shards.borrow().contains(&shard) {
             return None;
         }
-        self.reports.iter().find(|report| report.shard == shard)
+        self.reports.iter().find(|report| report.shard == shard).cloned()
+    }
+
+    pub(super) fn import_report(&self, report: ShardReport) {
+        self.imported_reports.borrow_mut().insert(report.shard, report);
     }
 
     /// Implements [`crate::lane::Lane::marks`].
@@ -187,6 +197,7 @@ impl<W: World> Shards<W> {
             && self.report(id).is_some()
         {
             self.removed_shards.borrow_mut().insert(id);
+            self.imported_reports.borrow_mut().remove(&id);
         }
     }
 

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Disk, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, World};
 
 use super::concurrency::try_for_each_concurrent;
 use super::flush::DeviceFlushes;
+use super::medium::{Access, Medium, RefusedWrite, Writability};
 use super::retry;
 use super::types::LaneError;
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
@@ -27,6 +28,7 @@ pub struct SlabMap {
     count: AtomicU32,
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
+    pub(super) writability: Arc<Writability>,
     pub(super) flushes: Arc<DeviceFlushes>,
     pub(super) contention: Arc<Contention>,
     pub(super) throttle: Arc<BackgroundThrottle>,
@@ -64,7 +66,7 @@ pub(super) enum Claim {
 }
 
 impl SlabMap {
-    /// Reads all slab headers of a device.
+    /// Calls [`Self::open`] with [`Access::ReadWrite`].
     ///
     /// # Errors
     /// A read failed.
@@ -74,6 +76,20 @@ impl SlabMap {
         device: DeviceId,
         layout: &Layout,
     ) -> Result<Self, LaneError> {
+        Self::open(world, disk, device, layout, Access::ReadWrite).await
+    }
+
+    /// Reads all slab headers of a device, whose lanes will have the given access.
+    ///
+    /// # Errors
+    /// A read failed.
+    pub async fn open<W: World>(
+        world: &W,
+        disk: &W::Disk,
+        device: DeviceId,
+        layout: &Layout,
+        access: Access,
+    ) -> Result<Self, LaneError> {
         let largest = layout.largest();
         let words: Vec<_> = (0..largest.slabs()).map(|_| AtomicU64::new(0)).collect();
         let map = Self {
@@ -82,6 +98,7 @@ impl SlabMap {
             words,
             count: AtomicU32::new(0),
             waiting_lanes: AtomicU32::new(0),
+            writability: Arc::new(Writability::new(access)),
             flushes: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),
@@ -114,15 +131,16 @@ impl SlabMap {
         let slab_layout = self.layout.slab(slab);
         let first = slab_layout.header(Slot::Even);
         let (buffer, unreadable) = retry::read_lossy(world, disk, first, world.spare_buffer(2)).await?;
-        if !unreadable.is_empty() {
+        if self.writability.access == Access::ReadWrite {
             // Zero unreadable headers. If one became readable later, it could override an owner assigned from the other
-            // slot.
+            // slot. Each lane flushes the device before it does anything else.
             for block in unreadable {
                 let mut zeroes = world.spare_buffer(1);
                 zeroes.fill(0);
-                retry::write(world, disk, block, &zeroes.freeze()).await?;
+                if let Err(error) = retry::write(world, disk, block, &zeroes.freeze()).await {
+                    tracing::warn!(device = %self.device, %slab, %error, "failed to erase unreadable slab header");
+                }
             }
-            disk.flush().await?;
         }
         let decode = |slot| {
             let address = slab_layout.header(slot);
@@ -136,6 +154,11 @@ impl SlabMap {
             self.words[slab.0 as usize].store(owner.word(), Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Returns the write or flush that has stopped a lane of the device, if any has (PROTOCOL S35).
+    pub fn refused_write(&self) -> Option<RefusedWrite> {
+        self.writability.refused()
     }
 
     pub(super) fn owner(&self, slab: Slab) -> Owner {
@@ -220,7 +243,7 @@ impl SlabMap {
     pub(super) async fn write_header<W: World>(
         &self,
         world: &W,
-        disk: &W::Disk,
+        medium: &Medium<W>,
         slab: Slab,
         owner: Owner,
     ) -> Result<(), LaneError> {
@@ -232,7 +255,7 @@ impl SlabMap {
         let mut buffer = world.spare_buffer(1);
         let header = SlabHeader { slab, owner: owner.lane, generation: owner.generation };
         header.encode(&mut buffer, BlockLocation { device: self.device, address });
-        Ok(retry::write(world, disk, address, &buffer.freeze()).await?)
+        Ok(medium.write(address, &buffer.freeze()).await?)
     }
 }
 
@@ -250,6 +273,7 @@ mod tests {
             words,
             count: AtomicU32::new(1),
             waiting_lanes: AtomicU32::new(0),
+            writability: Arc::default(),
             flushes: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),

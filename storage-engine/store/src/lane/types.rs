@@ -113,6 +113,9 @@ pub enum LaneError {
         /// Maximum number of shards per lane on this device.
         max: u64,
     },
+    /// The lane was opened with [`super::Access::ReadOnly`]. The change was not applied.
+    #[error("device is read-only")]
+    ReadOnly,
     /// An earlier failure stopped the lane.
     #[error("lane stopped: {0}")]
     Stopped(String),

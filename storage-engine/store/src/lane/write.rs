@@ -42,10 +42,11 @@ use super::exports::{ExportChange, Exports};
 use super::flush::FlushCoalescer;
 use super::journal::progress::Ticket;
 use super::journal::{Journal, SpaceClass};
+use super::journal_sync::JournalSync;
 use super::layer_index::LayerIndex;
 use super::log::{LogSlot, WriteLog};
 use super::metadata::LaneMetadata;
-use super::retry;
+use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::tables::shards::{Uncommitted, UncommittedKind};
 use super::tasks::BackgroundTasks;
@@ -162,7 +163,9 @@ pub(super) struct BlockWriter<W: World> {
     tasks: Rc<BackgroundTasks<W>>,
     flushes: Rc<FlushCoalescer<W>>,
     journal: Rc<Journal<W>>,
+    journal_sync: Rc<JournalSync<W>>,
     load: Rc<WriteLoad>,
+    stranded: Rc<StrandedBlocks<W>>,
     log: Rc<WriteLog<W>>,
     tables: Rc<RefCell<Tables>>,
     checksums: Rc<Checksums<W>>,
@@ -183,7 +186,9 @@ impl<W: World> BlockWriter<W> {
             tasks: Rc::clone(&base.tasks),
             flushes: Rc::clone(&base.flushes),
             journal: Rc::clone(&base.journal),
+            journal_sync: Rc::clone(&base.journal_sync),
             load: Rc::clone(&base.load),
+            stranded: Rc::clone(&base.stranded),
             log: Rc::clone(&base.log),
             tables: Rc::clone(&base.tables),
             checksums: Rc::clone(&metadata.checksums),
@@ -272,7 +277,7 @@ impl<W: World> BlockWriter<W> {
         self.journal.wait_durable(&ticket).await
     }
 
-    /// Implements [`Lane::write`]. The last await is followed by the publication of the checksums.
+    /// Implements [`Lane::write`].
     ///
     /// [`Lane::write`]: crate::lane::Lane::write
     #[inline]
@@ -308,7 +313,7 @@ impl<W: World> BlockWriter<W> {
             }
             let address = self.before_data_write(write, &journaled);
             if let Err(error) = self.device.disk.write(address, write.data.clone()).await {
-                Box::pin(self.retry_data_write(address, write.data, error)).await?;
+                return Box::pin(self.finish_failed_write(write, &journaled, recorder, error)).await;
             }
             self.after_data_write(&journaled);
             if !journaled.ticket.is_written() {
@@ -437,6 +442,7 @@ impl<W: World> BlockWriter<W> {
         }
         if log_address.is_none() {
             self.log.record_bypass();
+            self.stranded.forget(address..address + u64::from(write.blocks.count()));
         }
         let counter = match method {
             Method::Fresh => &self.write_counts.fresh,
@@ -486,15 +492,37 @@ impl<W: World> BlockWriter<W> {
         }
     }
 
-    async fn retry_data_write(
+    /// Completes a write whose data has failed with `error`, unless the device takes no writes (PROTOCOL S34).
+    async fn finish_failed_write(
         &self,
-        address: u64,
-        data: &DataOf<W>,
+        write: &Write<'_, DataOf<W>>,
+        journaled: &JournaledWrite,
+        recorder: impl Recorder,
         error: DiskError,
-    ) -> Result<(), DiskError> {
-        let written = retry::retry_write(&self.device.world, &self.device.disk, address, data, error).await;
+    ) -> Result<(), LaneError> {
+        let is_incomplete = match journaled.method {
+            Method::Logged(slot) => {
+                let unwritable = self.stranded.write_around(slot.address, write.data, error).await;
+                unwritable.map(|blocks| !blocks.is_empty())
+            }
+            Method::Fresh | Method::RecordFirst => {
+                self.stranded.retry_or_keep(journaled.address, write.data, error).await
+            }
+        };
         // The block contents are now undefined, so the lane cannot continue.
-        written.inspect_err(|error| self.journal.stop(&error.to_string()))
+        let is_incomplete = is_incomplete.map_err(|error| {
+            self.journal.stop(&error.to_string());
+            LaneError::Stopped(error.to_string())
+        })?;
+        self.after_data_write(journaled);
+        self.journal.wait_durable(&journaled.ticket).await?;
+        self.finish_write(write, journaled);
+        recorder.publish(self, write);
+        if is_incomplete && !self.device.world.bug(Bug::StrandBeforeLanded) {
+            // Recovery would not find all of the data, and would fall back to the old contents.
+            self.journal_sync.wait_landed(journaled.ticket.record + 1).await?;
+        }
+        Ok(())
     }
 
     #[inline(always)]
@@ -566,7 +594,7 @@ impl<W: World> BlockWriter<W> {
 
     /// Discards a freed extent. Best effort: errors are only logged.
     async fn discard(&self, extent: PhysicalExtent) {
-        if !self.device.disk.geometry().discard {
+        if !self.device.disk.geometry().discard || self.device.medium.is_read_only() {
             return;
         }
         let first = self.device.site.layout.extent_block(extent, 0);

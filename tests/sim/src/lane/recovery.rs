@@ -18,6 +18,7 @@ impl Engine {
             let id = self.state.borrow().shards[index].id;
             let lane = &lanes[self.state.borrow().shards[index].lane];
             let report = lane.report(id);
+            let report = report.as_ref();
             let checked = check(&self.state.borrow(), index, report, self.medium);
             lane.set_incomplete_segments([id.segment]);
             let slot = match lane.shard(id).await {

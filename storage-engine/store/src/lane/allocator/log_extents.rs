@@ -80,14 +80,16 @@ impl<W: World> Allocator<W> {
         Ok(true)
     }
 
-    /// Returns whether the device needs a log and has none, because it was full when the lane opened.
+    /// Returns whether the device needs a log and has none, because it was full when the lane opened. Also true
+    /// for a read-only lane, so that writes need no other check before they reach [`Self::require_log`].
     #[inline]
     pub(in crate::lane) fn lacks_log(&self) -> bool {
-        self.device.tears_blocks && !self.log.has_extents()
+        self.device.requires_log && !self.log.has_extents()
     }
 
-    /// Fails if `change` cannot be written because there is no space for a log that the device needs.
+    /// Fails if `change` cannot be written because the lane is read-only, or has no space for a log that it needs.
     pub(in crate::lane) async fn require_log(&self, change: Change) -> Result<(), LaneError> {
+        self.device.check_writable()?;
         if self.lacks_log() {
             self.acquire_log().await?;
         }

@@ -303,7 +303,7 @@ impl<W: World> Allocator<W> {
 
     /// Durably records the owner of a slab.
     pub(super) async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
-        let written = self.slabs.write_header(&self.device.world, &self.device.disk, slab, owner).await;
+        let written = self.slabs.write_header(&self.device.world, &self.device.medium, slab, owner).await;
         if let Err(error) = &written {
             // Ownership is now unknown. Stop the lane, or each further write would leak another slab.
             self.journal.stop(&format!("failed to write slab header: {error}"));

@@ -23,26 +23,29 @@ impl<W: World> Lane<W> {
     /// Marks blocks as zero without writing them. Completes when the record is written.
     ///
     /// # Errors
-    /// Fails if the lane has stopped.
-    pub fn zero(&self, change: Change, blocks: Blocks) -> impl Future<Output = Result<(), LaneError>> {
-        self.0.writer.zero(change, blocks)
+    /// Fails if the lane is read-only or has stopped.
+    pub async fn zero(&self, change: Change, blocks: Blocks) -> Result<(), LaneError> {
+        self.0.base.device.check_writable()?;
+        self.0.writer.zero(change, blocks).await
     }
 
     /// Frees an extent, which then reads as zeroes. Completes when the record is written. The space is reusable once
     /// the record is durable and no I/O is in flight on the extent (PROTOCOL S7).
     ///
     /// # Errors
-    /// Fails if the lane has stopped.
-    pub fn free(&self, change: Change) -> impl Future<Output = Result<(), LaneError>> {
-        self.0.writer.free(change)
+    /// Fails if the lane is read-only or has stopped.
+    pub async fn free(&self, change: Change) -> Result<(), LaneError> {
+        self.0.base.device.check_writable()?;
+        self.0.writer.free(change).await
     }
 
     /// Journals a placeholder for an assigned but unused sequence number (PROTOCOL S3).
     ///
     /// # Errors
-    /// Fails if the lane has stopped.
-    pub fn empty(&self, shard: ShardSlot, version: Version) -> impl Future<Output = Result<(), LaneError>> {
-        self.0.writer.empty(shard, version)
+    /// Fails if the lane is read-only or has stopped.
+    pub async fn empty(&self, shard: ShardSlot, version: Version) -> Result<(), LaneError> {
+        self.0.base.device.check_writable()?;
+        self.0.writer.empty(shard, version).await
     }
 
     /// Reads and verifies blocks.

@@ -118,13 +118,16 @@ impl<W: World> Lane<W> {
     ///
     /// # Errors
     /// Fails if layers are not allowed, the shard is missing or the lane has stopped.
-    pub fn reclaim(
+    pub async fn reclaim(
         &self,
         shard: ShardId,
         retention: &Retention,
         pace: impl AsyncFnMut(u64),
-    ) -> impl Future<Output = Result<Reclaimed, LaneError>> {
-        self.0.layers.reclaim(shard, retention, pace)
+    ) -> Result<Reclaimed, LaneError> {
+        if self.is_read_only() {
+            return Ok(Reclaimed { is_deferred: true, ..Reclaimed::default() });
+        }
+        self.0.layers.reclaim(shard, retention, pace).await
     }
 
     /// Reads and verifies blocks of the logical extent `index` as a view sees them.

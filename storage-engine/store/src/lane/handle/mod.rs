@@ -64,6 +64,8 @@ pub struct LaneCounters {
     pub logged_writes: u64,
     /// Logged blocks that wait for write-back.
     pub log_blocks: u64,
+    /// Blocks that could not be written although the device works (PROTOCOL S34).
+    pub unwritable_blocks: u64,
     /// The memory of the snapshot index.
     pub index: IndexUsage,
 }
@@ -116,6 +118,11 @@ impl<W: World> Lane<W> {
     /// Returns whether the device has a volatile write cache.
     pub fn is_volatile(&self) -> bool {
         self.0.base.device.disk.geometry().volatile_cache
+    }
+
+    /// Returns whether the lane was opened with [`crate::lane::Access::ReadOnly`].
+    pub fn is_read_only(&self) -> bool {
+        self.0.base.device.medium.is_read_only()
     }
 
     /// Changes [`LaneConfig::cache_pages`]. A cache above the new limit shrinks in the background.
@@ -193,6 +200,7 @@ impl<W: World> Lane<W> {
             record_first_writes: self.0.writer.write_counts().record_first.get(),
             logged_writes: self.0.writer.write_counts().logged.get(),
             log_blocks: self.0.base.log.backlog_blocks().into(),
+            unwritable_blocks: self.0.base.device.medium.bad_blocks(),
             index: self.0.metadata.index.index_usage(),
         }
     }

@@ -32,7 +32,7 @@ impl<W: World> Lane<W> {
     }
 
     /// Returns the entry of [`Lane::reports`] for a shard, unless it describes a predecessor with the same ID.
-    pub fn report(&self, shard: ShardId) -> Option<&ShardReport> {
+    pub fn report(&self, shard: ShardId) -> Option<ShardReport> {
         self.0.shards.report(shard)
     }
 

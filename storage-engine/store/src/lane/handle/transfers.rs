@@ -22,7 +22,7 @@ impl<W: World> Lane<W> {
     /// Starts exporting a shard, or starts over. A lane can export several shards at once.
     ///
     /// # Errors
-    /// Fails if the shard does not exist or has unresolved writes.
+    /// Fails if the shard does not exist or is damaged.
     pub fn begin_export(&self, id: ShardId) -> Result<(), TransferError> {
         self.0.transfers.begin_export(id)
     }

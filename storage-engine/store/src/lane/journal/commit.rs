@@ -10,7 +10,6 @@ use super::state::InFlightBlock;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
 use crate::format::{JournalAnchor, JournalHeader};
-use crate::lane::retry;
 use crate::lane::types::{DataOf, LaneLocation};
 
 /// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
@@ -70,7 +69,7 @@ impl<W: World> Journal<W> {
             let is_fua = wants_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
             let written = match is_fua {
                 true => Ok(()),
-                false => retry::write(&journal.world, &journal.disk, address, &data).await,
+                false => journal.medium.write(address, &data).await,
             };
             match written {
                 Ok(()) => journal.block_written(sequence, is_fua, journal.world.now().since(started)),
@@ -94,7 +93,7 @@ impl<W: World> Journal<W> {
     async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
         let mut buffer = self.world.spare_buffer(1);
         anchor.encode(&mut buffer, self.site.device, address);
-        retry::write(&self.world, &self.disk, address, &buffer.freeze()).await
+        self.medium.write(address, &buffer.freeze()).await
     }
 
     /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A

@@ -31,6 +31,7 @@ use ashlar_io::{Bug, Disk, World};
 use self::progress::{Progress, Ticket};
 use self::state::JournalState;
 use super::flush::FlushCoalescer;
+use super::medium::Medium;
 use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, RecentBlocks, Record};
@@ -99,6 +100,7 @@ pub(super) trait MarkSource<B> {
 pub(super) struct Journal<W: World> {
     world: W,
     disk: W::Disk,
+    pub(super) medium: Rc<Medium<W>>,
     site: LaneLocation,
     /// Ring size in blocks.
     blocks: u64,
@@ -130,6 +132,7 @@ impl<W: World> Journal<W> {
     pub(super) fn new(
         world: W,
         disk: W::Disk,
+        medium: Rc<Medium<W>>,
         site: LaneLocation,
         early_bytes: usize,
         flushes: Rc<FlushCoalescer<W>>,
@@ -163,6 +166,7 @@ impl<W: World> Journal<W> {
         Rc::new(Self {
             world,
             disk,
+            medium,
             site,
             blocks: site.layout.journal(site.lane).blocks,
             volatile,
@@ -481,6 +485,10 @@ impl<W: World> Journal<W> {
     }
 
     pub(super) fn position(&self) -> JournalPosition {
+        if self.medium.is_read_only() {
+            // The device has nothing of this incarnation, and would later pass for one that was rolled back (S25).
+            return JournalPosition::default();
+        }
         let state = self.state.borrow();
         JournalPosition { incarnation: state.incarnation, sequence: state.change_durable }
     }

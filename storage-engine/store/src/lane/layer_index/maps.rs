@@ -281,7 +281,7 @@ impl<W: World> LayerIndex<W> {
         let data = buffer.freeze();
         for address in PackMap::addresses(&self.device.site.layout, extent, written.slot) {
             self.device.count_metadata_io();
-            retry::write(&self.device.world, &self.device.disk, address, &data).await?;
+            self.device.medium.write(address, &data).await?;
         }
         let mut tables = self.tables.borrow_mut();
         if tables.info(extent).state.has_page() {

@@ -210,6 +210,7 @@ impl<W: World> Layers<W> {
         change: Change,
         blocks: Blocks,
     ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
+        self.device.check_writable()?;
         let (shard, extent) = self.check_update(change)?;
         let space = UpdateSpace { layers: self, shard, change, refusals: self.refusals.get().count };
         let waiting = self.index.begin_waiting(change.shard);

@@ -25,7 +25,7 @@ pub(super) struct Placement<D> {
 }
 
 impl<D: Data> Placement<D> {
-    fn addresses(&self) -> Range<u64> {
+    pub(super) fn addresses(&self) -> Range<u64> {
         self.address..self.address + (self.data.len() / BLOCK_BYTES) as u64
     }
 
@@ -179,6 +179,12 @@ impl<D: Data> Backlog<D> {
             }
         }
         (entries > 0).then_some(Batch { entries })
+    }
+
+    /// Returns the number that follows those of all records in a batch.
+    pub(super) fn end_record(&self, batch: Batch) -> u64 {
+        let newest = self.entries[batch.entries - 1].write.as_ref();
+        newest.expect("a batch has only acknowledged entries").ticket.record + 1
     }
 
     /// Removes the entries of a batch whose writes have completed, and returns the end of their copies. Those writes

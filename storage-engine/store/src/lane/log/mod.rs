@@ -19,6 +19,9 @@
 //! Entries are written back in order, one batch at a time, so an older version never lands on top of a newer one. For
 //! the same reason, a write to a block that is still waiting here must be logged too. That holds until step 5: recovery
 //! takes a record without a copy as proof that the older versions had reached their place.
+//!
+//! If a block turns out to be unwritable in step 4, only its copy keeps recovery from accepting the old contents. The
+//! log then reuses no space until the landed watermark has durably passed the record (S34).
 
 mod backlog;
 mod ring;
@@ -30,17 +33,18 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Data, Disk, DiskError, World};
 use futures_util::future::{Either, select};
 use smallvec::SmallVec;
 
 use self::backlog::{Backlog, EntryNumber, LoggedWrite, Placement};
-use self::ring::Ring;
+use self::ring::{Position, Ring};
 use super::device::LaneDevice;
 use super::flush::{FlushCoalescer, FlushSequence};
 use super::journal::Journal;
 use super::journal::progress::Ticket;
-use super::retry;
+use super::stranded::StrandedBlocks;
+use super::tasks::POLL_INTERVAL;
 use super::types::{DataOf, LaneError};
 use super::write_load::WriteLoad;
 use crate::format::PhysicalExtent;
@@ -96,6 +100,14 @@ impl<D: Data> Overlay<D> {
     }
 }
 
+/// Space whose entries are written back, except for blocks that are stranded.
+#[derive(Debug, Clone, Copy)]
+struct Retained {
+    end: Position,
+    /// The space is reusable once all records below this one have durably landed.
+    end_record: u64,
+}
+
 /// Counts a task as waiting until it is dropped.
 struct Waiter<'a>(&'a Cell<u32>);
 
@@ -118,7 +130,11 @@ pub(super) struct WriteLog<W: World> {
     journal: Rc<Journal<W>>,
     flushes: Rc<FlushCoalescer<W>>,
     load: Rc<WriteLoad>,
+    stranded: Rc<StrandedBlocks<W>>,
     ring: RefCell<Ring>,
+    retained: Cell<Option<Retained>>,
+    /// Whether the current batch has stranded a block.
+    has_stranded: Cell<bool>,
     backlog: RefCell<Backlog<DataOf<W>>>,
     /// The in-place writes of the current batch that have not started.
     queue: RefCell<VecDeque<Placement<DataOf<W>>>>,
@@ -143,13 +159,17 @@ impl<W: World> WriteLog<W> {
         journal: Rc<Journal<W>>,
         flushes: Rc<FlushCoalescer<W>>,
         load: Rc<WriteLoad>,
+        stranded: Rc<StrandedBlocks<W>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             device,
             journal,
             flushes,
             load,
+            stranded,
             ring: RefCell::default(),
+            retained: Cell::new(None),
+            has_stranded: Cell::new(false),
             backlog: RefCell::default(),
             queue: RefCell::default(),
             writers: Cell::new(0),
@@ -185,6 +205,9 @@ impl<W: World> WriteLog<W> {
         self.is_closed.set(true);
         self.drain().await?;
         self.flush().await?;
+        while self.retained.get().is_some() {
+            self.wait_for_progress().await?;
+        }
         assert_eq!(self.backlog_blocks(), 0, "a closed log accepts no writes");
         self.is_closed.set(false);
         Ok(self.ring.take().extents().to_vec())
@@ -197,15 +220,21 @@ impl<W: World> WriteLog<W> {
         backlog.overlaps(addresses.clone()) || backlog.overlaps_unflushed(addresses, self.flushes.sequence())
     }
 
-    /// Returns the blocks at `addresses` that wait for write-back. A read must take them before it starts, because they
-    /// may reach their place just after the device has read the old data.
+    /// Returns the blocks at `addresses` that wait for write-back or are stranded. A read must take them before it
+    /// starts, because they may reach their place just after the device has read the old data.
     #[inline]
     pub(super) fn overlay(&self, addresses: Range<u64>) -> Overlay<DataOf<W>> {
         let backlog = self.backlog.borrow();
-        if !backlog.overlaps(addresses.clone()) || self.device.world.bug(Bug::ReadIgnoresLog) {
+        let is_in_place = !backlog.overlaps(addresses.clone()) && self.stranded.is_empty();
+        if is_in_place || self.device.world.bug(Bug::ReadIgnoresLog) {
             return Overlay { blocks: SmallVec::new() };
         }
-        Overlay { blocks: addresses.filter_map(|address| backlog.get(address)).collect() }
+        let stranded = |address| Some(Placement { address, data: self.stranded.get(address)? });
+        Overlay {
+            blocks: addresses
+                .filter_map(|address| backlog.get(address).or_else(|| stranded(address)))
+                .collect(),
+        }
     }
 
     /// Returns space for a copy of `blocks` blocks, if there is any. The caller must write the copy and then call
@@ -236,6 +265,7 @@ impl<W: World> WriteLog<W> {
     pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
         self.due_before.set(self.backlog.borrow().next_number());
         self.journal.flush().await?;
+        self.release_retained();
         self.advance();
         Ok(())
     }
@@ -263,6 +293,10 @@ impl<W: World> WriteLog<W> {
     pub(super) async fn wait_for_progress(self: &Rc<Self>) -> Result<(), LaneError> {
         self.journal.check()?;
         if self.backlog_blocks() == 0 {
+            if self.retained.get().is_some() {
+                self.journal.mark_idle();
+                self.device.world.sleep(POLL_INTERVAL).await;
+            }
             // All space is reusable once the last in-place writes are durable.
             self.device.world.yield_now().await;
             return self.flush().await;
@@ -325,12 +359,28 @@ impl<W: World> WriteLog<W> {
             } else {
                 self.flushes.durable_at()
             };
+            let end_record = self.backlog.borrow().end_record(batch);
             let end = self.backlog.borrow_mut().end_batch(batch, self.flushes.sequence(), durable_at);
-            self.ring.borrow_mut().release(end, durable_at);
+            self.release_retained();
+            match self.retained.get() {
+                _ if self.has_stranded.take() => self.retained.set(Some(Retained { end, end_record })),
+                // The ring takes space back in order.
+                Some(retained) => self.retained.set(Some(Retained { end, ..retained })),
+                None => self.ring.borrow_mut().release(end, durable_at),
+            }
             self.progressed.notify_all();
         }
         self.is_writing_back.set(false);
         self.advance();
+    }
+
+    fn release_retained(&self) {
+        if let Some(Retained { end, end_record }) = self.retained.get()
+            && self.journal.landed_durable() >= end_record
+        {
+            self.retained.set(None);
+            self.ring.borrow_mut().release(end, self.flushes.durable_at());
+        }
     }
 
     /// Performs the writes of a batch.
@@ -354,15 +404,24 @@ impl<W: World> WriteLog<W> {
         // A closure, so that the borrow ends before the write.
         let next = || self.queue.borrow_mut().pop_front();
         while self.journal.check().is_ok()
-            && let Some(Placement { address, data }) = next()
+            && let Some(placement) = next()
         {
-            if let Err(error) = retry::write(&self.device.world, &self.device.disk, address, &data).await {
-                self.journal.stop(&error.to_string());
+            self.stranded.forget(placement.addresses());
+            if let Err(error) = self.device.disk.write(placement.address, placement.data.clone()).await {
+                Box::pin(self.retry_write_back(placement, error)).await;
             }
         }
         self.writers.update(|count| count - 1);
         if self.writers.get() == 0 {
             self.writers_finished.notify_all();
+        }
+    }
+
+    async fn retry_write_back(&self, placement: Placement<DataOf<W>>, error: DiskError) {
+        match self.stranded.retry_or_keep(placement.address, &placement.data, error).await {
+            Ok(true) if !self.device.world.bug(Bug::StrandBeforeLanded) => self.has_stranded.set(true),
+            Ok(_) => {}
+            Err(error) => self.journal.stop(&error.to_string()),
         }
     }
 }

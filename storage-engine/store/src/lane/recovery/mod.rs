@@ -24,7 +24,8 @@
 //!
 //! A checkpoint would have to read and write a page for every recently written extent, so it runs later, while the
 //! lane serves I/O. Lost metadata does not prevent the lane from opening. `losses` determines what it may have
-//! described (S22).
+//! described (S22). Neither does an unwritable block (S34). A read-only lane skips step 3, and keeps in memory what
+//! step 2 would have put in place (S35).
 //!
 //! `docs/design/walkthroughs/crash-recovery.md` follows a crash through both the store and replication.
 
@@ -57,6 +58,7 @@ use super::journal_sync::JournalSync;
 use super::layer_index::LayerIndex;
 use super::metadata::LaneMetadata;
 use super::slabs::{Owner, SlabMap};
+use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::types::{LaneError, LaneLocation};
 use crate::format::{Record, Root, Slab, Slot};
@@ -71,6 +73,7 @@ struct Recovery<W: World> {
     journal: Rc<Journal<W>>,
     journal_sync: Rc<JournalSync<W>>,
     tables: Rc<RefCell<Tables>>,
+    stranded: Rc<StrandedBlocks<W>>,
     checksums: Rc<Checksums<W>>,
     damage: Rc<DamageTracker<W>>,
     index: Rc<LayerIndex<W>>,
@@ -86,6 +89,7 @@ impl<W: World> Recovery<W> {
             journal: Rc::clone(&base.journal),
             journal_sync: Rc::clone(&base.journal_sync),
             tables: Rc::clone(&base.tables),
+            stranded: Rc::clone(&base.stranded),
             checksums: Rc::clone(&metadata.checksums),
             damage: Rc::clone(&metadata.damage),
             index: Rc::clone(&metadata.index),

@@ -21,6 +21,7 @@ use crate::lane::device::LaneDevice;
 use crate::lane::flush::FlushCoalescer;
 use crate::lane::handle::Lane;
 use crate::lane::journal::{Journal, MarkSource, ResumePoint};
+use crate::lane::medium::Medium;
 use crate::lane::metadata::LaneMetadata;
 use crate::lane::slabs::SlabMap;
 use crate::lane::tables::shards::Uncommitted;
@@ -28,8 +29,8 @@ use crate::lane::types::{LaneConfig, LaneLocation, ShardReport};
 use crate::qos::{FairQueue, Scope};
 
 impl<W: World> Lane<W> {
-    /// Opens and recovers a lane. On return the recovered state is durable, and [`Lane::reports`] lists the records
-    /// that replication must reconcile.
+    /// Opens and recovers a lane. On return the recovered state is durable unless `slabs` is read-only, and
+    /// [`Lane::reports`] lists the records that replication must reconcile.
     ///
     /// # Errors
     /// Fails on an I/O error or unrecoverable metadata corruption.
@@ -42,7 +43,13 @@ impl<W: World> Lane<W> {
     ) -> Result<Self, OpenError> {
         // A killed process may have left unflushed writes in the device cache. Recovery reads them and the first new
         // journal block declares them durable, so flush first (PROTOCOL S5, S6).
-        let flushes = FlushCoalescer::new(world.clone(), disk.clone(), site.lane, Arc::clone(&slabs.flushes));
+        let flushes = FlushCoalescer::new(
+            world.clone(),
+            disk.clone(),
+            site.lane,
+            Arc::clone(&slabs.flushes),
+            Arc::clone(&slabs.writability),
+        );
         flushes.flush().await?;
         let mut losses = Losses::default();
         let root = read_root(&world, &disk, &site, &mut losses).await?;
@@ -50,8 +57,16 @@ impl<W: World> Lane<W> {
         let resume = resume_point(&world, &root, &replay, &end);
         // What was read had to fit the device's present size. From here on, it can grow (PROTOCOL S31).
         let site = LaneLocation { layout: site.layout.largest(), ..site };
-        let journal =
-            Journal::new(world.clone(), disk.clone(), site, config.early_bytes, Rc::clone(&flushes), resume);
+        let medium = Medium::new(world.clone(), disk.clone(), Arc::clone(&slabs.writability));
+        let journal = Journal::new(
+            world.clone(),
+            disk.clone(),
+            medium,
+            site,
+            config.early_bytes,
+            Rc::clone(&flushes),
+            resume,
+        );
         journal.set_recovered(end.first_records, end.recent);
 
         let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;
@@ -112,6 +127,11 @@ impl<W: World> Recovery<W> {
     ) -> Result<(), OpenError> {
         let marks: Rc<dyn MarkSource<W::Buffer>> = Rc::clone(&self.tables) as _;
         self.journal.set_marks(&marks);
+        if self.device.medium.is_read_only() {
+            self.journal.end_doubt();
+            // The journal keeps its newest block, so there must be one.
+            return Ok(self.journal_sync.sync().await?);
+        }
         self.restore_headers(lost_headers).await?;
         self.begin_incarnation(result, released).await?;
         if losses.any() || !self.damage.state().is_empty() {

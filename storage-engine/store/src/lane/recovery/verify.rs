@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ashlar_io::{Buffer, Bug, World};
+use ashlar_io::{Buffer, Bug, Disk, World};
 use rustc_hash::FxHashMap;
 
 use super::Recovery;
@@ -151,9 +151,23 @@ impl<W: World> Recovery<W> {
         let resolution = chain.resolve(&self.device.world, &mut reader, address).await?;
         if resolution.is_logged {
             let copy = reader.last_read.expect("the matching copy was read last");
-            retry::write(&self.device.world, &self.device.disk, address, &copy.freeze()).await?;
+            self.redo(address, copy).await?;
         }
         Ok(resolution)
+    }
+
+    /// Writes a logged block in place, or keeps it in memory. The copy stays in the log until the result of recovery is
+    /// durable, which it never becomes on a device that takes no writes (PROTOCOL S34).
+    async fn redo(&self, address: u64, copy: W::Buffer) -> Result<(), LaneError> {
+        if self.device.medium.is_read_only() {
+            self.stranded.keep(address, &copy);
+            return Ok(());
+        }
+        let data = copy.freeze();
+        if let Err(error) = self.device.disk.write(address, data.clone()).await {
+            self.stranded.retry_or_keep(address, &data, error).await?;
+        }
+        Ok(())
     }
 
     /// Reads one block, or returns `None` for a bad sector. Only a device failure keeps the lane from opening.

@@ -285,6 +285,14 @@ impl Tables {
         Some(extent)
     }
 
+    /// Like [`Self::reserve_for_log`], with the free extent that is the least likely to have been used before.
+    pub(super) fn reserve_last_free(&mut self) -> Option<PhysicalExtent> {
+        let extent = self.free.pop_last()?;
+        self.info_mut(extent).state = ExtentState::Log;
+        self.log_extents += 1;
+        Some(extent)
+    }
+
     /// Frees an extent of the write log.
     pub(super) fn release_from_log(&mut self, extent: PhysicalExtent) {
         let before = std::mem::replace(&mut self.info_mut(extent).state, ExtentState::Free);

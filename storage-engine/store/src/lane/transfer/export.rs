@@ -14,7 +14,7 @@ use crate::ids::{Blocks, ExtentId, ExtentIndex, LogicalBlock, ShardId};
 use crate::lane::damage::ShardCondition;
 use crate::lane::exports::{PendingChanges, TransferError};
 use crate::lane::read::Unverified;
-use crate::lane::types::{DataOf, LaneError, TailKind, Verdict};
+use crate::lane::types::{DataOf, LaneError};
 
 /// Reads of a range before an error or a mismatch counts as permanent.
 const READ_ATTEMPTS: u32 = 3;
@@ -25,16 +25,6 @@ impl<W: World> Transfers<W> {
         let slot = self.shards.slot(id).ok_or(TransferError::Canceled)?;
         if self.damage.condition(id) != ShardCondition::Intact {
             return Err(TransferError::Damaged);
-        }
-        let committed = self.shards.marks(slot).ok_or(TransferError::Canceled)?.committed;
-        // The destination would report these records as valid.
-        let tail = self.shards.report(id).into_iter().flat_map(|report| &report.tail);
-        for record in tail.filter(|record| record.version > committed) {
-            if let TailKind::Write { checksums, .. } = &record.kind
-                && checksums.iter().any(|(_, verdict)| *verdict != Verdict::Valid)
-            {
-                return Err(TransferError::InDoubt);
-            }
         }
         self.exports.start_export(slot);
         Ok(())
@@ -77,7 +67,8 @@ impl<W: World> Transfers<W> {
         let deleted = self.layers.deleted_snapshots(slot);
         let extents = self.shards.extents_and_packs(slot);
         let lineage = self.layers.lineage(slot);
-        Ok(ShardMetadata { marks, extents, uncommitted, deleted, lineage })
+        let report = self.shards.report(id);
+        Ok(ShardMetadata { marks, extents, uncommitted, report, deleted, lineage })
     }
 
     /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use super::{Batch, Run, ShardMetadata, Transfers};
 use crate::format::shard::{Origin, ShardSlot, ShardStage};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
-use crate::ids::{ExtentId, ExtentIndex, ShardId, Version};
+use crate::ids::{EXTENT_BLOCKS, ExtentId, ExtentIndex, ShardId, Version};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::damage::ShardCondition;
 use crate::lane::exports::TransferError;
@@ -21,11 +21,12 @@ use crate::lane::layers::placement::Mark;
 use crate::lane::shard_guard::ShardGuard;
 use crate::lane::tables::shards::{Uncommitted, carried};
 use crate::lane::tasks::POLL_INTERVAL;
-use crate::lane::types::{Change, DataOf, ExtentReport, LaneError, Write};
+use crate::lane::types::{Change, DataOf, ExtentReport, LaneError, ShardReport, Write};
 
 impl<W: World> Transfers<W> {
     /// Implements [`crate::lane::Lane::begin_import`].
     pub(in crate::lane) async fn begin_import(&self, id: ShardId) -> Result<(), TransferError> {
+        self.device.check_writable()?;
         let _guard = self.shards.import_lock().lock().await;
         if self.shards.slot(id).is_some() {
             return Err(TransferError::Exists);
@@ -88,7 +89,7 @@ impl<W: World> Transfers<W> {
         id: ShardId,
         metadata: ShardMetadata,
     ) -> Result<(), TransferError> {
-        let ShardMetadata { marks, extents, uncommitted, deleted, lineage } = metadata;
+        let ShardMetadata { marks, extents, uncommitted, report, deleted, lineage } = metadata;
         let guard = self.shards.import_lock().lock().await;
         let slot = self.incoming(id)?;
         let _pin = self.pin_incoming(id, slot).await?;
@@ -102,6 +103,9 @@ impl<W: World> Transfers<W> {
         self.shards.mark_committed(slot, marks.committed);
         if !self.device.world.bug(Bug::MoveDropsUncommitted) {
             self.import_uncommitted(id, slot, uncommitted).await?;
+            if let Some(report) = report {
+                self.shards.import_report(ShardReport { slot, ..report });
+            }
         }
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
         let end = self.journal.barrier().record;
@@ -113,7 +117,19 @@ impl<W: World> Transfers<W> {
             })
             .await?;
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S2).
-        Ok(self.journal_sync.wait_landed(end).await?)
+        self.journal_sync.wait_landed(end).await?;
+        if self.has_stranded_blocks(id, slot) { Err(TransferError::Unwritable) } else { Ok(()) }
+    }
+
+    /// Returns whether the device may lack some data of a shard, which must then not replace its source (PROTOCOL S34).
+    fn has_stranded_blocks(&self, id: ShardId, slot: ShardSlot) -> bool {
+        let is_affected = |report: &ExtentReport| {
+            self.tables.borrow().find(change(id, slot, report.index).extent).is_some_and(|extent| {
+                let first = self.device.site.layout.extent_block(extent, 0);
+                self.stranded.overlaps(first..first + u64::from(EXTENT_BLOCKS))
+            })
+        };
+        !self.stranded.is_empty() && self.shards.extents_and_packs(slot).iter().any(is_affected)
     }
 
     /// Journals an extent's version.

@@ -25,9 +25,10 @@ use super::log::WriteLog;
 use super::metadata::LaneMetadata;
 use super::read::BlockReader;
 use super::shards::Shards;
+use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::tables::shards::Uncommitted;
-use super::types::{ExtentReport, ShardMarks};
+use super::types::{ExtentReport, ShardMarks, ShardReport};
 use super::write::BlockWriter;
 use crate::checksum::Checksum;
 use crate::format::Tag;
@@ -77,6 +78,8 @@ pub struct ShardMetadata {
     marks: ShardMarks,
     extents: Vec<ExtentReport>,
     uncommitted: Vec<Uncommitted>,
+    /// What recovery has found, without which the destination would report all uncommitted records as valid.
+    report: Option<ShardReport>,
     deleted: Option<DeletedSnapshots>,
     lineage: Lineage,
 }
@@ -88,6 +91,7 @@ pub(super) struct Transfers<W: World> {
     log: Rc<WriteLog<W>>,
     journal_sync: Rc<JournalSync<W>>,
     tables: Rc<RefCell<Tables>>,
+    stranded: Rc<StrandedBlocks<W>>,
     checksums: Rc<Checksums<W>>,
     damage: Rc<DamageTracker<W>>,
     exports: Rc<Exports<W>>,
@@ -116,6 +120,7 @@ impl<W: World> Transfers<W> {
             log: Rc::clone(&base.log),
             journal_sync: Rc::clone(&base.journal_sync),
             tables: Rc::clone(&base.tables),
+            stranded: Rc::clone(&base.stranded),
             checksums: Rc::clone(&metadata.checksums),
             damage: Rc::clone(&metadata.damage),
             exports: Rc::clone(&metadata.exports),

@@ -3,6 +3,7 @@
 mod interleavings;
 mod methods;
 mod recovery;
+mod refused;
 mod setup;
 mod space;
 mod visibility;

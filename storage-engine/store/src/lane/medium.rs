@@ -1,0 +1,205 @@
+//! The writes of a lane, and what happens when its device refuses one (PROTOCOL S34, S35).
+//!
+//! A write that still fails after its retries has one of two causes:
+//!
+//! - A few blocks are bad. The lane writes around them and continues.
+//! - The device takes no more writes, because it is worn out or its thin backing is full. The lane stops, and the
+//!   device is opened again with [`Access::ReadOnly`] for as long as it refuses that write.
+//!
+//! Taking the second for the first would give up one block after another. A block therefore counts as bad only if it
+//! fails again after a *control write* elsewhere has succeeded, and only up to [`BAD_BLOCKS_MAX`].
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskErrorKind, World};
+use futures_util::future::join_all;
+
+use super::retry;
+use super::types::DataOf;
+
+/// Number of unwritable blocks that a lane tolerates (128 KiB). More are not isolated defects.
+const BAD_BLOCKS_MAX: usize = 32;
+
+/// Whether lanes may modify their device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Access {
+    #[default]
+    ReadWrite,
+    /// The lanes keep the result of recovery in memory, and refuse to change any block. Watermarks advance and shards
+    /// can be added, retired or deleted, but all that is undone when the lanes close (PROTOCOL S35).
+    ReadOnly,
+}
+
+/// The write or flush at which a device has stopped taking writes. The default is a flush.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RefusedWrite {
+    /// Empty for a flush.
+    blocks: Range<u64>,
+}
+
+impl RefusedWrite {
+    /// Writes the blocks again with their present contents, and flushes the device. No lane may be writing to it.
+    ///
+    /// # Errors
+    /// Fails if the device still refuses.
+    pub async fn repeat<W: World>(&self, world: &W, disk: &W::Disk) -> Result<(), DiskError> {
+        let written = self.rewrite(world, disk).await;
+        // Even a device that takes no writes may have acknowledged ones in its cache.
+        written.and(disk.flush().await)
+    }
+
+    async fn rewrite<W: World>(&self, world: &W, disk: &W::Disk) -> Result<(), DiskError> {
+        let Range { start, end } = self.blocks;
+        if start == end {
+            return Ok(());
+        }
+        // Nothing depends on a block whose last write has failed, so an unreadable one can be zeroed.
+        let (buffer, _) =
+            retry::read_lossy(world, disk, start, world.spare_buffer((end - start) as usize)).await?;
+        retry::write(world, disk, start, &buffer.freeze()).await
+    }
+}
+
+/// What all lanes of a device know about its ability to take writes.
+#[derive(Debug, Default)]
+pub(super) struct Writability {
+    pub(super) access: Access,
+    refused: OnceLock<RefusedWrite>,
+    /// Lets only one lane set `refused`, which could otherwise block.
+    has_refused: AtomicBool,
+}
+
+impl Writability {
+    pub(super) fn new(access: Access) -> Self {
+        Self { access, ..Self::default() }
+    }
+
+    pub(super) fn refused(&self) -> Option<RefusedWrite> {
+        self.refused.get().cloned()
+    }
+
+    /// Keeps only the first refusal, because it may be the cause of the others.
+    pub(super) fn record_refusal(&self, blocks: Range<u64>) {
+        if !self.has_refused.swap(true, Ordering::Relaxed) {
+            self.refused.get_or_init(|| RefusedWrite { blocks });
+        }
+    }
+}
+
+/// One lane's write access to its device.
+pub(super) struct Medium<W: World> {
+    world: W,
+    disk: W::Disk,
+    device: Arc<Writability>,
+    /// The addresses of the blocks that could not be written since the lane was opened.
+    bad: RefCell<BTreeSet<u64>>,
+}
+
+fn addresses(first: u64, data: &[u8]) -> Range<u64> {
+    first..first + (data.len() / BLOCK_BYTES) as u64
+}
+
+impl<W: World> Medium<W> {
+    pub(super) fn new(world: W, disk: W::Disk, device: Arc<Writability>) -> Rc<Self> {
+        Rc::new(Self { world, disk, device, bad: RefCell::default() })
+    }
+
+    pub(super) fn is_read_only(&self) -> bool {
+        self.device.access == Access::ReadOnly
+    }
+
+    /// Returns the number of blocks that are known to be unwritable.
+    pub(super) fn bad_blocks(&self) -> u64 {
+        self.bad.borrow().len() as u64
+    }
+
+    /// Writes metadata, with retries. A read-only lane drops it.
+    pub(super) async fn write(&self, address: u64, data: &DataOf<W>) -> Result<(), DiskError> {
+        if self.is_read_only() {
+            return Ok(());
+        }
+        let written = retry::write(&self.world, &self.disk, address, data).await;
+        written.inspect_err(|_| self.device.record_refusal(addresses(address, data)))
+    }
+
+    /// Continues a write whose first attempt has failed with `error`. Returns the addresses of the blocks that are
+    /// unwritable; all others have been written. `control` must succeed only if the device takes writes.
+    ///
+    /// # Errors
+    /// Fails if the device as a whole refuses writes.
+    pub(super) async fn write_around(
+        &self,
+        address: u64,
+        data: &DataOf<W>,
+        error: DiskError,
+        control: impl AsyncFnOnce() -> Result<(), DiskError>,
+    ) -> Result<Vec<u64>, DiskError> {
+        let isolated = self.isolate(address, data, error, control).await;
+        isolated.inspect_err(|_| self.device.record_refusal(addresses(address, data)))
+    }
+
+    async fn isolate(
+        &self,
+        first: u64,
+        data: &DataOf<W>,
+        mut error: DiskError,
+        control: impl AsyncFnOnce() -> Result<(), DiskError>,
+    ) -> Result<Vec<u64>, DiskError> {
+        let all = addresses(first, data);
+        // A known bad block explains the error, so the write need not wait for retries.
+        if self.bad.borrow().range(all.clone()).next().is_none() {
+            match retry::retry_write(&self.world, &self.disk, first, data, error).await {
+                Ok(()) => return Ok(Vec::new()),
+                Err(last) => error = last,
+            }
+        }
+        if error.kind == DiskErrorKind::NoSpace || self.world.bug(Bug::FailDeviceOnUnwritableBlock) {
+            return Err(error);
+        }
+        let mut failed = self.write_singly(first, data, all.collect()).await;
+        let is_known = failed.iter().all(|address| self.bad.borrow().contains(address));
+        if is_known {
+            return Ok(failed);
+        }
+        if !self.world.bug(Bug::SkipControlWrite) {
+            if let Err(DiskError { block, .. }) = control().await {
+                // `data` may also cover a bad block, so only this write can tell when the device has recovered.
+                self.device.record_refusal(block..block + 1);
+                return Err(error);
+            }
+            failed = self.write_singly(first, data, failed).await;
+        }
+        let mut bad = self.bad.borrow_mut();
+        let new = Vec::from_iter(failed.iter().copied().filter(|address| !bad.contains(address)));
+        if bad.len() + new.len() > BAD_BLOCKS_MAX {
+            return Err(error);
+        }
+        if !new.is_empty() {
+            tracing::error!(%error, blocks = ?new, "device has unwritable blocks; replace it");
+        }
+        bad.extend(new);
+        Ok(failed)
+    }
+
+    /// Writes some blocks of `data`, which belongs at `first`, each by itself. Returns those that have failed.
+    async fn write_singly(&self, first: u64, data: &DataOf<W>, addresses: Vec<u64>) -> Vec<u64> {
+        let writes = addresses.into_iter().map(async |address| {
+            let offset = (address - first) as usize * BLOCK_BYTES;
+            let written = self.disk.write(address, data.slice(offset..offset + BLOCK_BYTES)).await;
+            written.is_err().then_some(address)
+        });
+        join_all(writes).await.into_iter().flatten().collect()
+    }
+
+    /// Performs a control write, which leaves the block as it is. Nothing else may be writing to it.
+    pub(super) async fn rewrite(&self, address: u64) -> Result<(), DiskError> {
+        let (read, buffer) = retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
+        read?;
+        self.disk.write(address, buffer.freeze()).await
+    }
+}

@@ -1,0 +1,141 @@
+//! Writes that the device refuses: for a few blocks, or for all (PROTOCOL S34, S35).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_sim::disk::Refusal;
+use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, SlabMap};
+
+use super::setup::{OLD, Part, Setup, run_all};
+use crate::lane::blocks;
+use crate::lane::fixture::{DEVICE, Fixture, extent, filled, run};
+
+const NEW: u8 = 2;
+
+impl Setup {
+    async fn reopen_read_only(&mut self) {
+        let Fixture { layout, .. } = self.fixture;
+        let world = self.fixture.world();
+        let disk = self.fixture.open_disk().await;
+        let slabs =
+            SlabMap::open(&world, &disk, DEVICE, &layout, Access::ReadOnly).await.expect("read slab headers");
+        let site = LaneLocation { device: DEVICE, layout, lane: 0 };
+        self.lane =
+            Lane::open(world, disk, site, Arc::new(slabs), LaneConfig::default()).await.expect("open lane");
+    }
+
+    /// Leaves an acknowledged and flushed overwrite of blocks 4 to 6 only in the log, and cuts the power.
+    async fn crash_before_write_back(&self) {
+        let image = self.wait_until_idle().await;
+        self.write(blocks(4, 3), NEW).await;
+        self.lane.flush().await.expect("flush lane");
+        // Later journal blocks could say that the write is in place.
+        let writes = self.take_writes().into_iter().take_while(|write| write.part != Part::InPlace);
+        self.crash_to(image, writes);
+    }
+}
+
+#[test]
+fn unwritable_block_is_served_from_memory_and_then_lost_alone() {
+    run_all(async |mut setup: Setup| {
+        setup.fixture.device.set_unwritable([setup.home + 5]);
+        setup.write(blocks(4, 3), NEW).await;
+        setup.wait_until_idle().await;
+        assert_eq!(setup.read_from(extent(0), blocks(3, 5)).await, Ok(vec![OLD, NEW, NEW, NEW, OLD]));
+        assert_eq!(setup.lane.counters().unwritable_blocks, 1);
+        setup.fixture.lose_power();
+        setup.reopen().await;
+        assert!(setup.read(5).await.is_err(), "the old contents are served");
+        assert_eq!([setup.read(4).await, setup.read(6).await], [Ok(NEW), Ok(NEW)]);
+    });
+}
+
+#[test]
+fn block_that_becomes_writable_again_loses_its_copy_in_memory() {
+    run_all(async |setup: Setup| {
+        setup.fixture.device.set_unwritable([setup.home + 5]);
+        setup.write(blocks(5, 1), NEW).await;
+        setup.wait_until_idle().await;
+        setup.fixture.device.set_unwritable([]);
+        setup.write(blocks(5, 1), NEW + 1).await;
+        setup.wait_until_idle().await;
+        assert_eq!(setup.read(5).await, Ok(NEW + 1));
+    });
+}
+
+#[test]
+fn recovery_completes_although_it_cannot_redo_a_block() {
+    run_all(async |mut setup: Setup| {
+        setup.crash_before_write_back().await;
+        setup.fixture.device.set_unwritable([setup.home + 5]);
+        setup.reopen().await;
+        assert_eq!(setup.read_from(extent(0), blocks(4, 3)).await, Ok(vec![NEW; 3]));
+        setup.fixture.lose_power();
+        setup.reopen().await;
+        assert_ne!(setup.read(5).await, Ok(OLD));
+    });
+}
+
+#[test]
+fn unwritable_block_of_the_log_loses_nothing() {
+    run_all(async |mut setup: Setup| {
+        setup.write(blocks(0, 1), OLD).await;
+        let copy = setup.take_writes().into_iter().find(|write| write.part == Part::Copy);
+        setup.wait_until_idle().await;
+        setup.fixture.device.set_unwritable([copy.expect("the write was logged").address + 1]);
+        setup.write(blocks(5, 1), NEW).await;
+        assert_eq!(setup.lane.counters().unwritable_blocks, 1);
+        setup.lane.flush().await.expect("flush lane");
+        setup.fixture.lose_power();
+        setup.reopen().await;
+        assert_eq!(setup.read(5).await, Ok(NEW));
+    });
+}
+
+/// The first overwrite of a lane bypasses the log.
+#[test]
+fn old_contents_do_not_return_after_a_crash_that_follows_at_once() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        fixture.write(&lane, shard, extent(0), blocks(0, 1), OLD).await.expect("write block");
+        fixture.device.set_unwritable(fixture.find(&filled(1, OLD)));
+        fixture.write(&lane, shard, extent(0), blocks(0, 1), NEW).await.expect("overwrite block");
+        fixture.kill(lane).await;
+        assert!(fixture.open().await.read(extent(0), blocks(0, 1)).await.is_err());
+    });
+}
+
+#[test]
+fn device_that_takes_no_writes_has_no_bad_blocks_and_keeps_its_log() {
+    run_all(async |mut setup: Setup| {
+        setup.write(blocks(4, 3), NEW).await;
+        setup.lane.flush().await.expect("flush lane");
+        setup.fixture.device.set_refusal(Some(Refusal::Writes));
+        assert!(setup.write_to(extent(0), blocks(9, 1), NEW).await.is_err());
+        setup.fixture.world().sleep(Duration::from_secs(2)).await;
+        assert_eq!(setup.lane.counters().unwritable_blocks, 0);
+        setup.fixture.lose_power();
+        setup.reopen_read_only().await;
+        assert_eq!(setup.read_from(extent(0), blocks(4, 3)).await, Ok(vec![NEW; 3]));
+    });
+}
+
+#[test]
+fn read_only_lane_serves_its_log_and_never_writes() {
+    run_all(async |mut setup: Setup| {
+        setup.crash_before_write_back().await;
+        let before = setup.fixture.device.fingerprint();
+        setup.reopen_read_only().await;
+        assert_eq!(setup.read_from(extent(0), blocks(3, 3)).await, Ok(vec![OLD, NEW, NEW]));
+        assert_eq!(setup.write_to(extent(0), blocks(0, 1), NEW).await, Err(LaneError::ReadOnly));
+        let (_, id) = setup.lane.shards().pop_first().expect("the shard exists");
+        setup.lane.delete_shard(id).await.expect("delete shard");
+        setup.wait_until_idle().await;
+        assert_eq!(setup.fixture.device.fingerprint(), before);
+        setup.fixture.lose_power();
+        setup.reopen().await;
+        assert_eq!(setup.read(5).await, Ok(NEW));
+    });
+}
