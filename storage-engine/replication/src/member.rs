@@ -56,6 +56,8 @@ pub(crate) struct Member<P> {
     pub(crate) is_ahead: Cell<bool>,
     /// Set while the replica is on record as slow. It then serves only the reads that no other can (CONTROL C19).
     pub(crate) is_slow: Cell<bool>,
+    /// Set if the replica's last report said so (PROTOCOL S35).
+    pub(crate) is_read_only: Cell<bool>,
     pub(crate) proofs: RefCell<Proofs>,
     /// Reads in flight on the replica's device or node.
     pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
@@ -85,6 +87,7 @@ impl<P> Member<P> {
             is_compared: Cell::new(false),
             is_ahead: Cell::new(false),
             is_slow: Cell::new(false),
+            is_read_only: Cell::new(false),
             proofs: RefCell::default(),
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),

@@ -155,6 +155,8 @@ pub enum Condition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaReport {
     pub condition: Condition,
+    /// Whether the replica's device takes no writes, so that any update would fail (PROTOCOL S35).
+    pub is_read_only: bool,
     /// Commit watermark: all updates up to this version were durable on every replica that was in sync at the time.
     pub committed: Version,
     /// Set during an unfinished resync. Only updates up to this version are known to be present (PROTOCOL R5). See
@@ -172,6 +174,7 @@ impl ReplicaReport {
     pub fn blank() -> Self {
         Self {
             condition: Condition::Intact,
+            is_read_only: false,
             committed: Version::ZERO,
             base: None,
             tail: Vec::new(),

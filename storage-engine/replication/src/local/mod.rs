@@ -129,6 +129,11 @@ impl<W: World> LocalPeer<W> {
         self.lane.throttle().record_background(self.world.now().since(started));
     }
 
+    /// Refuses a change that a read-only lane would accept, but forget when it closes (PROTOCOL S35).
+    fn check_writable(&self) -> Result<(), PeerError> {
+        if self.lane.is_read_only() { Err(peer_error(LaneError::ReadOnly)) } else { Ok(()) }
+    }
+
     fn condition(&self) -> Condition {
         match (self.condition, self.lane.condition(self.id)) {
             (Condition::Intact, ShardCondition::Damaged) => Condition::Damaged,
@@ -225,6 +230,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         tail.extend(new.filter(|record| record.version > committed && !known.contains(&record.version)));
         Ok(ReplicaReport {
             condition: self.condition(),
+            is_read_only: self.lane.is_read_only(),
             committed,
             base: self.base.get(),
             tail,
@@ -441,6 +447,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn set_base(&self, base: Option<Version>) -> Result<(), PeerError> {
+        // A resync starts with this, and must not let the replica rejoin even if it has nothing to copy.
+        if base.is_some() {
+            self.check_writable()?;
+        }
         let stored = base.map_or(BASE_UNSET, |base| base.max(BASE_MIN));
         self.lane.set_base(self.slot, stored).await.map_err(peer_error)?;
         self.base.set(base);
@@ -455,6 +465,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn delete(&self) -> Result<(), PeerError> {
+        self.check_writable()?;
         self.lane.delete_shard(self.id).await.map_err(peer_error)?;
         *self.recovered.borrow_mut() = None;
         self.changes.take();

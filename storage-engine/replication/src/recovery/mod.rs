@@ -24,6 +24,9 @@
 //! nothing would show that block 8 differs. No other block can differ, because a device serves no data without its
 //! record (S2).
 //!
+//! A read-only replica cannot be equalized. If anything is in doubt, it therefore leaves the set, or stays there alone
+//! and skips steps 2 and 3, because it agrees with itself (S35).
+//!
 //! With snapshots, steps 2 and 3 apply to each delta separately (SNAPSHOTS H5).
 
 pub(crate) mod in_doubt;
@@ -217,6 +220,9 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
                 shard.mark_present(*extent);
             }
         }
+        if report.is_read_only {
+            shard.mark_read_only(member);
+        }
         shard.damage.add(member.replica, report);
         if report.condition == Condition::Damaged {
             for extent in report.uncertain_extents() {
@@ -296,7 +302,8 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
                 }
             }
         }
-        let to_remove = to_remove.or_else(|| find_truncated(&reports));
+        let to_remove =
+            to_remove.or_else(|| find_truncated(&reports)).or_else(|| find_unequalizable(&reports));
         let Some((replica, fault)) = to_remove else {
             if reports.is_empty() {
                 return Err(OpenError::NoReplica { shard: shard.id });
@@ -336,12 +343,29 @@ fn find_truncated<P>(reports: &[MemberReport<P>]) -> Option<(ReplicaId, RemovalR
     Some((entry.member.replica, RemovalReason::Incomplete(reason)))
 }
 
+/// Finds the replica to remove if blocks are in doubt that some replica cannot rewrite (PROTOCOL S35). That is a
+/// read-only one, unless the others have lost metadata or are read-only too and have fewer updates.
+fn find_unequalizable<P>(reports: &[MemberReport<P>]) -> Option<(ReplicaId, RemovalReason)> {
+    let is_in_doubt = reports.iter().any(|entry| !entry.report.tail.is_empty() || !entry.updates.is_empty());
+    if reports.len() < 2 || !is_in_doubt || !reports.iter().any(|entry| entry.report.is_read_only) {
+        return None;
+    }
+    let worst = reports.iter().min_by_key(|MemberReport { report, .. }| {
+        (report.condition == Condition::Intact, !report.is_read_only, in_doubt::contiguous_end(report))
+    })?;
+    let reason = match worst.report.is_read_only {
+        true => "its device is read-only",
+        false => "it has lost metadata, and the intact replica is read-only",
+    };
+    Some((worst.member.replica, RemovalReason::Incomplete(reason.to_owned())))
+}
+
 /// Rewrites every in-doubt block on all replicas (PROTOCOL R8).
 async fn equalize<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
 ) -> Result<(), ShardError> {
-    if shard.world.bug(Bug::OpenBeforeEqual) {
+    if reports.iter().any(|entry| entry.report.is_read_only) || shard.world.bug(Bug::OpenBeforeEqual) {
         return Ok(());
     }
     if !shard.is_plain() {

@@ -99,6 +99,7 @@ fn responses() -> Vec<(&'static str, Response)> {
     let record = |kind| TailRecord { extent: ExtentIndex(7), version: VERSION, origin: Origin::Copy, kind };
     let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::NotLanded)];
     let report = ReplicaReport {
+        is_read_only: true,
         condition: Condition::Incomplete,
         committed: VERSION,
         base: None,

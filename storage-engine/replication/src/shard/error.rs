@@ -32,6 +32,10 @@ pub enum ShardError {
         /// The replica's error.
         cause: PeerError,
     },
+    /// The replicas that would have to store the update are on devices that take no writes (PROTOCOL S35). The blocks
+    /// are unchanged.
+    #[error("shard {shard} has in-sync replicas only on read-only devices")]
+    ReadOnly { shard: ShardId },
     /// The comparison of a compare-and-write failed.
     #[error("miscompare at block {block} of extent {extent}")]
     Miscompare {

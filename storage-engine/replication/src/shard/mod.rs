@@ -26,6 +26,7 @@ mod lease;
 mod lost;
 mod parts;
 mod read;
+mod read_only;
 mod reclaim;
 mod repair;
 mod request;

@@ -237,6 +237,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<RangeLock, ShardError> {
+        if self.check_writable().is_err() {
+            // The blocks cannot be stored, but the resync that has brought the evidence must be able to copy them.
+            return Ok(lock);
+        }
         if let UpdateKind::Erase(_) = kind {
             // An erasure leaves no version, so it cannot be a replicated update.
             for member in self.members.readers(None) {

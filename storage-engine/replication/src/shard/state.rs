@@ -46,6 +46,10 @@ pub(crate) struct ShardState<W: World, P> {
     /// The epoch of the primary that replaced this one, once known.
     demoted_by: Cell<Option<PrimaryEpoch>>,
     pub(crate) members: Members<P>,
+    /// Set if a member was read-only when the shard opened, until an update finds one that is not.
+    pub(super) may_be_read_only: Cell<bool>,
+    /// Whether a task is asking the read-only members if they still are.
+    pub(super) is_querying_access: Cell<bool>,
     pub(crate) versions: Versions,
     pub(crate) present: PresentExtents,
     pub(super) head: ShardHead,
@@ -94,6 +98,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             failures,
             demoted_by: Cell::new(None),
             members: Members::new(),
+            may_be_read_only: Cell::new(false),
+            is_querying_access: Cell::new(false),
             versions: Versions::new(epoch),
             present: PresentExtents::new(layout.shards()),
             head: ShardHead::new(group.history.head_scope(id.segment.index), group.history.opened_in),

@@ -120,6 +120,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<CompletedUpdate, ShardError> {
         self.check_primary()?;
+        self.check_writable()?;
         // Snapshots and ancestors keep their data in the extent (SNAPSHOTS H4).
         let frees = matches!(kind, UpdateKind::Free) && !self.inherits(extent);
         let blocks = lock.blocks();
@@ -157,6 +158,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<(), ShardError> {
         let DeltaExtent { delta, index: extent } = extent;
+        if member.is_read_only.get() {
+            return Err(self.refuse_as_read_only());
+        }
         let newest = self.versions.newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         debug_assert!(
@@ -296,6 +300,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             Box::pin(shard.wait_for_cut()).await;
         }
         shard.check_primary()?;
+        shard.check_writable()?;
         let head = shard.in_head(extent)?;
         let kind = shard.write_update(extent, blocks, data);
         let rollback = match shard.start_update(lock, head, kind, Origin::Shard, &mut traced).await {

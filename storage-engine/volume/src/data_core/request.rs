@@ -49,7 +49,7 @@ pub enum IoError {
     /// A device is full.
     #[error("no space left")]
     NoSpace,
-    /// A device is full, but space is being freed. The host should retry on this path.
+    /// A device is full but space is being freed, or it is read-only. The host should retry on this path.
     #[error("waiting for space to be freed")]
     AwaitingSpace,
     /// No replica has valid data.
@@ -73,7 +73,9 @@ impl From<VolumeError> for IoError {
     fn from(error: VolumeError) -> Self {
         match error {
             error if is_demoted(&error) => Self::NotPrimary,
-            VolumeError::Shard(ShardError::NoSpace { is_temporary: true, .. }) => Self::AwaitingSpace,
+            VolumeError::Shard(
+                ShardError::NoSpace { is_temporary: true, .. } | ShardError::ReadOnly { .. },
+            ) => Self::AwaitingSpace,
             VolumeError::Shard(
                 ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
             ) => Self::NoSpace,

@@ -34,6 +34,8 @@ pub struct Symptoms {
     pub has_lost_blocks: bool,
 }
 
+const READ_ONLY: &str = "writes wait because the devices of all in-sync replicas are read-only";
+
 impl<C: ServerCalls> OpenVolume<C> {
     /// Records a failed host request, if the storage is at fault.
     #[cold]
@@ -43,6 +45,7 @@ impl<C: ServerCalls> OpenVolume<C> {
             ShardError::Failed { cause: PeerError::Fenced { .. }, .. } => return,
             ShardError::Failed { shard, cause } => (shard, cause.to_string()),
             ShardError::NoSpace { shard, is_temporary: false, .. } => (shard, "no space left".to_owned()),
+            ShardError::ReadOnly { shard } => (shard, READ_ONLY.to_owned()),
             _ => return,
         };
         self.last_error.replace(Some(FailedRequest {
@@ -54,7 +57,9 @@ impl<C: ServerCalls> OpenVolume<C> {
 
     /// Records that a write has been waiting for space to be freed, unless the wait is still brief.
     pub(super) fn record_space_wait(&self, segment: SegmentIndex, waited: Duration) {
-        if waited >= STALLED_AFTER {
+        let is_read_only =
+            |last: &FailedRequest| last.cause == READ_ONLY && self.world.now().since(last.at) < STALLED_AFTER;
+        if waited >= STALLED_AFTER && !self.last_error.borrow().as_ref().is_some_and(is_read_only) {
             let cause = IoError::AwaitingSpace.to_string();
             self.last_error.replace(Some(FailedRequest { at: self.world.now(), segment, cause }));
         }
