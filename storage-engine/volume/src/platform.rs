@@ -136,6 +136,9 @@ pub trait Platform: Clone + 'static {
     /// Returns the current state of a device, or an error if it has disappeared. I/O can then reach all its blocks.
     fn refresh_device(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<DiskState>>;
 
+    /// Lets a device that rejects all changes since a failed flush be tested again. No lane may be writing to it.
+    fn forget_failed_flush(&self, _device: &DeviceOf<Self>) {}
+
     /// Describes the resource, such as file descriptors, that the process has recently lacked (CONTROL C16).
     fn resource_shortage(&self) -> Option<String> {
         None

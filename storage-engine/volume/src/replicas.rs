@@ -237,7 +237,16 @@ impl<P: Platform> Replicas<P> {
             free_on_device(&self.platform, *device, Deletion::Segment(segment)).await?;
         }
         map.remove_replica(segment, replica.pool);
-        self.metadata.update(move |state| state.remove_replicas(volume, &[id].into())).await?;
+        let read_only =
+            Vec::from_iter(replica.devices.iter().copied().filter(|device| map.is_read_only(*device)));
+        let update = self.metadata.update(move |state| {
+            state.remove_replicas(volume, &[id].into());
+            // These devices still have the shards (PROTOCOL S35).
+            for device in read_only {
+                state.stale_segments.entry(device).or_default().insert((volume, segment.index));
+            }
+        });
+        update.await?;
         tracing::info!(%volume, replica = %id, "freed obsolete replica");
         Ok(())
     }
@@ -269,19 +278,25 @@ impl<P: Platform> Replicas<P> {
     /// # Errors
     /// Fails if a device fails or the node state cannot be written.
     pub async fn free_deleted(&self) -> Result<(), EngineError> {
-        let is_usable = async |device| self.placement.lock().await.is_usable(&device);
         for (volume, devices) in self.metadata.state()?.deleted.clone() {
             for device in devices {
-                if !is_usable(device).await {
+                let map = self.placement.lock().await;
+                if !map.is_usable(&device) {
                     continue;
                 }
+                let was_read_only = map.is_read_only(device);
+                drop(map);
                 // The volume gets no new placements until it is marked as freed, so the map need not stay locked.
                 free_on_device(&self.platform, device, Deletion::Volume(volume)).await?;
                 let mut map = self.placement.lock().await;
-                if map.is_usable(&device) {
-                    self.metadata.update(move |state| state.mark_freed(volume, device)).await?;
-                    map.remove_volume(volume);
+                if !map.is_usable(&device) {
+                    continue;
                 }
+                // A read-only device has the shards again when it is next opened (PROTOCOL S35).
+                if !was_read_only && !map.is_read_only(device) {
+                    self.metadata.update(move |state| state.mark_freed(volume, device)).await?;
+                }
+                map.remove_volume(volume);
             }
         }
         Ok(())

@@ -150,6 +150,10 @@ pub struct DeviceStatus {
     pub non_atomic_writes: bool,
     /// Whether the device has a volatile write cache. Unknown unless it is attached.
     pub is_volatile: Option<bool>,
+    /// Blocks that could not be written since the device was attached (PROTOCOL S34).
+    pub unwritable_blocks: u64,
+    /// Why the device takes no writes, if it is attached read-only (PROTOCOL S35).
+    pub read_only_cause: Option<String>,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
@@ -276,6 +280,7 @@ impl<P: Platform> StatusReporter<P> {
                 status.drive = attached.drive.clone();
                 status.non_atomic_writes = attached.superblock.non_atomic_writes;
                 status.is_volatile = Some(attached.is_volatile);
+                status.read_only_cause = attached.read_only.as_ref().map(ToString::to_string);
             }
             if let Some(capacity) = self.devices.device_capacity(id) {
                 status.free_bytes = capacity;
@@ -331,6 +336,7 @@ impl DeviceStatus {
         self.logged_writes += counters.logged_writes;
         self.log_backlog_bytes += counters.log_blocks * BLOCK_BYTES as u64;
         self.index += counters.index;
+        self.unwritable_blocks += counters.unwritable_blocks;
         if failure.is_some() {
             self.failure = failure;
         }

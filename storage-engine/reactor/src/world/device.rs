@@ -84,7 +84,8 @@ pub(super) struct DeviceState {
 }
 
 impl FileDevice {
-    /// Opens an existing file or block device exclusively. Makes blocking system calls; can be used on any thread.
+    /// Opens an existing file or block device exclusively, and only for reading if it is write-protected. Makes
+    /// blocking system calls; can be used on any thread.
     ///
     /// # Errors
     /// If the device is in use or does not support 4 KiB direct I/O.
@@ -100,8 +101,17 @@ impl FileDevice {
             return Err(ClaimError::UnsupportedFileType { path: path.to_owned() });
         }
         let exclusive = if kind.is_block_device() { libc::O_EXCL } else { 0 };
-        let opened =
-            fs::OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT | exclusive).open(path);
+        let open = |writes| {
+            fs::OpenOptions::new()
+                .read(true)
+                .write(writes)
+                .custom_flags(libc::O_DIRECT | exclusive)
+                .open(path)
+        };
+        let opened = match open(true) {
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => open(false),
+            opened => opened,
+        };
         let file = match opened {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 return Err(ClaimError::InUse { path: path.to_owned() });
@@ -251,6 +261,11 @@ impl FileDevice {
         };
         let opened = self.state.file.metadata()?;
         Ok(at_path.dev() == opened.dev() && at_path.ino() == opened.ino())
+    }
+
+    /// Lets writes and flushes reach the device again after a flush has failed. Earlier writes may still be lost.
+    pub fn forget_failed_flush(&self) {
+        self.state.flush_failed.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether I/O on this device has had to wait for memory or threads in the last 10 s.

@@ -126,7 +126,11 @@ impl<P: Platform> DeviceAdmin<P> {
     /// Fails with [`EngineError::DeviceInUse`] if the device may still hold data.
     pub async fn retire_device(&self, id: DeviceId) -> Result<(), EngineError> {
         let mut map = self.placement.lock().await;
-        if !self.metadata.update(move |state| state.retire_device(id)).await? {
+        let state = self.metadata.state()?;
+        // A device that is no longer read-only, or is missing, may have yet to delete what has left it.
+        let keeps_old_data = map.is_read_only(id) || state.deferred_steps.contains_key(&id);
+        let remove = if keeps_old_data { State::discard_device } else { State::retire_device };
+        if !self.metadata.update(move |state| remove(state, id)).await? {
             return Err(EngineError::DeviceInUse(id));
         }
         map.remove_device(id);

@@ -46,6 +46,9 @@ impl ImportedPool {
             if let Some(stale) = previous.stale_segments.get(id) {
                 state.stale_segments.insert(*id, stale.clone());
             }
+            if let Some(steps) = previous.deferred_steps.get(id) {
+                state.deferred_steps.insert(*id, steps.clone());
+            }
             for (volume, _) in previous.deleted.iter().filter(|(_, unfreed)| unfreed.contains(id)) {
                 state.deleted.entry(*volume).or_default().insert(*id);
             }

@@ -7,7 +7,7 @@ use ashlar_io::{DeviceId, Instant};
 use ashlar_store::SegmentId;
 
 use crate::backup::Backups;
-use crate::devices::Devices;
+use crate::devices::{Devices, ReadOnly};
 use crate::error::EngineError;
 use crate::placement::Placement;
 use crate::platform::Platform;
@@ -60,6 +60,15 @@ impl<P: Platform> Rebuilds<P> {
         let state = self.metadata.state()?;
         let overdue = state.devices.iter().filter(|(_, device)| is_overdue(device));
         Ok(overdue.map(|(id, _)| *id).collect())
+    }
+
+    /// Returns the devices that have been read-only for the rebuild delay (PROTOCOL S35).
+    pub fn overdue_read_only_devices(&self) -> Vec<DeviceId> {
+        let Some(delay) = self.rebuild_after else { return Vec::new() };
+        let is_overdue = |cause: &ReadOnly| self.platform.now().since(cause.since) >= delay;
+        let attached = self.devices.attached();
+        let overdue = attached.iter().filter(|(_, device)| device.read_only.as_ref().is_some_and(is_overdue));
+        overdue.map(|(id, _)| *id).collect()
     }
 
     /// Returns whether a device is missing, and will be rebuilt unless it returns within the rebuild delay.

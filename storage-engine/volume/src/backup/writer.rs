@@ -33,7 +33,7 @@ const SLOT_AGE_MAX: Duration = Duration::from_mins(10);
 /// How the backups on the devices cover a revision of the node state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupCoverage {
-    /// A restore would include the revision, or the node has no attached device.
+    /// A restore would include the revision, or the node has no writable device.
     Complete,
     /// The state is too large, so the previous backup was marked as outdated. A restore would be refused.
     MarkOnly,
@@ -138,7 +138,7 @@ impl<P: Platform> Backups<P> {
     /// restore reads all of them.
     ///
     /// # Errors
-    /// Fails with [`EngineError::BackupFailed`] if the write failed on every attached device.
+    /// Fails with [`EngineError::BackupFailed`] if the write failed on every writable device.
     pub async fn require_backup(&self, revision: u64) -> Result<BackupCoverage, EngineError> {
         self.wait_for_attempt(revision).await;
         if self.stored.get().max(self.marked.get()) < revision {
@@ -146,7 +146,7 @@ impl<P: Platform> Backups<P> {
             self.wait_for_backup().await;
         }
         if self.stored.get() >= revision
-            || self.devices.attached().is_empty()
+            || self.devices.attached().values().all(|device| device.read_only.is_some())
             || self.platform.bug(Bug::SnapshotWithoutBackup)
         {
             Ok(BackupCoverage::Complete)
@@ -170,8 +170,9 @@ impl<P: Platform> Backups<P> {
         let mut written: BTreeMap<DeviceId, LastWrite> = BTreeMap::new();
         while let Ok(state) = self.metadata.state() {
             let start = platform.now();
-            written.retain(|id, _| self.devices.is_attached(*id));
+            written.retain(|id, _| self.devices.is_attached(*id) && !self.devices.is_read_only(*id));
             let is_outdated = |device: &&Device<P>| match written.get(&device.id()) {
+                _ if device.read_only.is_some() => false,
                 Some(LastWrite::Succeeded { revision, .. }) => *revision != state.revision,
                 Some(LastWrite::Failed) | None => true,
             };

@@ -166,15 +166,7 @@ impl<C: CoreCalls> DataCore<C> {
         debug_assert_eq!(root.from.core, self.id, "the core of the source drives the cutover");
         let mut expired = pin!(self.world().sleep(limit));
         let is_paused = Cell::new(true);
-        let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));
-        let pause = move |core: Rc<Self>| async move {
-            if let Ok(server) = core.server() {
-                server.pause(&shards).await;
-            }
-        };
-        let paused =
-            join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, pause.clone())));
-        if until(&mut expired, paused).await.is_none() {
+        if until(&mut expired, self.pause(family)).await.is_none() {
             self.resume().await;
             return Ok(Cutover::TimedOut);
         }
@@ -191,6 +183,21 @@ impl<C: CoreCalls> DataCore<C> {
         };
         self.resume().await;
         result
+    }
+
+    /// Completes the copies of a family whose source is read-only.
+    pub(crate) async fn complete_unpaused(&self, family: &[ShardMove]) -> Result<(), TransferError> {
+        self.complete_copies(family, &Cell::new(true)).await
+    }
+
+    /// Like [`Self::cut_over`], after [`Self::complete_unpaused`].
+    pub(crate) async fn switch_over(&self, family: &[ShardMove], limit: Duration) -> Cutover {
+        let outcome = match until(self.world().sleep(limit), self.pause(family)).await {
+            Some(()) => self.commit_move(family).await,
+            None => Cutover::TimedOut,
+        };
+        self.resume().await;
+        outcome
     }
 
     /// Copies the pending blocks and the metadata of a paused family. Returns early if the pause ends.
@@ -257,6 +264,16 @@ impl<C: CoreCalls> DataCore<C> {
                 lane.stop("a shard move was interrupted");
             }
         }
+    }
+
+    async fn pause(&self, family: &[ShardMove]) {
+        let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));
+        let pause = move |core: Rc<Self>| async move {
+            if let Ok(server) = core.server() {
+                server.pause(&shards).await;
+            }
+        };
+        join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, pause.clone()))).await;
     }
 
     async fn resume(&self) {

@@ -239,6 +239,8 @@ impl<P: Platform> Discovery<P> {
             polls_without_cache: 0,
             cache_id,
             drive: None,
+            read_only: None,
+            has_unwritable_blocks: false,
             handle,
         };
         if let Some(drive) = drive {
@@ -286,8 +288,17 @@ async fn claim<W: World>(
     } else if !pools.contains(&superblock.pool) {
         return Err(DeviceError::OtherPool(id, state.pool_name(superblock.pool)));
     } else if needs_restoring {
-        superblock = restore(world, disk, &superblock).await?;
-        tracing::warn!(device = %id, "repaired corrupt superblock copies");
+        match restore(world, disk, &superblock).await {
+            Ok(restored) => {
+                tracing::warn!(device = %id, "repaired corrupt superblock copies");
+                superblock = restored;
+            }
+            // The other copies suffice, but some may have a new generation (PROTOCOL S34).
+            Err(error) => {
+                tracing::warn!(device = %id, %error, "failed to repair corrupt superblock copies");
+                superblock = open(world, disk).await?.superblock;
+            }
+        }
     }
     if let Some(configured) = pool
         && configured != superblock.pool

@@ -2,10 +2,11 @@
 
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{DeviceId, DriveInfo, PoolId};
+use ashlar_io::{DeviceId, DiskError, DriveInfo, Instant, PoolId};
 use ashlar_store::format::Superblock;
 
 use crate::platform::{DeviceOf, Platform};
@@ -14,6 +15,23 @@ use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
 /// Number of polls in a row that must find a cache turned off before that is reported. It limits the events and the
 /// commits that a flapping mode causes.
 const CACHE_OFF_POLLS: u32 = 10;
+
+/// Why a device was attached with read-only lanes (PROTOCOL S35).
+#[derive(Debug, Clone)]
+pub(crate) struct ReadOnly {
+    pub(crate) since: Instant,
+    /// The error of the write that it refuses, or `None` if the kernel has it marked as read-only.
+    pub(crate) error: Option<DiskError>,
+}
+
+impl fmt::Display for ReadOnly {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.error {
+            Some(error) => error.fmt(f),
+            None => f.write_str("the kernel has marked it as read-only"),
+        }
+    }
+}
 
 /// A locked device of this node.
 #[derive(Clone)]
@@ -32,6 +50,9 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) cache_id: Option<String>,
     /// The latest report of the drive, if it gives any.
     pub(crate) drive: Option<DriveInfo>,
+    pub(crate) read_only: Option<ReadOnly>,
+    /// Whether its lanes have found blocks that cannot be written (PROTOCOL S34).
+    pub(crate) has_unwritable_blocks: bool,
     pub(crate) handle: DeviceOf<P>,
 }
 
@@ -91,6 +112,11 @@ impl<P: Platform> Devices<P> {
         self.attached.borrow().contains_key(&device)
     }
 
+    /// Returns whether a device is attached, but takes no writes (PROTOCOL S35).
+    pub fn is_read_only(&self, device: DeviceId) -> bool {
+        self.attached.borrow().get(&device).is_some_and(|device| device.read_only.is_some())
+    }
+
     /// Returns the ID of the attached device at `path`.
     pub fn device_at(&self, path: &Path) -> Option<DeviceId> {
         self.attached.borrow().values().find(|device| device.path == path).map(Device::id)
@@ -130,11 +156,11 @@ impl<P: Platform> Devices<P> {
         });
     }
 
-    /// Returns the attached devices whose drives report a defect.
+    /// Returns the attached devices whose drives report a defect, or have unwritable blocks.
     pub fn failing_devices(&self) -> Vec<DeviceId> {
         let is_failing = |device: &&Device<P>| {
             let smart = device.drive.as_ref().and_then(|drive| drive.smart);
-            smart.is_some_and(|smart| smart.is_failing())
+            device.has_unwritable_blocks || smart.is_some_and(|smart| smart.is_failing())
         };
         self.attached.borrow().values().filter(is_failing).map(Device::id).collect()
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_io::DeviceId;
 use ashlar_store::format::Root;
+use futures_util::future::join_all;
 
 use super::recovery::Recovery;
 use crate::devices::{ClaimRules, Device, Devices, Pools};
@@ -114,6 +115,13 @@ impl<P: Platform> Attacher<P> {
     ) -> Result<(), EngineError> {
         // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
         devices.sort_by_key(Device::pool);
+        let detected = join_all(devices.iter().map(|device| self.lanes.detect_read_only(device))).await;
+        for (device, read_only) in devices.iter_mut().zip(detected) {
+            device.read_only = read_only?;
+            if let Some(cause) = &device.read_only {
+                tracing::error!(device = %device.id(), %cause, "device takes no writes; opening it read-only");
+            }
+        }
         let opened = self.lanes.open(&devices).await;
         for (device, opened) in devices.into_iter().zip(opened) {
             let id = device.id();
@@ -144,6 +152,7 @@ fn record_lanes<P: Platform>(map: &mut PlacementMap, device: &Device<P>, lanes: 
         lane_cores: lanes.cores,
         space: DeviceSpace::new(superblock),
         shards_max: Root::shards_max(&superblock.layout),
+        is_read_only: device.read_only.is_some(),
     };
     map.attach(device.id(), capacity);
     for (index, shards) in LaneIndex::all().zip(lanes.shards) {

@@ -12,7 +12,7 @@ use futures_util::future::{join, join_all};
 use super::attacher::Attacher;
 use super::growth::Growth;
 use crate::data_core::ProbeFailure;
-use crate::devices::{Device, Devices, Discovery, ScanScope};
+use crate::devices::{Device, Devices, Discovery, ReadOnly, ScanScope};
 use crate::error::EngineError;
 use crate::lanes::Lanes;
 use crate::placement::Placement;
@@ -32,8 +32,19 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Maximum backoff while the process lacks resources, which is then the likely cause of the failure.
 const SHORTAGE_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
+/// Timeout of the write that tests whether a read-only device takes writes again.
+const WRITE_TEST_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Usage threshold for the nearly-full warning.
 const NEARLY_FULL_PERCENT: u64 = 90;
+
+/// Why a device has to be detached.
+enum Finding {
+    /// It has disappeared, shrunk, failed or stopped responding.
+    Failed(String),
+    /// It has become read-only or writable (PROTOCOL S35).
+    AccessChanged(&'static str),
+}
 
 /// The time for which a failed device is left alone.
 struct Backoff {
@@ -101,8 +112,11 @@ impl<P: Platform> DevicePoller<P> {
     }
 
     async fn poll(&mut self, scope: ScanScope) -> Result<(), EngineError> {
-        for failed in self.detach_failed().await {
-            self.back_off(failed, self.platform.now());
+        for (device, finding) in self.detach_failed(scope).await {
+            if matches!(finding, Finding::AccessChanged(_)) {
+                self.backoff.remove(&device);
+            }
+            self.back_off(device, self.platform.now());
         }
         self.attach_found(scope).await?;
         if scope == ScanScope::AllBlockDevices {
@@ -111,7 +125,7 @@ impl<P: Platform> DevicePoller<P> {
             if let Some(mut map) = until(self.platform.sleep(POLL_INTERVAL), self.placement.lock()).await {
                 self.lanes.update_budgets(&mut map).await?;
             }
-            self.warn_if_nearly_full().await?;
+            self.review_statuses().await?;
         }
         Ok(())
     }
@@ -123,38 +137,53 @@ impl<P: Platform> DevicePoller<P> {
         self.backoff.insert(device, Backoff { since: now, delay });
     }
 
-    /// Checks all attached devices. Returns those that have failed and are now detached.
-    async fn detach_failed(&self) -> Vec<DeviceId> {
+    /// Checks all attached devices. Returns those that are now detached.
+    async fn detach_failed(&self, scope: ScanScope) -> Vec<(DeviceId, Finding)> {
         let devices = Vec::from_iter(self.devices.attached().values().cloned());
         // Detach concurrently: the holder of the placement lock may be blocked on any of the failed devices.
         let checks = devices.into_iter().map(|device| async move {
             let id = device.id();
-            let reason = self.check_device(&device).await?;
-            tracing::error!(device = %id, path = %device.path.display(), reason, "device failed; detaching it");
+            let path = device.path.display();
+            let finding = self.check_device(&device, scope).await?;
+            let reason = match &finding {
+                Finding::Failed(reason) => {
+                    tracing::error!(device = %id, %path, reason, "device failed; detaching it");
+                    reason.clone()
+                }
+                Finding::AccessChanged(reason) => {
+                    tracing::warn!(device = %id, %path, reason, "reopening device");
+                    (*reason).to_owned()
+                }
+            };
             self.attacher.detach_device(id, reason).await.ok()?;
-            Some(id)
+            Some((id, finding))
         });
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Returns the reason if a device has disappeared, shrunk, failed or stopped responding.
-    async fn check_device(&self, device: &Device<P>) -> Option<String> {
+    /// Returns the reason if a device cannot stay attached as it is.
+    async fn check_device(&self, device: &Device<P>, scope: ScanScope) -> Option<Finding> {
         let id = device.id();
         let state = match self.platform.refresh_device(&device.handle).await {
             Ok(state) => state,
-            Err(error) => return Some(error.to_string()),
+            Err(error) => return Some(Finding::Failed(error.to_string())),
         };
         let bytes = state.blocks * BLOCK_BYTES as u64;
         let expected = device.superblock.layout.device_blocks() * BLOCK_BYTES as u64;
         if bytes == 0 {
-            return Some("device was unplugged or truncated".to_owned());
+            return Some(Finding::Failed("device was unplugged or truncated".to_owned()));
         }
         if bytes < expected {
-            return Some(format!("device shrank from {expected} to {bytes} bytes"));
+            return Some(Finding::Failed(format!("device shrank from {expected} to {bytes} bytes")));
         }
         self.devices.record_cache(id, state.volatile_cache);
-        if !state.is_read_only {
-            self.growth.request(device, state.blocks);
+        match &device.read_only {
+            None if state.is_read_only => return Some(Finding::AccessChanged("device has become read-only")),
+            None => self.growth.request(device, state.blocks),
+            Some(cause) if !state.is_read_only && self.takes_writes(device, cause, scope).await => {
+                return Some(Finding::AccessChanged("device takes writes again"));
+            }
+            Some(_) => {}
         }
         let reason = self.probe(id).await?.to_string();
         // The probe may never have reached the device (CONTROL C16).
@@ -162,7 +191,20 @@ impl<P: Platform> DevicePoller<P> {
             return None;
         }
         // A device that was removed meanwhile has stopped lanes, but has not failed.
-        self.devices.is_attached(id).then_some(reason)
+        self.devices.is_attached(id).then_some(Finding::Failed(reason))
+    }
+
+    /// Returns whether a read-only device, which the kernel would let write, is known to have recovered (PROTOCOL S35).
+    async fn takes_writes(&self, device: &Device<P>, cause: &ReadOnly, scope: ScanScope) -> bool {
+        if cause.error.is_none() {
+            return true;
+        }
+        // Each refused write adds to the kernel's log.
+        if scope != ScanScope::AllBlockDevices {
+            return false;
+        }
+        until(self.platform.sleep(WRITE_TEST_TIMEOUT), self.lanes.repeat_refused(device)).await
+            == Some(Ok(None))
     }
 
     /// Probes a device on all its cores. Returns `None` if it works.
@@ -223,8 +265,14 @@ impl<P: Platform> DevicePoller<P> {
         }
     }
 
-    async fn warn_if_nearly_full(&mut self) -> Result<(), EngineError> {
+    /// Records which devices have unwritable blocks, and warns about those that are nearly full.
+    async fn review_statuses(&mut self) -> Result<(), EngineError> {
         for device in self.reporter.device_statuses().await? {
+            if device.unwritable_blocks > 0
+                && let Ok(id) = device.id.parse()
+            {
+                self.devices.update(DeviceId(id), |device| device.has_unwritable_blocks = true);
+            }
             let capacity = device.used_bytes + device.free_bytes;
             let free_bytes = device.free_bytes;
             if device.used_bytes < capacity / 100 * NEARLY_FULL_PERCENT {

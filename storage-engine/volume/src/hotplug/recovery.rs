@@ -12,7 +12,7 @@ use ashlar_store::lane::ShardStage;
 use crate::data_core::Deletion;
 use crate::error::EngineError;
 use crate::lanes::{free_on_device, stop_lanes};
-use crate::moves::{Mover, recover_moves};
+use crate::moves::{Mover, recover_moves, repeat_deferred_steps};
 use crate::placement::PlacementMap;
 use crate::platform::Platform;
 use crate::state::MetadataStore;
@@ -40,6 +40,7 @@ impl<P: Platform> Recovery<P> {
         device: DeviceId,
     ) -> Result<(), EngineError> {
         self.mover.record_attached(device);
+        repeat_deferred_steps(&self.platform, &self.metadata, map, device).await?;
         if let Err(error) = self.delete_stale_segments(map, device).await {
             // New replicas must not mistake the stale data for their own. The next poll detaches the device.
             map.detach(device);
@@ -51,8 +52,7 @@ impl<P: Platform> Recovery<P> {
 
     /// Runs once all devices that were found together are in `map`.
     pub(super) async fn finish(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
-        recover_moves(&self.platform, &*self.metadata.state()?, map).await?;
-        Ok(())
+        recover_moves(&self.platform, &self.metadata, map).await
     }
 
     /// Deletes from a returning device the segments that were reassigned to other devices of its pool.
@@ -70,7 +70,7 @@ impl<P: Platform> Recovery<P> {
             let free = free_on_device(&self.platform, device, Deletion::Segment(SegmentId { volume, index }));
             until(self.platform.sleep(FREE_TIMEOUT), free).await.ok_or(EngineError::Busy)??;
         }
-        if map.is_usable(&device) {
+        if map.is_usable(&device) && !map.is_read_only(device) {
             self.metadata.update(move |state| state.stale_segments.remove(&device)).await?;
         }
         Ok(())

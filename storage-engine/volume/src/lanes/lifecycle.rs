@@ -1,11 +1,15 @@
 //! Opens and closes the lanes of devices, and keeps their shares of the node's memory up to date.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{CoreId, DeviceId};
+use ashlar_io::{CoreId, DeviceId, DiskError, DiskOperation};
 use ashlar_store::ShardId;
-use ashlar_store::lane::{LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap};
+use ashlar_store::lane::{
+    Access, LaneConfig, LaneError, LaneLocation, OpenError, RefusedWrite, ShardStage, SlabMap,
+};
 use ashlar_store::qos::BackgroundShare;
 use futures_util::future::join_all;
 
@@ -13,7 +17,7 @@ use super::broadcast::stop_lanes;
 use super::budgets;
 use super::journal_positions::PositionRecorder;
 use crate::data_core::CorePlatform as _;
-use crate::devices::Device;
+use crate::devices::{Device, ReadOnly};
 use crate::ids::{LaneId, LaneIndex};
 use crate::placement::{PlacementMap, measure_space};
 use crate::platform::{CoreStopped, Platform};
@@ -40,16 +44,52 @@ pub struct Lanes<P: Platform> {
     platform: P,
     positions: Rc<PositionRecorder<P>>,
     index_bytes: Option<u64>,
+    /// The slab map with which each device was last opened for writing. It knows whether a write was refused.
+    last_writable: RefCell<BTreeMap<DeviceId, Arc<SlabMap>>>,
 }
 
 impl<P: Platform> Lanes<P> {
     pub(crate) fn new(platform: P, positions: Rc<PositionRecorder<P>>, index_bytes: Option<u64>) -> Self {
-        Self { platform, positions, index_bytes }
+        Self { platform, positions, index_bytes, last_writable: RefCell::default() }
     }
 
     /// Returns the memory that the snapshot indexes of all lanes may use together, in bytes.
     pub fn index_limit_bytes(&self) -> u64 {
         self.index_bytes.unwrap_or(self.platform.cache_bytes() / 2)
+    }
+
+    /// Finds out whether a device that is about to be opened takes no writes (PROTOCOL S35).
+    pub(crate) async fn detect_read_only(&self, device: &Device<P>) -> Result<Option<ReadOnly>, CoreStopped> {
+        let since = self.platform.now();
+        if self.platform.refresh_device(&device.handle).await.is_ok_and(|state| state.is_read_only) {
+            // Read-only lanes never flush, so this is the last chance for what is in the cache.
+            self.repeat(device, RefusedWrite::default()).await?;
+            return Ok(Some(ReadOnly { since, error: None }));
+        }
+        // A device that cannot be read either has failed in some other way.
+        let error = self.repeat_refused(device).await?.filter(|error| error.operation != DiskOperation::Read);
+        Ok(error.map(|error| ReadOnly { since, error: Some(error) }))
+    }
+
+    /// Repeats the write that has last stopped the lanes of a device, if any has, and returns its error.
+    pub(crate) async fn repeat_refused(&self, device: &Device<P>) -> Result<Option<DiskError>, CoreStopped> {
+        let refused = self.last_writable.borrow().get(&device.id()).and_then(|slabs| slabs.refused_write());
+        let Some(refused) = refused else { return Ok(None) };
+        self.platform.forget_failed_flush(&device.handle);
+        self.repeat(device, refused).await
+    }
+
+    async fn repeat(
+        &self,
+        device: &Device<P>,
+        write: RefusedWrite,
+    ) -> Result<Option<DiskError>, CoreStopped> {
+        let handle = device.handle.clone();
+        let repeat = self.platform.run_on(CoreId::FIRST, move |core| async move {
+            let disk = core.platform.open_disk(&handle).ok()?;
+            write.repeat(core.world(), &disk).await.err()
+        });
+        repeat.await
     }
 
     /// Recovers all lanes of `devices` in parallel, and returns the results in the same order. A device that fails must
@@ -84,14 +124,18 @@ impl<P: Platform> Lanes<P> {
         let id = superblock.device;
         let layout = superblock.layout;
         let first_core = *cores.first().expect("a valid layout has at least one lane");
+        let access = if device.read_only.is_some() { Access::ReadOnly } else { Access::ReadWrite };
         let slabs = self.platform.run_on(first_core, move |core| async move {
             let disk = core.platform.open_disk(&handle)?;
-            Ok(SlabMap::read(core.world(), &disk, id, &layout).await?)
+            Ok(SlabMap::open(core.world(), &disk, id, &layout, access).await?)
         });
         let slabs = match slabs.await? {
             Ok(slabs) => Arc::new(slabs),
             Err(reason) => return Ok(Err(reason)),
         };
+        if access == Access::ReadWrite {
+            self.last_writable.borrow_mut().insert(id, Arc::clone(&slabs));
+        }
         let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
         let opening = LaneIndex::all().zip(&cores).map(|(index, core)| {
             let handle = device.handle.clone();

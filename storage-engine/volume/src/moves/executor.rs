@@ -21,14 +21,17 @@ use std::time::Duration;
 
 use ashlar_store::lane::{BadSectors, ShardStage, TransferError};
 
+use super::deferred::defer_step;
 use super::family::Families;
 use super::policy::{CurrentPolicy, PlannedMove};
 use super::tracker::MoveTracker;
+use crate::backup::Backups;
 use crate::data_core::{CopiedBatch, Cutover, ShardMove};
 use crate::error::MoveError;
+use crate::lanes::stop_lanes;
 use crate::placement::{Placement, PlacementMap};
 use crate::platform::Platform;
-use crate::state::MetadataStore;
+use crate::state::{MetadataStore, MoveStep};
 
 /// A pass over a shard ends early once at most this many reads are pending.
 const CUTOVER_PENDING: usize = 4;
@@ -51,6 +54,7 @@ pub(super) struct MoveExecutor<P: Platform> {
     platform: P,
     metadata: MetadataStore,
     placement: Rc<Placement>,
+    backups: Rc<Backups<P>>,
     families: Rc<Families<P>>,
     policy: Rc<CurrentPolicy>,
     tracker: Rc<MoveTracker>,
@@ -61,11 +65,12 @@ impl<P: Platform> MoveExecutor<P> {
         platform: P,
         metadata: MetadataStore,
         placement: Rc<Placement>,
+        backups: Rc<Backups<P>>,
         families: Rc<Families<P>>,
         policy: Rc<CurrentPolicy>,
         tracker: Rc<MoveTracker>,
     ) -> Self {
-        Self { platform, metadata, placement, families, policy, tracker }
+        Self { platform, metadata, placement, backups, families, policy, tracker }
     }
 
     /// Performs steps 2 to 5. Afterwards, [`super::remnants::delete_remnants`] deletes whichever copies are not live.
@@ -148,6 +153,34 @@ impl<P: Platform> MoveExecutor<P> {
         }
     }
 
+    /// Performs steps 3 to 5 for a read-only source. Its blocks cannot change, so step 3 needs no pause. The record in
+    /// the node state commits the move (PROTOCOL S35).
+    async fn cut_over_read_only(
+        &self,
+        map: &PlacementMap,
+        ShardMove { from, .. }: ShardMove,
+        family: Vec<ShardMove>,
+    ) -> Result<Cutover, MoveError> {
+        let members = family.clone();
+        self.platform
+            .run_on(from.core, move |core| async move { core.complete_unpaused(&members).await })
+            .await??;
+        let shards = family.iter().map(|plan| plan.shard).collect();
+        defer_step(&self.platform, &self.metadata, map, from.lane, shards, MoveStep::Retire).await?;
+        // A state that is restored from the devices must not bring the source back once the destination has changed.
+        self.backups.wait_for_backup().await;
+        let switch = self
+            .platform
+            .run_on(from.core, move |core| async move { core.switch_over(&family, PAUSE_LIMIT_MAX).await });
+        let cutover = switch.await?;
+        if cutover != Cutover::TimedOut {
+            return Ok(cutover);
+        }
+        // There is no way back. Attaching the source again completes the move.
+        stop_lanes(&self.platform, from.lane.device, "timed out during a shard move".to_owned()).await?;
+        Ok(Cutover::SourceFailed)
+    }
+
     async fn copy_and_commit(&self, planned: &PlannedMove, root: ShardMove) -> Result<(), MoveError> {
         let from = planned.shard.lane;
         let to = planned.to;
@@ -171,10 +204,14 @@ impl<P: Platform> MoveExecutor<P> {
             let mut map = self.placement.lock().await;
             members = self.update_members(&mut map, planned, root, members).await?;
             let family = members.clone();
-            let cutover = self
-                .platform
-                .run_on(root.from.core, move |core| async move { core.cut_over(&family, limit).await });
-            let cutover = cutover.await??;
+            let cutover = if map.is_read_only(from.device) {
+                self.cut_over_read_only(&map, root, family).await?
+            } else {
+                let cut_over = self
+                    .platform
+                    .run_on(root.from.core, move |core| async move { core.cut_over(&family, limit).await });
+                cut_over.await??
+            };
             if matches!(cutover, Cutover::Committed | Cutover::DestinationFailed) {
                 for member in &members {
                     map.record_move(member.shard, from, to);

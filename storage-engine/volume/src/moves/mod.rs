@@ -10,12 +10,14 @@
 //! | `mover` | the task, and the control plane's access to it |
 //! | `executor` | the steps of one move |
 //! | `remnants` | resolving the copies that moves leave behind |
+//! | `deferred` | the steps that a read-only device cannot store |
 //! | `family` | the shards that move together: each one with those of its clones |
 //! | `quotas` | the space that shards with snapshots or ancestors need |
 //! | `planner` | choosing the moves of one pool |
 //! | `tracker` | progress, failures and backoff |
 //! | `policy` | the control plane's input |
 
+mod deferred;
 mod executor;
 mod family;
 mod mover;
@@ -25,6 +27,7 @@ mod quotas;
 mod remnants;
 mod tracker;
 
+pub(crate) use deferred::repeat_deferred_steps;
 pub use mover::Mover;
 pub use policy::{MovePolicy, MoveReason};
 pub(crate) use remnants::recover_moves;

@@ -117,6 +117,7 @@ impl<P: Platform> Mover<P> {
             platform.clone(),
             metadata.clone(),
             placement.clone(),
+            backups.clone(),
             families.clone(),
             policy.clone(),
             tracker.clone(),

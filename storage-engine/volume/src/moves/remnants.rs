@@ -1,20 +1,22 @@
 //! Resolves the copies of shards that are not live. The steps are those in the table of `executor` (PROTOCOL V4).
 
 use ashlar_io::Bug;
-use ashlar_store::lane::ShardStage;
+use ashlar_store::lane::{ShardStage, TransferError};
 
+use super::deferred::defer_step;
 use super::family::complete_replica;
-use crate::error::MoveError;
+use crate::error::{EngineError, MoveError};
 use crate::placement::{Placement, PlacementMap, Remnant};
-use crate::platform::{CoreStopped, Platform};
-use crate::state::{MetadataStore, State};
+use crate::platform::Platform;
+use crate::state::{MetadataStore, MoveStep};
 
 /// Completes the moves that were interrupted between steps 4 and 5. Runs whenever devices have been attached.
 pub(crate) async fn recover_moves(
     platform: &impl Platform,
-    state: &State,
+    metadata: &MetadataStore,
     map: &mut PlacementMap,
-) -> Result<(), CoreStopped> {
+) -> Result<(), EngineError> {
+    let state = metadata.state()?;
     let remnants = map.remnants();
     for incoming in remnants.iter().filter(|remnant| remnant.stage == ShardStage::Incoming) {
         let Remnant { shard, pool, lane: to, .. } = *incoming;
@@ -36,6 +38,8 @@ pub(crate) async fn recover_moves(
         let activate = family.iter().rev().map(|(_, member)| (*member, to, ShardStage::Live));
         for (shard, lane, stage) in retire.chain(activate) {
             let Some(address) = map.address_of(lane) else { break };
+            let step = if stage == ShardStage::Live { MoveStep::Activate } else { MoveStep::Retire };
+            defer_step(platform, metadata, map, lane, vec![shard], step).await?;
             let set = platform
                 .run_on(address.core, move |core| async move { core.set_stage(address, shard, stage).await });
             if set.await?.is_err() {
@@ -66,14 +70,22 @@ pub(super) async fn delete_remnants(
         if map.lane_in(shard, pool).is_some() || (is_alone && is_complete) {
             assert_ne!(map.lane_in(shard, pool), Some(lane), "the live copy of {shard} is not a remnant");
             if let Some(address) = map.address_of(lane) {
-                obsolete.push((shard, address));
+                defer_step(platform, metadata, &map, lane, vec![shard], MoveStep::Delete).await?;
+                obsolete.push((shard, address, map.is_read_only(lane.device)));
             }
         }
     }
     drop(map);
-    for (shard, address) in obsolete {
+    for (shard, address, is_deferred) in obsolete {
         let delete = platform.run_on(address.core, move |core| async move {
-            core.on_lane(address, move |_, lane| async move { Ok(lane.delete_remnant(shard).await?) }).await
+            let delete = core.on_lane(address, move |_, lane| async move {
+                // The device may have been opened again since.
+                if lane.is_read_only() != is_deferred {
+                    return Err(TransferError::Canceled);
+                }
+                Ok(lane.delete_remnant(shard).await?)
+            });
+            delete.await
         });
         // A lane that fails reports its remnants again when it is reopened.
         if delete.await?.is_ok() {

@@ -34,6 +34,7 @@ pub(crate) struct DeviceCapacity {
     pub(crate) space: DeviceSpace,
     /// Maximum number of shards per lane.
     pub(crate) shards_max: u64,
+    pub(crate) is_read_only: bool,
 }
 
 /// The clones that inherit from a replica, directly or not.
@@ -299,6 +300,12 @@ impl PlacementMap {
         self.remnants.remove(&(shard, lane));
     }
 
+    /// Records that a lane has no copy of a shard, in any stage.
+    pub(crate) fn forget_copy(&mut self, shard: ShardId, lane: LaneId) {
+        self.forget(shard, lane);
+        self.forget_remnant(shard, lane);
+    }
+
     /// Returns whether a device has any shard or remnant.
     pub(crate) fn has_shards_on(&self, device: DeviceId) -> bool {
         self.counts.on_device(device) > 0 || self.remnants.keys().any(|(_, lane)| lane.device == device)
@@ -506,6 +513,11 @@ impl PlacementMap {
         self.devices.contains_key(device)
     }
 
+    /// Returns whether a device is attached with lanes that forget all changes when they close (PROTOCOL S35).
+    pub(crate) fn is_read_only(&self, device: DeviceId) -> bool {
+        self.devices.get(&device).is_some_and(|device| device.is_read_only)
+    }
+
     pub(crate) fn lane_in(&self, shard: ShardId, pool: PoolId) -> Option<LaneId> {
         let in_pool =
             |lane: &&LaneId| self.devices.get(&lane.device).is_some_and(|device| device.pool == pool);
@@ -524,7 +536,7 @@ impl PlacementMap {
             let free_extents = device.space.extents().saturating_sub(device.space.used());
             let share = (free_extents + 1) * u64::from(EXTENT_BLOCKS) / (self.counts.on_device(**id) + 1);
             let has_room = device.space.headroom().any(|room| room >= quota);
-            (!self.excluded.contains(id), has_room, share)
+            (!self.excluded.contains(id), !device.is_read_only, has_room, share)
         })?;
         Some(*id)
     }
@@ -596,6 +608,7 @@ mod tests {
                     lane_cores: cores.iter().copied().map(CoreId).collect(),
                     space,
                     shards_max: SHARDS_MAX,
+                    is_read_only: false,
                 },
             );
         }

@@ -22,6 +22,9 @@ pub(crate) use family::shard_in;
 pub use key_value::{Batch, KeyValueStore, Row, StateError};
 pub use metadata_store::MetadataStore;
 pub use rows::{load, save};
-pub use schema::{DeviceState, Presence, ReplicaState, ScrubState, State, TakeoverState, VolumeRecord};
+pub use schema::{
+    DeferredStep, DeviceState, MoveStep, Presence, ReplicaState, ScrubState, State, TakeoverState,
+    VolumeRecord,
+};
 pub use updates::LostReplicas;
 pub(crate) use updates::UsableDevices;

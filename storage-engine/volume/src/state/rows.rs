@@ -38,6 +38,7 @@ impl ChangedRows {
             added_pools: map,
             deleted: shared_map,
             stale_segments: map,
+            deferred_steps: map,
             cluster: scalar,
             foreign_volumes: shared_map,
             replicas: shared_map,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use ashlar_io::{DeviceId, NodeId, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
-use ashlar_store::ExtentIndex;
+use ashlar_store::{ExtentIndex, ShardIndex};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -43,6 +43,10 @@ pub struct State {
     /// returning device before it is used (PROTOCOL R4).
     #[serde(default)]
     pub stale_segments: BTreeMap<DeviceId, BTreeSet<(VolumeId, SegmentIndex)>>,
+    /// The steps of shard moves that read-only devices could not store. They are repeated whenever such a device is
+    /// attached, until it has stored them (PROTOCOL S35).
+    #[serde(default)]
+    pub deferred_steps: BTreeMap<DeviceId, Vec<DeferredStep>>,
     /// The cluster that owns all volumes except those in `foreign_volumes`.
     pub cluster: Option<Uuid>,
     /// Cluster ID by volume, for volumes of clusters this node has left. They are kept in case the node rejoins, and
@@ -73,6 +77,24 @@ pub struct State {
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
     pub scrubs: OrdMap<VolumeId, ScrubState>,
+}
+
+/// What a move does to one copy of a shard (PROTOCOL V4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveStep {
+    Activate,
+    Retire,
+    Delete,
+}
+
+/// The latest step for one copy of a shard on a read-only device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeferredStep {
+    pub lane: u32,
+    pub shard: (VolumeId, SegmentIndex, ShardIndex),
+    pub step: MoveStep,
 }
 
 /// The latest takeover of a volume's local replicas (PROTOCOL R1).
@@ -167,6 +189,7 @@ impl State {
             added_pools: BTreeMap::new(),
             deleted: OrdMap::new(),
             stale_segments: BTreeMap::new(),
+            deferred_steps: BTreeMap::new(),
             cluster: None,
             foreign_volumes: OrdMap::new(),
             replicas: OrdMap::new(),

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::{DeviceId, PoolId, ReplicaId, SegmentIndex, VolumeId};
-use ashlar_store::SegmentId;
+use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
-use super::schema::{DeviceState, Presence, ReplicaState, State};
+use super::schema::{DeferredStep, DeviceState, MoveStep, Presence, ReplicaState, State};
+use crate::ids::LaneId;
 
 /// IDs of fully usable devices, by pool.
 pub(crate) type UsableDevices = BTreeMap<PoolId, BTreeSet<DeviceId>>;
@@ -226,6 +227,7 @@ impl State {
             Vec::from_iter(self.devices.extract_if(.., |_, device| device.pool == pool).map(|(id, _)| id));
         for device in &devices {
             self.stale_segments.remove(device);
+            self.deferred_steps.remove(device);
             self.mark_all_freed(*device);
         }
         let name = self.pool_name(pool);
@@ -253,6 +255,26 @@ impl State {
         }
     }
 
+    /// Records a step for the copy of a shard in a read-only lane, in place of any earlier one (PROTOCOL S35).
+    pub(crate) fn defer_step(&mut self, lane: LaneId, ShardId { segment, index }: ShardId, step: MoveStep) {
+        let deferred =
+            DeferredStep { lane: lane.index.0, shard: (segment.volume, segment.index, index), step };
+        let steps = self.deferred_steps.entry(lane.device).or_default();
+        steps.retain(|earlier| (earlier.lane, earlier.shard) != (deferred.lane, deferred.shard));
+        steps.push(deferred);
+    }
+
+    /// Removes a read-only device from its pool, unless it may hold replicas. It counts as lost, because what has left
+    /// it is still on it, and must never be used again (PROTOCOL S35).
+    pub(crate) fn discard_device(&mut self, device: DeviceId) -> bool {
+        let is_unused = self.replicas_on(device).is_empty();
+        if is_unused {
+            self.mark_all_freed(device);
+            self.remove_from_pool(device, Presence::Lost);
+        }
+        is_unused
+    }
+
     /// Removes an empty device from its pool. Returns false if it may still hold data.
     pub(crate) fn retire_device(&mut self, device: DeviceId) -> bool {
         let is_empty = !self.devices_with_data().contains(&device);
@@ -265,6 +287,7 @@ impl State {
     /// Marks a device as removed and drops its added path, unless another device now uses that path.
     fn remove_from_pool(&mut self, device: DeviceId, presence: Presence) {
         self.stale_segments.remove(&device);
+        self.deferred_steps.remove(&device);
         let Some(device) = self.devices.get_mut(&device) else { return };
         device.presence = presence;
         let path = device.path.clone();

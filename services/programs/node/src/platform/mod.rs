@@ -158,6 +158,12 @@ impl Platform for NodePlatform {
         spawn_blocking(move || devices::refresh(&device)).await?
     }
 
+    fn forget_failed_flush(&self, device: &AnyDevice) {
+        if let AnyDevice::File(file) = device {
+            file.forget_failed_flush();
+        }
+    }
+
     fn resource_shortage(&self) -> Option<String> {
         ashlar_reactor::shortage::describe()
     }

@@ -120,6 +120,8 @@ fn device() -> DeviceStatus {
         drive: Some(ashlar_io::DriveInfo { smart: Some(Default::default()), ..Default::default() }),
         non_atomic_writes: false,
         is_volatile: Some(false),
+        unwritable_blocks: 0,
+        read_only_cause: None,
         lanes: 4,
         moves: None,
         moved_bytes: 0,
