@@ -170,12 +170,15 @@ pub struct DeviceReport {
     pub free_bytes: u64,
     /// Why the device or one of its lanes is unusable.
     pub failure: Option<String>,
-    /// The problems in the drive's SMART log.
+    /// The problems in the drive's SMART log, and the writes that it refuses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// Whether any of them is a defect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_failing: bool,
+    /// Whether the device takes no writes (PROTOCOL S35).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_read_only: bool,
     /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
     pub damaged_shards: u64,
     /// The shard moves off the device, if any are due.

@@ -60,6 +60,15 @@ impl<'a> ClusterView<'a> {
         usage
     }
 
+    /// Returns the pools that are too small for their replicas because a device is read-only (PROTOCOL S35).
+    pub(crate) fn read_only_pools(&self) -> BTreeSet<PoolId> {
+        let reports = self.state.nodes.keys().filter_map(|node| self.report(*node));
+        let read_only =
+            reports.flat_map(|report| &report.summary.devices).filter(|(_, report)| report.is_read_only);
+        let pools = read_only.filter_map(|(id, _)| Some(self.state.devices.get(id)?.pool));
+        pools.filter(|pool| self.state.is_undersized(*pool)).collect()
+    }
+
     pub(crate) fn is_live(&self, node: NodeId) -> bool {
         self.live_nodes.contains(&node)
     }

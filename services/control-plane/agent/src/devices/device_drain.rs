@@ -228,8 +228,9 @@ impl<E: Environment> DeviceAdmin<E> {
         let Some(pool) = known.map(|known| known.pool) else { return Ok(None) };
         let staying =
             state.devices.iter().filter(|(_, other)| other.pool == pool && other.draining.is_none());
-        let capacity_bytes =
-            self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id).filter(|id| *id != device));
+        let devices = self.node.engine().devices();
+        let staying = staying.map(|(id, _)| *id).filter(|id| *id != device && !devices.is_read_only(*id));
+        let capacity_bytes = devices.pool_capacity(staying);
         let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
         let used_bytes =
             statuses.filter(|status| status.pool_id == pool).map(|status| status.used_bytes).sum();
@@ -441,7 +442,8 @@ impl<E: Environment> DeviceAdmin<E> {
         }
         let state = self.node.env().read_local().await?.state;
         let pools = self.node.pools()?;
-        for device in self.node.engine().devices().failing_devices() {
+        let read_only = self.node.engine().rebuilds().overdue_read_only_devices();
+        for device in self.node.engine().devices().failing_devices().into_iter().chain(read_only) {
             outcome = outcome.and(self.evacuate_failing(device).await);
         }
         for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {

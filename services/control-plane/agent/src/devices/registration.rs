@@ -194,7 +194,8 @@ impl<E: Environment> Registration<E> {
         {
             let in_pool = || devices.iter().filter(|(_, device)| device.pool == pool);
             let staying = in_pool()
-                .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
+                .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()))
+                .filter(|(id, _)| !self.node.engine().devices().is_read_only(**id));
             let capacity_bytes = self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id));
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
             let imported = if name == imported_name(pool) { state.pools.get(&pool) } else { None };

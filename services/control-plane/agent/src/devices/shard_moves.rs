@@ -49,7 +49,7 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
     let excluded = excluded_devices(node, &state)?;
     for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().devices().is_attached(**id)) {
         match &device.draining {
-            None if !excluded.contains(id) => {
+            None if !excluded.contains(id) && !node.engine().devices().is_read_only(*id) => {
                 policy.destinations.insert(*id);
             }
             Some(replicas) if replicas.is_empty() => {

@@ -26,9 +26,20 @@ fn device_report(
 ) -> Option<(DeviceId, DeviceReport)> {
     let id = DeviceId(status.id.parse().ok()?);
     let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
+    let mut warnings = Vec::from_iter(smart.warnings().into_iter().map(str::to_owned));
+    if let Some(cause) = &status.read_only_cause {
+        warnings.push(format!("it takes no writes, and serves only reads ({cause})"));
+    }
+    if status.unwritable_blocks > 0 {
+        let blocks = status.unwritable_blocks;
+        warnings.push(format!(
+            "{blocks} blocks cannot be written, and it keeps their data only until it is closed"
+        ));
+    }
     let report = DeviceReport {
-        warnings: smart.warnings().into_iter().map(str::to_owned).collect(),
-        is_failing: smart.is_failing(),
+        warnings,
+        is_failing: smart.is_failing() || status.unwritable_blocks > 0 || status.read_only_cause.is_some(),
+        is_read_only: status.read_only_cause.is_some(),
         used_bytes: status.used_bytes,
         free_bytes: status.free_bytes,
         failure: status.failure.clone(),

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::{Device, State, Volume};
 use ashlar_io::SegmentIndex;
 use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use tokio::sync::RwLock;
@@ -49,15 +49,17 @@ pub(crate) fn excluded_devices<E: Environment>(
     node: &LocalNode<E>,
     state: &State,
 ) -> Result<BTreeSet<DeviceId>, AgentError> {
-    // If the whole pool is draining, a replica that was placed before the drain must still be created.
+    // If the whole pool is draining or read-only, a replica that was placed before must still be created.
+    let is_leaving =
+        |id: DeviceId, device: &Device| device.draining.is_some() || node.engine().devices().is_read_only(id);
     let has_alternative = |pool| {
         state
             .devices
-            .values()
-            .any(|other| other.pool == pool && other.draining.is_none() && !other.is_missing)
+            .iter()
+            .any(|(id, other)| other.pool == pool && !is_leaving(*id, other) && !other.is_missing)
     };
     let draining =
-        state.devices.iter().filter(|(_, device)| device.draining.is_some() && has_alternative(device.pool));
+        state.devices.iter().filter(|(id, device)| is_leaving(**id, device) && has_alternative(device.pool));
     // Until a volatile cache is registered, the control plane would trust the device after a power failure.
     let local = node.engine().state()?;
     let unannounced = local.devices.iter().filter(|(id, device)| {

@@ -126,7 +126,7 @@ kinds! {
     DeviceMissing: Warning,
     /// Part of an attached device is unusable.
     DeviceDamaged: Warning,
-    /// A drive reports a defect in its SMART log. It is drained and removed if its data fits elsewhere.
+    /// A drive reports a defect, or refuses writes. It is drained and removed if its data fits elsewhere.
     DeviceFailing: Warning,
     /// A drive is too hot or too cold, or has used up its rated endurance.
     DeviceAtRisk: Warning,

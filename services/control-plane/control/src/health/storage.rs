@@ -71,6 +71,13 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 (true, true) => {
                     (Kind::DeviceFailing, "it is being drained; replace the drive afterwards".to_owned())
                 }
+                (true, false) if report.is_read_only => (
+                    Kind::DeviceFailing,
+                    format!(
+                        "if its backing storage is full or it was set read-only, correct that and it resumes by itself; \
+                         otherwise {replace}, which moves its data"
+                    ),
+                ),
                 (true, false) => (Kind::DeviceFailing, replace),
                 (false, _) => (Kind::DeviceAtRisk, format!("check its cooling or, if it is worn, {replace}")),
             };

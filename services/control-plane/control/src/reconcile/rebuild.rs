@@ -93,7 +93,7 @@ impl Reconciler for Rebuild {
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
         let down = view.down_nodes();
         let undersized = view.state.undersized_pools();
-        let unusable = &undersized | &view.state.slow_pools();
+        let unusable = &(&undersized | &view.state.slow_pools()) | &view.read_only_pools();
         let has_outage = !down.is_empty() || !unusable.is_empty();
         // A pool without devices has nothing that could return, so the delay does not apply.
         let mut empty = undersized;

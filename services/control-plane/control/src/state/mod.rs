@@ -507,15 +507,16 @@ impl State {
     /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
     pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
         let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
-        let is_undersized = |id: &PoolId| {
-            let unfreed = self.unfreed_bytes(*id);
-            self.pools
-                .get(id)
-                .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.limit_bytes())
-        };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
         let empty = self.pools.keys().copied().filter(|id| !has_device(id));
-        degraded.chain(empty).filter(is_undersized).collect()
+        degraded.chain(empty).filter(|id| self.is_undersized(*id)).collect()
+    }
+
+    pub(crate) fn is_undersized(&self, id: PoolId) -> bool {
+        let unfreed = self.unfreed_bytes(id);
+        self.pools
+            .get(&id)
+            .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.limit_bytes())
     }
 
     /// Computes a pool's provisioned bytes from its replicas and tombstones.
