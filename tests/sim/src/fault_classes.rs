@@ -45,6 +45,10 @@ pub enum FaultClass {
     CacheMode,
     /// Drives are enlarged.
     Growth,
+    /// A few blocks of a drive cannot be written for a while.
+    UnwritableBlock,
+    /// A drive takes no writes for a while.
+    ReadOnlyDrive,
 }
 
 impl fmt::Display for FaultClass {
@@ -73,13 +77,14 @@ impl FaultClasses {
 
     /// Removes the classes that [`Self::damages_drives`] looks for.
     pub(crate) fn without_damage(self) -> Self {
-        let Self(damaging) = Self::MEDIA.into_iter().chain([FaultClass::Rollback]).collect();
+        let Self(damaging) =
+            Self::MEDIA.into_iter().chain([FaultClass::Rollback, FaultClass::UnwritableBlock]).collect();
         Self(self.0 & !damaging)
     }
 
     /// Returns whether a drive that works may have lost data.
     pub(crate) fn damages_drives(self) -> bool {
-        !self.media().is_empty() || self.has(FaultClass::Rollback)
+        !self.media().is_empty() || self.has(FaultClass::Rollback) || self.has(FaultClass::UnwritableBlock)
     }
 }
 

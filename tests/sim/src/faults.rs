@@ -8,14 +8,14 @@ use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use futures_util::future::join3;
+use futures_util::future::join4;
 
 use crate::cluster::{Cluster, Machine};
 use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
 use crate::media_faults::Media;
 use crate::rpc::{run_in, timeout};
-use crate::{drive_changes, full_pools, host, multipath};
+use crate::{drive_changes, full_pools, host, multipath, write_faults};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,7 +147,8 @@ impl Faults {
             offset_ms.update(|ms| ms + jump_ms);
             let pools = faults.fill_pools(random.clone());
             let drives = drive_changes::inject(&faults.cluster, random.clone());
-            join3(faults.run(&mut random), pools, drives).await;
+            let refusals = write_faults::inject(&faults.cluster, random.clone());
+            join4(faults.run(&mut random), pools, drives, refusals).await;
             offset_ms.update(|ms| ms - jump_ms);
             faults.active.update(|active| active - 1);
         });

@@ -92,7 +92,7 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
             faults.push(Fault::Keyring(node));
         }
         for drive in machine.drives.borrow().iter() {
-            if !drive.device.is_healthy() {
+            if !drive.device.is_healthy() || drive.device.refuses_writes() {
                 faults.push(Fault::Drive(node, drive.id));
             }
         }

@@ -91,6 +91,7 @@ mod trace;
 mod trash;
 mod wait_checker;
 mod workflow_client;
+mod write_faults;
 
 use ashlar_sim::scenario::Scenario;
 pub use database::RaftDatabase;

@@ -105,6 +105,8 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
         .ok_or("has not registered")?;
     ensure!(!node.is_down && node.scheduling == SchedulingState::Ready, "is not ready");
     ensure!(node.impairment.is_none(), "is impaired: {:?}", node.impairment);
+    let is_read_only = state.devices.keys().any(|id| agent.engine().devices().is_read_only(*id));
+    ensure!(!is_read_only, "has a read-only drive");
     let moves = agent.engine().move_tracker().move_progress();
     ensure!(moves.is_empty(), "is moving shards: {moves:?}");
     ensure!(process.requests.get() == 0, "has unfinished host requests");

@@ -27,6 +27,7 @@ mod overwrites;
 mod paths;
 mod qos;
 mod recovery;
+mod refused_writes;
 mod remedies;
 mod reservations;
 mod resync;
@@ -146,6 +147,14 @@ scripts! {
     drive_changes::enlarged_drive_is_filled: Setup { shards: 16, shard_extents: 8, ..ONE_SHARD },
     drive_changes::power_fails_during_growth: BUSY_PAIR,
     drive_changes::drive_shrinks: PAIR,
+    refused_writes::unwritable_block_moves_to_new_drive: Setup { lanes: Some(1), ..ONE_SHARD },
+    refused_writes::unwritable_block_is_read_from_mirror: MIRROR,
+    refused_writes::read_only_drive_is_replaced: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
+    refused_writes::read_only_replica_is_rebuilt: Setup { rebuild_after_s: Some(10), ..PAIR },
+    refused_writes::thin_drive_resumes: ONE_SHARD,
+    refused_writes::move_off_read_only_drive_crashes: ONE_SHARD,
+    refused_writes::moved_shard_does_not_return: ONE_SHARD,
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },

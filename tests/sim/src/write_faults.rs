@@ -1,0 +1,93 @@
+//! Drives that refuse writes for a while: to a few blocks, or to all (PROTOCOL S34, S35).
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_sim::Random;
+use ashlar_sim::disk::Refusal;
+use ashlar_sim::fault_matrix::Zone;
+
+use crate::cluster::{Cluster, Machine};
+use crate::drive::Drive;
+use crate::fault_classes::FaultClass;
+use crate::host;
+use crate::inventory::{DATA, Structure};
+
+/// Interval at which the oracle learns of refused writes. Shorter than it takes to reopen a drive.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Sometimes makes a drive refuse writes. Runs beside another fault.
+pub(crate) async fn inject(cluster: &Rc<Cluster>, mut random: Random) {
+    let mut classes = vec![FaultClass::UnwritableBlock, FaultClass::ReadOnlyDrive];
+    classes.retain(|class| cluster.settings.faults.has(*class));
+    // The other faults draw from copies of this generator and of its first forks.
+    let mut random = random.fork().fork().fork();
+    if classes.is_empty() || !random.one_in(3) {
+        return;
+    }
+    let machine = random.pick(&cluster.machines()).clone();
+    let drives = machine.drives.borrow().clone();
+    let Some(drive) = drives.get(random.index(drives.len())) else { return };
+    if drive.device.refuses_writes() || drive.is_broken.get() {
+        return;
+    }
+    let max_ms = *random.pick(&[1_000, 5_000, 20_000]);
+    let duration = Duration::from_millis(random.below(max_ms));
+    host::submit(cluster, 8, &mut random);
+    cluster.world.sleep(Duration::from_micros(random.below(5_000))).await;
+    match random.pick(&classes) {
+        FaultClass::UnwritableBlock => refuse_blocks(cluster, &machine, drive, duration, &mut random).await,
+        _ => {
+            cluster.simulation.cover("read-only drives");
+            drive.device.set_refusal(Some(*random.pick(&Refusal::ALL)));
+            cluster.world.sleep(duration).await;
+            drive.device.set_refusal(None);
+        }
+    }
+}
+
+/// Makes a few recently written blocks unwritable. What is then written to them counts as corrupt on this drive.
+async fn refuse_blocks(
+    cluster: &Rc<Cluster>,
+    machine: &Rc<Machine>,
+    drive: &Drive,
+    duration: Duration,
+    random: &mut Random,
+) {
+    let inventory = drive.inventory.borrow().clone();
+    let mut candidates = inventory.stored(&drive.device);
+    candidates.retain(|at| [DATA, Structure::Zone(Zone::Journal)].contains(&inventory.get(*at).structure));
+    let count = *random.pick(&[1, 4, 12]);
+    let picks = (0..count).filter_map(|_| candidates.get(random.index(candidates.len().min(64))).copied());
+    drive.device.set_unwritable(picks);
+    let end = cluster.world.now() + duration;
+    let mut versions = BTreeSet::new();
+    while cluster.world.now() < end {
+        cluster.world.sleep(REPORT_INTERVAL).await;
+        let refused = drive.device.take_refused_blocks();
+        if refused.is_empty() && versions.is_empty() {
+            continue;
+        }
+        cluster.with_oracle(|oracle, histories| {
+            versions.extend(
+                refused.iter().filter_map(|content| oracle.identify(content.bytes()?, &cluster.keys)),
+            );
+            // Again each time, because the oracle knows a version only once its write has completed.
+            for &(block, value) in &versions {
+                oracle.corrupt(drive, block, value, histories);
+            }
+        });
+        cluster.update_histories();
+    }
+    drive.device.set_unwritable([]);
+    // Until then, no scrub could find the blocks that are only in memory.
+    if machine.process().is_some() {
+        cluster.kill(machine);
+        cluster.start(machine);
+    }
+    if !versions.is_empty() {
+        cluster.simulation.cover("writes to unwritable blocks");
+    }
+}
