@@ -40,6 +40,9 @@ pub(super) struct Results {
     pub(super) hot_block: Rate,
     /// Writes to 256 MiB at depth 1.
     pub(super) small_range: Rate,
+    /// Depth 128 again, just before the volume is degraded. With a volatile cache, that rate settles at one of two
+    /// levels, depending on whether the write log overflows, so it is compared only with a recent one.
+    pub(super) healthy_depth_128: Rate,
     pub(super) degraded_depth_1: Rate,
     pub(super) degraded_depth_128: Rate,
     /// Blocks that a resync reads on the busier side, for each block that it has to copy.
@@ -71,6 +74,7 @@ pub(super) fn measure(drive: Drive) -> Results {
             resync_amplification: resync_amplification(mirror).await,
             recovery_ms_depth_1: recovery_ms(mirror, 1).await,
             recovery_ms_depth_128: recovery_ms(mirror, 128).await,
+            healthy_depth_128: rate(mirror, Pattern::RANDOM, 128, 12_000).await,
             degraded_depth_1: degraded_rate(mirror, 1, 4_000).await,
             degraded_depth_128: degraded_rate(mirror, 128, 12_000).await,
         }

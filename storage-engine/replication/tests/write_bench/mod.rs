@@ -104,7 +104,7 @@ const FIGURES: &[Figure] = &[
     },
     Figure {
         name: "IOPS at depth 128: degraded ÷ healthy",
-        value: |results| results.degraded_depth_128.iops / results.depth_128.iops,
+        value: |results| results.degraded_depth_128.iops / results.healthy_depth_128.iops,
         goals: &[(Consumer, Goal::AtLeast(0.95))],
     },
     Figure {
