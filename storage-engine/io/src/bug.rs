@@ -87,6 +87,10 @@ bugs! {
     SkipUnwrittenRepair = "S23",
     /// A lane is served although its journal ends before the position that its node has recorded.
     IgnoreJournalPosition = "S25",
+    /// A checkpoint writes only the first copy of its metadata.
+    WriteOneMetadataCopy = "S32",
+    /// Recovery uses the intact copy of a root or table page, and leaves the other one bad.
+    KeepBadMetadataCopy = "S33",
     /// One unwritable block stops all writes to its device.
     FailDeviceOnUnwritableBlock = "S34",
     /// Every block that cannot be written counts as bad, even if the device takes no writes at all.

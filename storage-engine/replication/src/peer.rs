@@ -462,8 +462,8 @@ pub trait Peer<W: World>: 'static {
         from: ReclaimFrom,
     ) -> impl Future<Output = Result<ReclaimStep, PeerError>>;
 
-    /// Verifies and repairs the maps of the shard's packs. Returns the number of corrupt copies.
-    fn scrub_maps(&self) -> impl Future<Output = Result<u64, PeerError>>;
+    /// Verifies and repairs both copies of the shard's metadata. Returns the number of corrupt copies.
+    fn scrub_metadata(&self) -> impl Future<Output = Result<u64, PeerError>>;
 
     /// Returns the exclusive and shared blocks of each view in `retention`, oldest first.
     fn usage(&self, retention: Retention) -> impl Future<Output = Result<Vec<ViewUsage>, PeerError>>;

@@ -423,7 +423,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 }
             }
             for shard in segment.shards.values() {
-                self.scrub.maps(shard).await;
+                self.scrub.metadata(shard).await;
             }
         }
         pass.end();

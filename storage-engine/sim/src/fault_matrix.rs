@@ -1,6 +1,8 @@
 //! The fault matrix: the outcome that the engine guarantees for each fault in each device zone, with one replica and
 //! with two.
 //!
+//! A row describes a single fault. Several can destroy both copies of metadata, which makes blocks uncertain (S22).
+//!
 //! The injector draws only from this table, because faults outside the guarantees would produce false failures.
 
 use std::fmt;
@@ -101,8 +103,6 @@ pub enum Guarantee {
     Masked,
     /// Requests for the affected block fail with a typed error. No wrong data is returned, and other I/O continues.
     Reported,
-    /// The lane stops or fails to open with an error. No wrong data is returned.
-    Stopped,
     /// There is no guarantee, so the fault is never injected.
     Unsupported,
 }
@@ -130,11 +130,8 @@ pub struct Entry {
 }
 
 use Fault::{BitRot, LostWrite, MisdirectedWrite, ReadErrorOnce, ReadErrorUntilWritten, WriteErrorOnce};
-use Guarantee::{Masked, Reported, Stopped, Unsupported};
+use Guarantee::{Masked, Reported, Unsupported};
 use Zone::{Catalog, ChecksumPage, Data, Journal, Root, SlabHeader, Superblock, TablePage};
-
-/// Faults that make a block unreadable or cause it to fail its own CRC.
-const UNREADABLE: &[Fault] = &[ReadErrorUntilWritten, BitRot];
 
 /// The fault matrix. Each combination of zone and fault appears in exactly one row.
 pub const FAULT_MATRIX: &[Entry] = &[
@@ -153,59 +150,19 @@ pub const FAULT_MATRIX: &[Entry] = &[
         reason: "the I/O is retried, and nothing depends on a write until it succeeds (S4, S5)",
     },
     Entry {
-        zones: &[Catalog],
-        faults: UNREADABLE,
-        one_replica: Stopped,
-        two_replicas: Masked,
-        reason: "the content cannot be reconstructed, and the other slot is older; the other replica has all data \
-             (R4)",
-    },
-    Entry {
-        zones: &[Catalog],
-        faults: &[MisdirectedWrite, LostWrite],
-        one_replica: Unsupported,
-        two_replicas: Unsupported,
-        reason: "the older slot is still valid; detection would require reading back every write",
-    },
-    Entry {
-        zones: &[Root],
+        zones: &[Catalog, Root, SlabHeader, TablePage, ChecksumPage],
         faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Stopped,
+        one_replica: Masked,
         two_replicas: Masked,
-        reason: "the lane opens from the other slot, and whatever has since been overwritten counts as lost metadata \
-             (S22); it fails to open only without a valid root, or if the older one needs the whole journal",
-    },
-    Entry {
-        zones: &[SlabHeader],
-        faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Reported,
-        two_replicas: Masked,
-        reason: "the owner's root or journal restores the header (S7); if another lane has taken the slab, its \
-             table pages count as lost (S22)",
-    },
-    Entry {
-        zones: &[TablePage],
-        faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Reported,
-        two_replicas: Masked,
-        reason: "CRC, address and generation are checked against the root (S4); the blocks that the page may have \
-             described are uncertain (S22), and are repaired from the other replica (S23)",
-    },
-    Entry {
-        zones: &[ChecksumPage],
-        faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
-        one_replica: Reported,
-        two_replicas: Masked,
-        reason: "CRC, address and generation are checked against the table entry (S4); the checksums are \
-             restored block by block from the other replica",
+        reason: "CRC, address and generation reveal the fault (S4), and the other copy is used (S32)",
     },
     Entry {
         zones: &[Journal],
         faults: &[ReadErrorUntilWritten, BitRot, MisdirectedWrite, LostWrite],
         one_replica: Reported,
         two_replicas: Masked,
-        reason: "a later block has a copy (S5), or else the affected shards are uncertain (S22); loss of the \
-             newest block is detectable only from another replica's watermark (S5)",
+        reason: "the next block has a copy (S5); the newest block has none, and its loss is detectable only from \
+             the saved position (S25) or another replica's watermark",
     },
     Entry {
         zones: &[Data],

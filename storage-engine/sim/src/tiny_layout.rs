@@ -1,8 +1,7 @@
 //! Device layouts so small that journal and data space run out constantly.
 
-use ashlar_io::BLOCK_BYTES;
-use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{Area, DeviceId, Layout, Root, Slot};
+use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS, SLOT_AREAS};
+use ashlar_store::format::{DeviceId, Layout, Root};
 use uuid::Uuid;
 
 use crate::disk::{Content, Device};
@@ -34,9 +33,11 @@ pub fn generate(used: u32, capacity: Capacity, random: &mut Random) -> Layout {
         Capacity::Insufficient => u64::from(used) - random.between(1, 2),
     };
     let catalog = AreaArray { first: 2, blocks: SLOT_BLOCKS };
-    let roots = AreaArray { first: catalog.first + 2 * SLOT_BLOCKS, blocks: SLOT_BLOCKS };
-    let journals =
-        AreaArray { first: roots.first + 2 * lanes * SLOT_BLOCKS, blocks: *random.pick(&[64, 100, 200]) };
+    let roots = AreaArray { first: catalog.first + SLOT_AREAS * SLOT_BLOCKS, blocks: SLOT_BLOCKS };
+    let journals = AreaArray {
+        first: roots.first + SLOT_AREAS * lanes * SLOT_BLOCKS,
+        blocks: *random.pick(&[64, 100, 200]),
+    };
     let geometry = Geometry {
         device_blocks: MIN_DEVICE_BLOCKS,
         extents_per_slab,
@@ -59,38 +60,62 @@ pub fn device_id(random: &mut Random) -> DeviceId {
 pub fn write_roots(device: &Device, layout: &Layout, id: DeviceId) {
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, id).expect("encode empty root");
-        device.poke(image.slot.first, Content::new(image.first));
-        for (block, bytes) in (image.slot.first + 1..).zip(image.body.chunks_exact(BLOCK_BYTES)) {
-            device.poke(block, Content::new(bytes.to_vec()));
+        for address in layout.copies(image.slot.first) {
+            device.poke(address, Content::new(image.first.clone()));
         }
+    }
+}
+
+/// Corrupts both copies of the metadata block at `address`.
+pub fn corrupt_copies(device: &Device, layout: &Layout, address: u64) {
+    for address in layout.copies(address) {
+        device.corrupt(address);
+    }
+}
+
+/// Returns the address of the first copy of `block`, which is `block` itself unless that is a second copy of a catalog,
+/// a root or a slab's metadata.
+pub fn first_copy(layout: &Layout, block: u64) -> u64 {
+    let Geometry { catalog, roots, journals, slabs_first, .. } = layout.geometry();
+    let in_slots = |slots: AreaArray| {
+        let is_second = (block - slots.first) / slots.blocks % SLOT_AREAS >= 2;
+        if is_second { block - 2 * slots.blocks } else { block }
+    };
+    if (catalog.first..roots.first).contains(&block) {
+        return in_slots(catalog);
+    }
+    if (roots.first..journals.first).contains(&block) {
+        return in_slots(roots);
+    }
+    let [_, second] = layout.copies(slabs_first);
+    let distance = second - slabs_first;
+    match block.checked_sub(slabs_first) {
+        Some(offset) if offset % layout.slab_blocks() >= distance => block - distance,
+        _ => block,
     }
 }
 
 /// Returns the zone that contains `block`.
 pub fn zone(layout: &Layout, block: u64) -> Zone {
-    let within = |area: Area| area.range().contains(&block);
-    let geometry = layout.geometry();
+    let Geometry { roots, journals, slabs_first, extents_per_slab, .. } = layout.geometry();
     if layout.superblocks().contains(&block) {
         return Zone::Superblock;
     }
-    if Slot::BOTH.into_iter().any(|slot| within(layout.catalog(slot))) {
+    if block < roots.first {
         return Zone::Catalog;
     }
-    for lane in 0..layout.lanes() {
-        if Slot::BOTH.into_iter().any(|slot| within(layout.root(lane, slot))) {
-            return Zone::Root;
-        }
-        if within(layout.journal(lane)) {
-            return Zone::Journal;
-        }
+    if block < journals.first {
+        return Zone::Root;
+    }
+    if block < slabs_first {
+        return Zone::Journal;
     }
     let pages = u64::from(2 * layout.table_pages());
-    let extents = u64::from(2 * geometry.extents_per_slab);
-    match block.checked_sub(geometry.slabs_first).map(|offset| offset % layout.slab_blocks()) {
-        None => Zone::Superblock,
-        Some(0..2) => Zone::SlabHeader,
-        Some(offset) if offset < 2 + pages => Zone::TablePage,
-        Some(offset) if offset < 2 + pages + extents => Zone::ChecksumPage,
-        Some(_) => Zone::Data,
+    let extents = u64::from(2 * extents_per_slab);
+    match (first_copy(layout, block) - slabs_first) % layout.slab_blocks() {
+        0..2 => Zone::SlabHeader,
+        offset if offset < 2 + pages => Zone::TablePage,
+        offset if offset < 2 + pages + extents => Zone::ChecksumPage,
+        _ => Zone::Data,
     }
 }

@@ -9,10 +9,10 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, NodeId, PoolId, PrimaryEpoch, Segment
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::{LocalPeer, Peer, PeerError, Update};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, SimDisk};
-use ashlar_sim::tiny_layout::zone;
+use ashlar_sim::tiny_layout::{write_roots, zone};
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{DeviceId, Label, Layout, Root, Superblock};
+use ashlar_store::format::{DeviceId, Label, Layout, Superblock};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Origin, SlabMap};
 use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
@@ -40,9 +40,9 @@ pub(crate) fn superblock() -> Superblock {
         extents_per_slab: 2,
         lanes: 1,
         catalog: AreaArray { first: 2, blocks: 3 },
-        roots: AreaArray { first: 8, blocks: 3 },
-        journals: AreaArray { first: 14, blocks: 64 },
-        slabs_first: 78,
+        roots: AreaArray { first: 14, blocks: 3 },
+        journals: AreaArray { first: 26, blocks: 64 },
+        slabs_first: 90,
         slabs: 3,
     };
     Superblock {
@@ -71,8 +71,7 @@ pub(crate) fn formatted(simulation: &Simulation) -> Device {
         Superblock { generation, ..superblock.clone() }.encode(&mut block, address);
         device.poke(address, Content::new(block));
     }
-    let root = Root::empty(0).encode(&superblock.layout, superblock.device).expect("encode root");
-    device.poke(root.slot.first, Content::new(root.first));
+    write_roots(&device, &superblock.layout, superblock.device);
     device
 }
 

@@ -8,10 +8,10 @@ use ashlar_control::ids::DeviceId;
 use ashlar_io::{BLOCK_BYTES, NodeId, PoolId};
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
-use ashlar_sim::tiny_layout::zone;
+use ashlar_sim::tiny_layout::{write_roots, zone};
 use ashlar_sim::value::Value;
-use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{CatalogImage, Layout, Root, Superblock};
+use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS, SLOT_AREAS};
+use ashlar_store::format::{CatalogImage, Layout, Superblock};
 use uuid::Uuid;
 
 use crate::inventory::Inventory;
@@ -70,12 +70,11 @@ impl Drive {
         let layout = layout(geometry);
         let device =
             Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
-        for lane in 0..geometry.lanes {
-            let root = Root::empty(lane).encode(&layout, id).expect("encode empty root");
-            device.poke(root.slot.first, Content::new(root.first));
-        }
+        write_roots(&device, &layout, id);
         let catalog = CatalogImage::new(&layout, id, 1, &[]).expect("encode empty catalog");
-        device.poke(catalog.slot.first, Content::new(catalog.first));
+        for address in layout.copies(catalog.slot.first) {
+            device.poke(address, Content::new(catalog.first.clone()));
+        }
         for generation in [1, 2] {
             let superblock = Superblock {
                 generation,
@@ -168,9 +167,11 @@ impl Drive {
 fn layout(geometry: DriveGeometry) -> Layout {
     let DriveGeometry { lanes, slabs, journal_blocks } = geometry;
     let catalog = AreaArray { first: 2, blocks: 16 };
-    let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
-    let journals =
-        AreaArray { first: roots.first + 2 * u64::from(lanes) * roots.blocks, blocks: journal_blocks };
+    let roots = AreaArray { first: catalog.first + SLOT_AREAS * catalog.blocks, blocks: 3 };
+    let journals = AreaArray {
+        first: roots.first + SLOT_AREAS * u64::from(lanes) * roots.blocks,
+        blocks: journal_blocks,
+    };
     let slabs_first = journals.first + u64::from(lanes) * journals.blocks;
     let device_blocks = MIN_DEVICE_BLOCKS;
     let extents_per_slab = 4;

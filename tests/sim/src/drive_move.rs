@@ -42,7 +42,7 @@ impl Operator {
         self.on_agent(machine, async move |agent| agent.import_devices(&paths, options).await).await
     }
 
-    /// Returns whether media faults have hit the catalogs of all `drives`, and an import is refused for that reason.
+    /// Returns whether media faults have hit both copies of the catalogs of all `drives`, and an import is refused for that reason.
     async fn have_lost_metadata(&self, machine: &Machine, drives: &[Rc<Drive>]) -> bool {
         let paths = Vec::from_iter(drives.iter().map(|drive| drive.path.clone()));
         let is_refused = self.on_agent(machine, async move |agent| {
@@ -51,7 +51,7 @@ impl Operator {
                 _ => Err("the metadata is not known to be lost"),
             }
         });
-        drives.iter().all(|drive| drive.inventory.borrow().has_damaged_catalog()) && is_refused.await
+        drives.iter().all(|drive| drive.inventory.borrow().has_lost_catalog()) && is_refused.await
     }
 
     /// Moves the pool of `drive`. Its machine restarts after `delay`, and gets a new drive after the import.

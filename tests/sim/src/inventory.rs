@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_sim::tiny_layout::zone;
+use ashlar_sim::tiny_layout::{first_copy, zone};
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
-    DeviceId, JournalBlock, JournalHeader, Layout, PackMap, PhysicalExtent, Record, RootHeader, Slab, Slot,
-    Superblock,
+    Area, DeviceId, JournalBlock, JournalHeader, Layout, PackMap, PhysicalExtent, Record, RootHeader, Slab,
+    Slot, Superblock,
 };
 use ashlar_store::lane::JournalPosition;
-use ashlar_store::{ExtentId, ShardId, ShardIndex};
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, ShardId, ShardIndex};
 
 /// Position of the shard index within the extent index of a pack.
 const PACK_SHARD_SHIFT: u32 = 24;
@@ -190,6 +190,7 @@ impl Inventory {
 
     /// Returns the lane of a root or journal block.
     fn lane_at(&self, address: u64) -> Option<u32> {
+        let address = first_copy(&self.layout, address);
         (0..self.layout.lanes()).find(|lane| {
             let roots = Slot::BOTH.map(|slot| self.layout.root(*lane, slot));
             roots.iter().chain([&self.layout.journal(*lane)]).any(|area| area.range().contains(&address))
@@ -206,7 +207,8 @@ impl Inventory {
     fn extent_at(&self, address: u64) -> Option<(PhysicalExtent, u32)> {
         let offset =
             |extent| Some((extent, address.checked_sub(self.layout.extent_block(extent, 0))? as u32));
-        self.layout.extents_of(self.slab_at(address)?).filter_map(offset).last()
+        let last = self.layout.extents_of(self.slab_at(address)?).filter_map(offset).last();
+        last.filter(|(_, block)| *block < EXTENT_BLOCKS)
     }
 
     pub(crate) fn get(&self, address: u64) -> &Write {
@@ -301,8 +303,46 @@ impl Inventory {
             && !(0..copies.len()).any(|copy| copies[copy] == address && self.is_damaged(copies[copy ^ 2]))
     }
 
-    /// Returns what may be lost with the metadata block at `address`, or `None` if it is redundant.
-    pub(crate) fn scope(&self, address: u64) -> Option<Scope> {
+    /// Returns the block that has the other copy of the metadata at `address`. For a journal block, that is the next.
+    pub(crate) fn other_copy(&self, address: u64) -> Option<u64> {
+        match self.writes[&address].structure {
+            Structure::Zone(Zone::Superblock | Zone::Data) => None,
+            Structure::Zone(Zone::Journal) => {
+                let (lane, header) = self.headers.get(&address)?;
+                Some(self.layout.journal_block(*lane, header.sequence + 1))
+            }
+            Structure::Zone(_) => self
+                .layout
+                .copies(first_copy(&self.layout, address))
+                .into_iter()
+                .find(|copy| *copy != address),
+            Structure::PackMap => {
+                let (pack, _) = self.extent_at(address)?;
+                let [first, second] = PackMap::addresses(&self.layout, pack, Slot::Even);
+                Some(if address < second { address + (second - first) } else { address - (second - first) })
+            }
+        }
+    }
+
+    /// Returns whether a block in each copy of a catalog or root slot is damaged.
+    fn is_slot_lost(&self, slot: Area) -> bool {
+        let is_damaged = |first| (first..first + slot.blocks).any(|at| self.is_damaged(at));
+        self.layout.copies(slot.first).into_iter().all(is_damaged)
+    }
+
+    /// Returns whether a damaged journal block is among the last writes, or next to another damaged one, so that some
+    /// records may have no copy (PROTOCOL S5).
+    fn has_lost_records(&self, device: &Device, address: u64) -> bool {
+        let Some(&(lane, JournalHeader { sequence, .. })) = self.headers.get(&address) else { return true };
+        let newest = self.newest_durable(device, lane);
+        let neighbors = [sequence - 1, sequence + 1].map(|other| self.layout.journal_block(lane, other));
+        newest.is_none_or(|(newest, _)| newest.acked_through < sequence)
+            || neighbors.into_iter().any(|neighbor| self.is_damaged(neighbor))
+    }
+
+    /// Returns what may be lost with the damaged metadata block at `address`. That is nothing as long as its other copy
+    /// is undamaged (PROTOCOL S32).
+    pub(crate) fn scope(&self, device: &Device, address: u64) -> Option<Scope> {
         let contents_of = |extent| {
             let id: ExtentId = *self.extents.get(&extent)?;
             // The top bit marks a pack.
@@ -312,14 +352,28 @@ impl Inventory {
         };
         match self.writes[&address].structure {
             Structure::Zone(Zone::Superblock | Zone::Catalog | Zone::SlabHeader | Zone::Data) => None,
-            Structure::Zone(Zone::Root | Zone::Journal) => self.lane_at(address).map(Scope::Lane),
+            Structure::Zone(Zone::Root) => {
+                let lane = self.lane_at(address)?;
+                let is_lost = |slot| self.is_slot_lost(self.layout.root(lane, slot));
+                Slot::BOTH.into_iter().any(is_lost).then_some(Scope::Lane(lane))
+            }
+            Structure::Zone(Zone::Journal) => {
+                self.has_lost_records(device, address).then_some(Scope::Lane(self.lane_at(address)?))
+            }
+            Structure::Zone(Zone::TablePage | Zone::ChecksumPage)
+                if !self.is_damaged(self.other_copy(address)?) =>
+            {
+                None
+            }
             Structure::Zone(Zone::TablePage) => {
                 self.slabs.get(&self.slab_at(address)?).copied().map(Scope::Lane)
             }
             Structure::Zone(Zone::ChecksumPage) => {
                 let pages = |extent| Slot::BOTH.map(|slot| self.layout.checksum_page(extent, slot));
                 let mut extents = self.layout.extents_of(self.slab_at(address)?);
-                contents_of(extents.find(|extent| pages(*extent).contains(&address))?)
+                contents_of(
+                    extents.find(|extent| pages(*extent).contains(&first_copy(&self.layout, address)))?,
+                )
             }
             Structure::PackMap => {
                 let (pack, _) = self.extent_at(address)?;
@@ -331,27 +385,30 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn has_damaged_catalog(&self) -> bool {
-        self.writes.keys().any(|at| zone(&self.layout, *at) == Zone::Catalog && self.is_damaged(*at))
+    pub(crate) fn has_lost_catalog(&self) -> bool {
+        Slot::BOTH.into_iter().any(|slot| self.is_slot_lost(self.layout.catalog(slot)))
     }
 
-    /// Returns whether a lane has no valid root, which makes the drive unusable (PROTOCOL S22). One may be damaged
-    /// while a crash has interrupted the write of the other.
+    /// Returns whether a lane has no valid root, which makes the drive unusable (PROTOCOL S22). Both copies of one may
+    /// be damaged while a crash has interrupted the write of the other.
     pub(crate) fn has_lost_roots(&self, device: &Device) -> bool {
-        let decode = |lane, slot| {
-            let area = self.layout.root(lane, slot);
-            let blocks = area.range().map(|at| device.peek(at).bytes().unwrap_or(&[0; BLOCK_BYTES]).to_vec());
+        let is_valid = |lane, slot, first: u64| {
+            let area = first..first + self.layout.root(lane, slot).blocks;
+            let blocks = area.clone().map(|at| device.peek(at).bytes().unwrap_or(&[0; BLOCK_BYTES]).to_vec());
             let bytes = Vec::from_iter(blocks.flatten());
             let (first, body) = bytes.split_at(BLOCK_BYTES);
-            let header = RootHeader::decode(first, &self.layout, self.id, lane, slot)?;
-            header.decode_body(&body[..header.body_blocks() as usize * BLOCK_BYTES], &self.layout)
+            let header = RootHeader::decode(first, &self.layout, self.id, lane, slot);
+            !area.into_iter().any(|at| self.is_damaged(at))
+                && header.and_then(|header| header.decode_body(body, &self.layout)).is_ok()
         };
-        let is_damaged = |lane, slot| self.layout.root(lane, slot).range().any(|at| self.is_damaged(at));
-        let is_lost = |lane, slot: Slot| {
-            let has_damage = Slot::BOTH.into_iter().any(|slot| is_damaged(lane, slot));
-            is_damaged(lane, slot) || (has_damage && decode(lane, slot).is_err())
+        let has_valid_copy = |lane, slot| {
+            let copies = self.layout.copies(self.layout.root(lane, slot).first);
+            copies.into_iter().any(|first| is_valid(lane, slot, first))
         };
-        (0..self.layout.lanes()).any(|lane| Slot::BOTH.into_iter().all(|slot| is_lost(lane, slot)))
+        (0..self.layout.lanes()).any(|lane| {
+            Slot::BOTH.into_iter().any(|slot| self.is_slot_lost(self.layout.root(lane, slot)))
+                && !Slot::BOTH.into_iter().any(|slot| has_valid_copy(lane, slot))
+        })
     }
 
     pub(crate) fn has_data(&self) -> bool {

@@ -86,7 +86,8 @@ impl Media {
         drives
     }
 
-    /// Damages a few blocks of one drive. Often, the other replicas of a data block are damaged too.
+    /// Damages a few blocks of one drive. Often, the other replicas of a data block are damaged too, or the other
+    /// copy of metadata.
     pub(crate) fn strike(&self, random: &mut Random) {
         let kinds = self.cluster.settings.faults.media();
         let drives = self.used_drives();
@@ -99,7 +100,16 @@ impl Media {
             let Some(address) = self.aim(drive, &candidates, random) else { return };
             let content = drive.device.peek(address);
             self.damage(drive, address, &candidates, *random.pick(&kinds), random);
-            if drive.inventory.borrow().get(address).structure != DATA || !random.one_in(3) {
+            if !random.one_in(3) {
+                continue;
+            }
+            if drive.inventory.borrow().get(address).structure != DATA {
+                let copy = drive.inventory.borrow().other_copy(address);
+                let candidates = drive.inventory.borrow().confirmed(&drive.device);
+                if let Some(copy) = copy.filter(|copy| candidates.contains(copy)) {
+                    self.cluster.simulation.cover("both copies of metadata damaged");
+                    self.damage(drive, copy, &candidates, *random.pick(&kinds), random);
+                }
                 continue;
             }
             for other in drives.iter().filter(|other| other.id != drive.id) {
@@ -210,7 +220,7 @@ impl Media {
             None => oracle.corrupt_metadata(drive, address, histories),
         });
         self.cluster.update_histories();
-        if matches!(drive.inventory.borrow().scope(address), Some(Scope::Lane(_))) {
+        if matches!(drive.inventory.borrow().scope(device, address), Some(Scope::Lane(_))) {
             drive.may_revive_shards.set(true);
         }
         match content {

@@ -9,7 +9,7 @@
 //! | intact | It was in sync during the write, or joined later while the block was recoverable. |
 //! | corrupt | A media fault hit the copy itself. Its checksum survives. |
 //! | marked | A resync found no source for it, and may have replaced its checksum with a mark. |
-//! | unverifiable | A fault hit metadata that could describe it: its extent, shard or lane (see `inventory`). |
+//! | unverifiable | Faults hit both copies of metadata of its extent, shard or lane (see `inventory`). |
 //!
 //! Each replica counts with its worst state among the values that the block may have. The block is *recoverable* if
 //! one in-sync replica is intact. A crash or power cut changes no state, because each replica recovers by itself
@@ -549,7 +549,7 @@ impl Oracle {
 
     /// Records that the metadata block at `address` was destroyed.
     pub(crate) fn corrupt_metadata(&mut self, drive: &Drive, address: u64, histories: &Histories) {
-        let Some(scope) = drive.inventory.borrow().scope(address) else { return };
+        let Some(scope) = drive.inventory.borrow().scope(&drive.device, address) else { return };
         self.lose_metadata(drive, &scope, histories);
         // The checksums of later writes to an extent replace the lost ones.
         if !matches!(scope, Scope::Extent(_)) {

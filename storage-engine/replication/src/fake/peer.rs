@@ -424,7 +424,7 @@ impl Peer<SimWorld> for MemoryPeer {
         panic!("{PLAIN_ONLY}")
     }
 
-    async fn scrub_maps(&self) -> Result<u64, PeerError> {
+    async fn scrub_metadata(&self) -> Result<u64, PeerError> {
         panic!("{PLAIN_ONLY}")
     }
 

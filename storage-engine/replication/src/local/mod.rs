@@ -428,8 +428,8 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(step)
     }
 
-    async fn scrub_maps(&self) -> Result<u64, PeerError> {
-        Box::pin(self.lane.scrub_maps(self.id)).await.map_err(peer_error)
+    async fn scrub_metadata(&self) -> Result<u64, PeerError> {
+        Box::pin(self.lane.scrub_metadata(self.id)).await.map_err(peer_error)
     }
 
     async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {

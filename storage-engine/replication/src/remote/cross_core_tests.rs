@@ -9,9 +9,9 @@ use std::time::Duration;
 use ashlar_io::{CoreId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::cores::CoreQueues;
-use ashlar_sim::disk::{Content, Device, DeviceSettings};
+use ashlar_sim::disk::{Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
-use ashlar_store::format::{DeviceId, Layout, Root};
+use ashlar_store::format::{DeviceId, Layout};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
 use ashlar_store::{Blocks, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use futures_util::future::{Either, FutureExt as _, join_all, select};
@@ -109,8 +109,7 @@ async fn fixture(world: &SimWorld) -> Fixture {
     let layout = Layout::plan(1 << 18, 1).expect("plan layout");
     let device =
         Device::new(world.simulation(), "disk", DeviceSettings::volatile(1 << 18), Rc::new(|_| Zone::Data));
-    let root = Root::empty(0).encode(&layout, DEVICE).expect("encode root");
-    device.poke(root.slot.first, Content::new(root.first));
+    ashlar_sim::tiny_layout::write_roots(&device, &layout, DEVICE);
     let disk = device.open(world).expect("open device");
     let slabs = Arc::new(SlabMap::read(world, &disk, DEVICE, &layout).await.expect("read slab headers"));
     let location = LaneLocation { device: DEVICE, layout, lane: 0 };

@@ -184,8 +184,8 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         modify!(self, peer => peer.reclaim(retention, from))
     }
 
-    async fn scrub_maps(&self) -> Result<u64, PeerError> {
-        query!(self, peer => peer.scrub_maps())
+    async fn scrub_metadata(&self) -> Result<u64, PeerError> {
+        query!(self, peer => peer.scrub_metadata())
     }
 
     async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {

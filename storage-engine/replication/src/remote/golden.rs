@@ -144,7 +144,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
         ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
         ("settle", Scope::Plain, ShardRequest::Settle),
         ("reclaim", Scope::Plain, ShardRequest::Reclaim { retention: live, from: ReclaimFrom::LastStep }),
-        ("scrub-maps", Scope::Plain, ShardRequest::ScrubMaps),
+        ("scrub-metadata", Scope::Plain, ShardRequest::ScrubMetadata),
         (
             "usage",
             Scope::Plain,
@@ -185,7 +185,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ("inventory", Response::Inventory { inventory: Box::new(inventory) }),
         ("reclaim-paused", Response::Reclaimed { step: ReclaimStep::Paused { blocks: 9 } }),
         ("reclaim-finished", Response::Reclaimed { step: ReclaimStep::Finished { reclaimed } }),
-        ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
+        ("metadata-scrubbed", Response::MetadataScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
         ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
         ("changed-blocks", Response::ChangedBlocks { changes: Some(Box::new(changes)) }),

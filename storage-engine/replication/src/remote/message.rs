@@ -152,7 +152,7 @@ pub(crate) enum ShardRequest {
     Inventory,
     Settle,
     Reclaim { retention: Retention, from: ReclaimFrom },
-    ScrubMaps,
+    ScrubMetadata,
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
     TrackChanges { tracking: Tracking },
@@ -179,7 +179,7 @@ impl ShardRequest {
             | Self::Inventory
             | Self::Settle
             | Self::Reclaim { .. }
-            | Self::ScrubMaps
+            | Self::ScrubMetadata
             | Self::Usage { .. }
             | Self::Footprint { .. } => None,
         }
@@ -255,7 +255,7 @@ pub(crate) enum Response {
     Reclaimed {
         step: ReclaimStep,
     },
-    MapsScrubbed {
+    MetadataScrubbed {
         corrupt: u64,
     },
     Usage {
@@ -331,7 +331,7 @@ impl_codec!(enum ShardRequest {
     22 => Inventory,
     23 => Settle,
     24 => Reclaim { retention, from },
-    25 => ScrubMaps,
+    25 => ScrubMetadata,
     26 => Usage { retention },
     27 => Footprint { head },
     30 => TrackChanges { tracking },
@@ -365,7 +365,7 @@ impl_codec!(enum Response {
     20 => Reserved { reservation },
     21 => Inventory { inventory },
     22 => Reclaimed { step },
-    23 => MapsScrubbed { corrupt },
+    23 => MetadataScrubbed { corrupt },
     24 => Usage { usage },
     25 => Footprint { footprint },
     27 => ChangedBlocks { changes },

@@ -128,8 +128,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.reclaim(retention, from).await)
     }
 
-    async fn scrub_maps(&self) -> Result<u64, PeerError> {
-        either!(self, peer => peer.scrub_maps().await)
+    async fn scrub_metadata(&self) -> Result<u64, PeerError> {
+        either!(self, peer => peer.scrub_metadata().await)
     }
 
     async fn footprint(&self, head: Option<Delta>) -> Result<Footprint, PeerError> {

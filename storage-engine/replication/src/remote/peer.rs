@@ -334,9 +334,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn scrub_maps(&self) -> Result<u64, PeerError> {
-        match self.call(ShardRequest::ScrubMaps).await? {
-            (Response::MapsScrubbed { corrupt }, _) => Ok(corrupt),
+    async fn scrub_metadata(&self) -> Result<u64, PeerError> {
+        match self.call(ShardRequest::ScrubMetadata).await? {
+            (Response::MetadataScrubbed { corrupt }, _) => Ok(corrupt),
             _ => Err(unexpected_response()),
         }
     }

@@ -675,7 +675,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             ShardRequest::ChangedBlocks { extent } => {
                 Response::ChangedBlocks { changes: peer.changed_blocks(extent).await?.map(Box::new) }
             }
-            ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
+            ShardRequest::ScrubMetadata => {
+                Response::MetadataScrubbed { corrupt: peer.scrub_metadata().await? }
+            }
             ShardRequest::Footprint { head } => {
                 Response::Footprint { footprint: peer.footprint(head).await? }
             }

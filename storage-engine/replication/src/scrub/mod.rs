@@ -77,16 +77,13 @@ impl<W: World> Scrub<W> {
         Pass { scrub: self, visited: Cell::new(0) }
     }
 
-    /// Verifies and repairs the pack maps of a shard on all in-sync replicas.
-    pub(crate) async fn maps<P: Peer<W>>(&self, shard: &Shard<W, P>) {
+    /// Verifies and repairs the metadata of a shard on all in-sync replicas (PROTOCOL S33).
+    pub(crate) async fn metadata<P: Peer<W>>(&self, shard: &Shard<W, P>) {
         let shard = &shard.0;
         for member in shard.members.in_sync() {
-            if shard.is_plain() {
-                return;
-            }
             shard.pace(&member, 1, Urgency::Maintenance).await;
             let lock = shard.watch_lock();
-            match shard.call(&member, &lock, member.peer.scrub_maps()).await {
+            match shard.call(&member, &lock, member.peer.scrub_metadata()).await {
                 Ok(corrupt) => self.bad.add(corrupt.min(u32::MAX.into())),
                 Err(_) => self.unread.add(1),
             }

@@ -67,7 +67,7 @@ fn damaged_replica_is_repaired_in_place() {
         populate(&fixture).await;
         fixture.lose_table_page(0, 0);
         let open = fixture.open(&[0, 1]).await;
-        assert_eq!(damaged_shards(&open), 1);
+        assert_eq!(damaged_shards(&open), 2);
         open.volume.repair_damage().await.expect("repair damage");
         assert_eq!(damaged_shards(&open), 0);
         assert_eq!(fixture.members().len(), 2);
@@ -80,8 +80,17 @@ fn damaged_replica_is_repaired_in_place() {
 fn replicas_with_different_damage_complement_each_other() {
     run(1, devices(), async |fixture: Fixture| {
         populate(&fixture).await;
-        for (index, slab) in [(0, 0), (0, 1), (1, 2)] {
-            fixture.lose_table_page(index, slab);
+        // Each replica loses two extents, and the operator accepts the others while it is alone.
+        for (index, lost, kept) in [(0, [0, 1], [2, 3]), (1, [2, 3], [0, 1])] {
+            for slab in lost {
+                fixture.lose_table_page(index, slab);
+            }
+            let lane = fixture.lane(index).await;
+            for shard in lane.shards().into_values() {
+                let extent = ExtentIndex(kept[shard.index.0 as usize]);
+                lane.mark_repaired(shard, None, extent, Blocks::ALL).await.expect("accept extent");
+            }
+            crash(&fixture, lane);
         }
         let open = fixture.open(&[0, 1]).await;
         assert_eq!(contents(&open).await, EXPECTED);
@@ -90,16 +99,16 @@ fn replicas_with_different_damage_complement_each_other() {
 }
 
 #[test]
-fn only_replica_serves_the_rest_and_accepts_writes() {
+fn only_replica_serves_what_is_written_after_the_loss() {
     run(1, devices(), async |fixture: Fixture| {
         populate(&fixture).await;
         fixture.lose_table_page(0, 0);
         let open = fixture.open(&[0]).await;
-        assert_eq!(contents(&open).await, [None, Some(2), Some(3), Some(4)]);
+        assert_eq!(contents(&open).await, [None; 4]);
         write(&fixture, &open, 0, 1).await;
         crash(&fixture, open);
         let open = fixture.open(&[0]).await;
-        assert_eq!(contents(&open).await, EXPECTED);
+        assert_eq!(contents(&open).await, [Some(1), None, None, None]);
         let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
         assert!(
             shard.read(ExtentIndex(4), FIRST).await.is_err(),
@@ -148,7 +157,7 @@ fn accepted_blocks_take_no_space_and_end_the_damage() {
         fixture.lose_table_page(0, 0);
         let open = fixture.open(&[0]).await;
         let range = LostRange { layer: Layer::BASE, first_block: 0, blocks: 16 * 1024 };
-        assert_eq!(open.volume.accept(range, None).await, Ok(7 * 1024));
+        assert_eq!(open.volume.accept(range, None).await, Ok(16 * 1024));
         assert_eq!(contents(&open).await, [Some(0), Some(2), Some(3), Some(4)]);
         assert_eq!(damaged_shards(&open), 0);
         assert_eq!(open.peers[0].2.extent_count(), 1);

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
-use ashlar_sim::disk::{Content, Device, DeviceSettings};
+use ashlar_sim::disk::{Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::process::ProcessSettings;
 use ashlar_sim::random::Random;
+use ashlar_sim::tiny_layout;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Root, Slab, Slot};
+use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Slab, Slot};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
 use ashlar_store::{Blocks, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
@@ -75,8 +76,7 @@ pub(crate) fn try_run(
         .map(|index| {
             let name = format!("disk{index}");
             let device = Device::new(&simulation, &name, settings.clone(), Rc::new(|_| Zone::Data));
-            let image = Root::empty(0).encode(&layout, id(index)).expect("encode root");
-            device.poke(image.slot.first, Content::new(image.first));
+            tiny_layout::write_roots(&device, &layout, id(index));
             device
         })
         .collect();
@@ -133,11 +133,11 @@ impl Fixture {
         Peer::open(world, lane.clone(), id).await.expect("open peer")
     }
 
-    /// Corrupts the table page of the `slab`th extent that a device has allocated.
+    /// Corrupts both copies of the table page of the `slab`th extent that a device has allocated.
     pub(crate) fn lose_table_page(&self, index: usize, slab: u32) {
         let slab = self.layout.slab(Slab(slab));
         for slot in Slot::BOTH {
-            self.devices[index].corrupt(slab.table_page(0, slot));
+            tiny_layout::corrupt_copies(&self.devices[index], &self.layout, slab.table_page(0, slot));
         }
     }
 

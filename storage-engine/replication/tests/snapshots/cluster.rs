@@ -8,11 +8,11 @@ use ashlar_io::{BLOCK_BYTES, MembershipEpoch, PrimaryEpoch, VolumeId};
 use ashlar_replication::{
     Ancestor, History, InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId,
 };
-use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
+use ashlar_sim::{Simulation, tiny_layout};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{DeviceId, Layout, PackMap, Root, Slab, Slot};
+use ashlar_store::format::{DeviceId, Layout, PackMap, Slab, Slot};
 use ashlar_store::lane::Head;
 use ashlar_store::{Layer, SegmentId};
 use uuid::Uuid;
@@ -77,20 +77,16 @@ fn format(simulation: &Simulation, setup: Setup, index: usize) -> (Device, Layou
         extents_per_slab: 1,
         lanes: 1,
         catalog: AreaArray { first: 2, blocks: 3 },
-        roots: AreaArray { first: 8, blocks: 3 },
-        journals: AreaArray { first: 14, blocks: 200 },
-        slabs_first: 214,
+        roots: AreaArray { first: 14, blocks: 3 },
+        journals: AreaArray { first: 26, blocks: 200 },
+        slabs_first: 226,
         slabs: setup.extents[index],
     };
     let layout = Layout::check(geometry).expect("geometry is valid");
     let settings = if setup.is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
     let name = format!("disk{index}");
     let device = Device::new(simulation, &name, settings(layout.device_blocks()), Rc::new(|_| Zone::Data));
-    let root = Root::empty(0).encode(&layout, device_id(index)).expect("encode root");
-    device.poke(root.slot.first, Content::new(root.first));
-    for (block, bytes) in (root.slot.first + 1..).zip(root.body.chunks_exact(BLOCK_BYTES)) {
-        device.poke(block, Content::new(bytes.to_vec()));
-    }
+    tiny_layout::write_roots(&device, &layout, device_id(index));
     (device, layout)
 }
 
@@ -175,7 +171,7 @@ impl Cluster {
         let (device, layout) = &self.devices[device];
         for slab in 0..layout.slabs() {
             for slot in Slot::BOTH {
-                device.corrupt(layout.slab(Slab(slab)).table_page(0, slot));
+                tiny_layout::corrupt_copies(device, layout, layout.slab(Slab(slab)).table_page(0, slot));
             }
         }
     }

@@ -241,6 +241,11 @@ impl Device {
         self.inner.state.borrow_mut().unreadable.insert(block);
     }
 
+    /// Undoes [`Self::make_unreadable`].
+    pub fn make_readable(&self, block: u64) {
+        self.inner.state.borrow_mut().unreadable.remove(&block);
+    }
+
     /// Makes these blocks unwritable, and all others writable.
     pub fn set_unwritable(&self, blocks: impl IntoIterator<Item = u64>) {
         let blocks = BTreeSet::from_iter(blocks);

@@ -2,7 +2,8 @@
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Disk, DiskError, World};
 
-use crate::lane::retry;
+use crate::format::BadBlock;
+use crate::lane::{copies, retry};
 
 /// A disk paired with the [`World`] that supplies its buffers.
 #[derive(Debug)]
@@ -48,6 +49,15 @@ impl<'a, W: World> BlockIo<'a, W> {
             bytes.extend_from_slice(&buffer[..blocks * BLOCK_BYTES]);
         }
         Ok(bytes)
+    }
+
+    /// Reads one copy of a structure. The outer error means that the device has failed.
+    pub(super) async fn read_metadata(
+        &self,
+        first: u64,
+        blocks: u64,
+    ) -> Result<Result<Vec<u8>, BadBlock>, DiskError> {
+        copies::read_blocks(self.world, self.disk, first, blocks).await
     }
 
     /// Writes whole blocks.

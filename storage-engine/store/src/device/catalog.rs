@@ -4,8 +4,9 @@ use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use crate::format::catalog::CatalogTooLarge;
-use crate::format::{BadBlock, CatalogHeader, CatalogImage, Slot, Superblock};
-use crate::lane::retry;
+use crate::format::layout::COPIES;
+use crate::format::{BadBlock, CatalogHeader, CatalogImage, Layout, Slot, Superblock};
+use crate::lane::copies::{self, Copies, CopyWriter};
 
 /// Replication metadata stored on a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +21,7 @@ pub struct Catalog {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CatalogError {
-    /// Both slots are corrupt.
+    /// Both copies of both slots are corrupt or unreadable.
     #[error(
         "both catalog slots are corrupt ({even}; {odd}); the catalog is a copy of node metadata and the \
          node will rewrite it"
@@ -45,37 +46,60 @@ pub enum CatalogError {
 /// Reads the newest valid catalog.
 ///
 /// # Errors
-/// Fails if both slots are corrupt or unreadable.
+/// Fails if no copy of either slot is valid, or if the device has failed.
 pub async fn read_catalog<W: World>(
     world: &W,
     disk: &W::Disk,
     superblock: &Superblock,
 ) -> Result<Catalog, CatalogError> {
-    let blocks = BlockIo::new(world, disk);
-    let even = read_slot(&blocks, superblock, Slot::Even).await;
-    let odd = read_slot(&blocks, superblock, Slot::Odd).await;
-    match retry::either_slot(even, odd)?.into() {
-        (Ok(even), Ok(odd)) => Ok(if even.generation > odd.generation { even } else { odd }),
-        (Ok(good), Err(_)) | (Err(_), Ok(good)) => Ok(good),
-        (Err(even), Err(odd)) => Err(CatalogError::BothBad { even, odd }),
+    let slots = read_slots(&BlockIo::new(world, disk), superblock).await?;
+    if let [Copies { contents: Err(even), .. }, Copies { contents: Err(odd), .. }] = &slots {
+        return Err(CatalogError::BothBad { even: *even, odd: *odd });
     }
+    let (catalog, bad) = copies::newest(&slots, |catalog| catalog.generation).expect("one slot is valid");
+    if let Some(bad) = bad {
+        let device = superblock.device;
+        tracing::warn!(%device, block = bad.address, error = %bad.cause, "found a corrupt copy of the catalog");
+    }
+    Ok(catalog.clone())
 }
 
-/// Reads one slot.
-pub(super) async fn read_slot<W: World>(
+/// Reads both copies of the even and the odd slot.
+pub(super) async fn read_slots<W: World>(
+    blocks: &BlockIo<'_, W>,
+    superblock: &Superblock,
+) -> Result<[Copies<Catalog>; 2], DiskError> {
+    let layout = &superblock.layout;
+    let read_slot = async |slot| {
+        let read = async |address| read_copy(blocks, superblock, slot, address).await;
+        Copies::read(layout.copies(layout.catalog(slot).first), read, |catalog| catalog.generation).await
+    };
+    Ok([read_slot(Slot::Even).await?, read_slot(Slot::Odd).await?])
+}
+
+async fn read_copy<W: World>(
     blocks: &BlockIo<'_, W>,
     superblock: &Superblock,
     slot: Slot,
+    address: u64,
 ) -> Result<Result<Catalog, BadBlock>, DiskError> {
-    let layout = &superblock.layout;
-    let area = layout.catalog(slot);
-    let first = blocks.read_one(area.first).await?;
-    let header = match CatalogHeader::decode(&first, layout, superblock.device, slot) {
+    let header = match read_header(blocks, superblock, slot, address).await? {
         Ok(header) => header,
         Err(bad) => return Ok(Err(bad)),
     };
-    let body = blocks.read(area.first + 1, header.body_blocks()).await?;
-    Ok(header.open_body(&body).map(|bytes| Catalog { generation: header.generation, bytes: bytes.to_vec() }))
+    let body = blocks.read_metadata(address + 1, header.body_blocks()).await?;
+    let bytes = body.and_then(|body| header.open_body(&body).map(<[u8]>::to_vec));
+    Ok(bytes.map(|bytes| Catalog { generation: header.generation, bytes }))
+}
+
+async fn read_header<W: World>(
+    blocks: &BlockIo<'_, W>,
+    Superblock { layout, device, .. }: &Superblock,
+    slot: Slot,
+    address: u64,
+) -> Result<Result<CatalogHeader, BadBlock>, DiskError> {
+    let first = blocks.read_metadata(address, 1).await?;
+    Ok(first.and_then(|first| CatalogHeader::decode(&first, layout, *device, slot)))
 }
 
 /// Atomically and durably replaces the catalog at `generation` with `bytes`.
@@ -91,7 +115,7 @@ pub async fn write_catalog<W: World>(
 ) -> Result<CatalogHeader, CatalogError> {
     let image =
         CatalogImage::new(&superblock.layout, superblock.device, generation.saturating_add(1), bytes)?;
-    write_image(&BlockIo::new(world, disk), &image).await
+    write_image(&BlockIo::new(world, disk), &superblock.layout, &CopyWriter::default(), &image).await
 }
 
 /// Atomically and durably replaces the newest catalog with `older`, its predecessor, followed by `bytes`. Writes only
@@ -109,22 +133,27 @@ pub async fn extend_catalog<W: World>(
     let Superblock { layout, device, .. } = superblock;
     let blocks = BlockIo::new(world, disk);
     let image = CatalogImage::extended(layout, *device, older, bytes)?;
-    let first = blocks.read_one(image.slot.first).await?;
-    if CatalogHeader::decode(&first, layout, *device, Slot::of(older.generation)) != Ok(older) {
-        return Err(CatalogError::Replaced(older.generation));
+    // Only a copy that has the header was written completely.
+    let mut is_usable = [false; COPIES];
+    for (is_usable, address) in is_usable.iter_mut().zip(layout.copies(image.slot.first)) {
+        *is_usable =
+            read_header(&blocks, superblock, Slot::of(older.generation), address).await? == Ok(older);
     }
-    write_image(&blocks, &image).await
+    let writer = CopyWriter::only(is_usable).ok_or(CatalogError::Replaced(older.generation))?;
+    write_image(&blocks, layout, &writer, &image).await
 }
 
 async fn write_image<W: World>(
     blocks: &BlockIo<'_, W>,
+    layout: &Layout,
+    writer: &CopyWriter,
     image: &CatalogImage,
 ) -> Result<CatalogHeader, CatalogError> {
-    if !image.body.is_empty() {
-        blocks.write(image.body_address(), &image.body).await?;
-        blocks.flush().await?;
+    for (first, bytes) in [(image.body_address(), &image.body), (image.slot.first, &image.first)] {
+        if !bytes.is_empty() {
+            writer.write(layout.copies(first), async |address| blocks.write(address, bytes).await).await?;
+            blocks.flush().await?;
+        }
     }
-    blocks.write(image.slot.first, &image.first).await?;
-    blocks.flush().await?;
     Ok(image.header)
 }

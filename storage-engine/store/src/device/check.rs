@@ -15,10 +15,10 @@ use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::Checksum;
 use crate::format::{
-    Allocation, BlockLocation, Entry, PackMap, PageRef, PhysicalExtent, Slab, SlabHeader, Slot, Superblock,
-    checksum_page,
+    Allocation, Entry, PackMap, PhysicalExtent, Slab, SlabHeader, Slot, Superblock, checksum_page,
 };
 use crate::ids::ExtentId;
+use crate::lane::copies::{BadCopy, Copies};
 
 /// Scope of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +88,12 @@ pub enum Component {
         /// Logical extent stored in it.
         extent_id: ExtentId,
     },
+    /// The map of a pack.
+    PackMap {
+        extent: PhysicalExtent,
+        /// The pack stored in it.
+        extent_id: ExtentId,
+    },
     /// Blocks of an extent.
     Data {
         extent: PhysicalExtent,
@@ -111,6 +117,9 @@ impl fmt::Display for Component {
             Component::Entry { extent, extent_id } => write!(f, "extent {extent} ({extent_id})"),
             Component::ChecksumPage { extent, extent_id } => {
                 write!(f, "checksum page of extent {extent} ({extent_id})")
+            }
+            Component::PackMap { extent, extent_id } => {
+                write!(f, "pack map of extent {extent} ({extent_id})")
             }
             Component::Data { extent, extent_id, blocks } => match blocks.as_slice() {
                 [block] => write!(f, "block {block} of extent {extent} ({extent_id})"),
@@ -261,47 +270,50 @@ impl<W: World> Checker<'_, W> {
     }
 
     async fn check_catalog(&mut self) -> Result<(), DiskError> {
-        let even = catalog::read_slot(&self.blocks, &self.superblock, Slot::Even).await?;
-        let odd = catalog::read_slot(&self.blocks, &self.superblock, Slot::Odd).await?;
-        let address = |slot| self.superblock.layout.catalog(slot).first;
-        let slots = [(Slot::Even, even), (Slot::Odd, odd)];
-        let addresses = Slot::BOTH.map(address);
-        self.check_slots(&slots, Component::Catalog, addresses, |catalog| catalog.generation);
+        let slots = catalog::read_slots(&self.blocks, &self.superblock).await?;
+        self.check_slots(&slots, &Component::Catalog, |catalog| catalog.generation);
         Ok(())
     }
 
+    /// Reports the bad copies of a structure, which are errors if no copy is left (PROTOCOL S32).
+    fn check_copies<T>(&mut self, copies: &Copies<T>, component: &Component) {
+        for BadCopy { address, cause } in &copies.bad {
+            let (severity, message) = match copies.contents {
+                Ok(_) => (Severity::Warning, format!("{cause}; the other copy is intact")),
+                Err(_) => (Severity::Error, cause.to_string()),
+            };
+            self.add_finding(severity, component.clone(), Some(*address), message);
+        }
+    }
+
     /// Checks a pair of alternating slots. One must be valid; the other may be invalid only if it was never written.
-    fn check_slots<T>(
-        &mut self,
-        slots: &Slots<T>,
-        component: Component,
-        addresses: [u64; 2],
-        generation: impl Fn(&T) -> u64,
-    ) {
+    fn check_slots<T>(&mut self, slots: &Slots<T>, component: &Component, generation: impl Fn(&T) -> u64) {
         let good = newest(slots, &generation).map(&generation);
-        for ((_, slot), address) in slots.iter().zip(addresses) {
-            let Err(bad) = slot else { continue };
-            match good {
-                Some(generation) if bad.is_unused_slot(generation) => {}
-                Some(generation) => {
-                    let message = format!("{bad}; using generation {generation} from the other slot");
-                    self.add_finding(Severity::Warning, component.clone(), Some(address), message);
-                }
-                None => self.add_finding(Severity::Error, component.clone(), Some(address), bad.to_string()),
+        for slot in slots {
+            let (Err(_), Some(generation)) = (&slot.contents, good) else {
+                self.check_copies(slot, component);
+                continue;
+            };
+            for bad in slot.bad.iter().filter(|bad| !bad.cause.is_unused_slot(generation)) {
+                let message = format!("{}; using generation {generation} from the other slot", bad.cause);
+                self.add_finding(Severity::Warning, component.clone(), Some(bad.address), message);
             }
         }
     }
 
     fn check_lane(&mut self, view: &LaneView) {
         let lane = view.lane;
-        let addresses = Slot::BOTH.map(|slot| self.superblock.layout.root(lane, slot).first);
-        self.check_slots(&view.roots, Component::Root { lane }, addresses, |root| root.generation);
-        for bad in &view.bad_pages {
-            let component = Component::TablePage { slab: bad.page.slab, page: bad.page.number };
-            self.add_finding(Severity::Error, component, Some(bad.address), bad.cause.to_string());
+        self.check_slots(&view.roots, &Component::Root { lane }, |root| root.generation);
+        for (page, copies) in &view.bad_pages {
+            self.check_copies(copies, &Component::TablePage { slab: page.slab, page: page.number });
         }
         if let Some(journal) = &view.journal {
             self.counts.journal_blocks += journal.end - journal.tail;
+            for missing in &journal.restored {
+                let address = self.superblock.layout.journal_block(lane, *missing);
+                let message = format!("durable journal block {missing} is missing; a later block has a copy");
+                self.add_finding(Severity::Warning, Component::Journal { lane }, Some(address), message);
+            }
             if let Some(missing) = journal.gap {
                 let address = self.superblock.layout.journal_block(lane, missing);
                 let message = format!("durable journal block {missing} is missing");
@@ -355,6 +367,11 @@ impl<W: World> Checker<'_, W> {
 
     /// Checks that each slab has one owner and that slab headers agree with the roots (PROTOCOL S7).
     fn check_owners(&mut self, headers: &[Slots<SlabHeader>], lanes: &[LaneView]) {
+        for (slab, slots) in (0..).map(Slab).zip(headers) {
+            for slot in slots.iter().filter(|slot| slot.contents.is_ok()) {
+                self.check_copies(slot, &Component::SlabHeader { slab });
+            }
+        }
         let mut owners: BTreeMap<Slab, u32> = BTreeMap::new();
         for view in lanes {
             for (slab, owned) in &view.slabs {
@@ -391,11 +408,15 @@ impl<W: World> Checker<'_, W> {
         let Some(map) = self.read_map(view, extent, allocation).await? else { return Ok(()) };
         let checksums = match entry.page() {
             None => Box::new([Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS]),
-            Some(page) => match self.read_checksums(extent, allocation, page).await? {
-                Some(checksums) => checksums,
+            Some(page) => {
+                let copies =
+                    lane_view::read_checksum_page(&self.blocks, &self.superblock, extent, page).await?;
+                self.counts.checksum_pages += 1;
+                self.check_copies(&copies, &Component::ChecksumPage { extent, extent_id: allocation.extent });
                 // The data cannot be verified without its checksum page.
-                None => return Ok(()),
-            },
+                let Ok(checksums) = copies.contents else { return Ok(()) };
+                checksums
+            }
         };
         if depth == Depth::Metadata {
             return Ok(());
@@ -433,51 +454,21 @@ impl<W: World> Checker<'_, W> {
     ) -> Result<Option<PackMap>, DiskError> {
         let mut map = PackMap::default();
         if let Some(expected) = allocation.map {
-            let mut valid = None;
-            let mut invalid = Vec::new();
-            for address in PackMap::addresses(&self.superblock.layout, extent, expected.slot) {
-                let bytes = self.blocks.read_chunk(address, PackMap::BLOCKS).await?;
-                match PackMap::decode(&bytes, allocation.extent, expected) {
-                    Ok(copy) => valid = Some(copy),
-                    Err(bad) => invalid.push((address, bad)),
-                }
-            }
-            let severity = if valid.is_some() { Severity::Warning } else { Severity::Error };
-            for (address, bad) in invalid {
-                let component = Component::Entry { extent, extent_id: allocation.extent };
-                self.add_finding(
-                    severity,
-                    component,
-                    Some(address),
-                    format!("corrupt copy of the pack map: {bad}"),
-                );
-            }
-            let Some(valid) = valid else { return Ok(None) };
+            let layout = &self.superblock.layout;
+            let read = async |address| {
+                let bytes = self.blocks.read_metadata(address, PackMap::BLOCKS as u64).await?;
+                Ok::<_, DiskError>(
+                    bytes.and_then(|bytes| PackMap::decode(&bytes, allocation.extent, expected)),
+                )
+            };
+            let copies = Copies::read(PackMap::addresses(layout, extent, expected.slot), read, |_| 0).await?;
+            self.check_copies(&copies, &Component::PackMap { extent, extent_id: allocation.extent });
+            let Ok(valid) = copies.contents else { return Ok(None) };
             map = valid;
         }
         for (cell, tag) in view.tags.get(&extent).into_iter().flatten() {
             map.fill(*cell..*cell + 1, *tag);
         }
         Ok(Some(map))
-    }
-
-    async fn read_checksums(
-        &mut self,
-        extent: PhysicalExtent,
-        allocation: &Allocation,
-        page: PageRef,
-    ) -> Result<Option<Box<[Checksum; checksum_page::PAGE_CHECKSUMS]>>, DiskError> {
-        let address = self.superblock.layout.checksum_page(extent, Slot::of(page.generation));
-        let location = BlockLocation { device: self.superblock.device, address };
-        let block = self.blocks.read_one(address).await?;
-        self.counts.checksum_pages += 1;
-        match checksum_page::decode(&block, location, page) {
-            Ok(checksums) => Ok(Some(checksums)),
-            Err(bad) => {
-                let component = Component::ChecksumPage { extent, extent_id: allocation.extent };
-                self.add_finding(Severity::Error, component, Some(address), bad.to_string());
-                Ok(None)
-            }
-        }
     }
 }

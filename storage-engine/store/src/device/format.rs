@@ -174,10 +174,14 @@ async fn write_contents<W: World>(
     let device = superblock.device;
     for lane in 0..layout.lanes() {
         let image = Root::empty(lane).encode(layout, device)?;
-        blocks.write(image.slot.first, &image.first).await.map_err(disk_error("write lane root"))?;
+        for address in layout.copies(image.slot.first) {
+            blocks.write(address, &image.first).await.map_err(disk_error("write lane root"))?;
+        }
     }
     let image = CatalogImage::new(layout, device, 1, &[])?;
-    blocks.write(image.slot.first, &image.first).await.map_err(disk_error("write catalog"))?;
+    for address in layout.copies(image.slot.first) {
+        blocks.write(address, &image.first).await.map_err(disk_error("write catalog"))?;
+    }
     blocks.flush().await.map_err(disk_error("flush metadata"))
 }
 

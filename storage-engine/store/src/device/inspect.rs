@@ -9,10 +9,7 @@ pub use super::journal_scan::JournalSummary;
 use super::lane_view::{self, LaneView, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{
-    BadBlock, BlockLocation, ChangeSubject, PhysicalExtent, Record, ShardEntry, Slab, Slot, Superblock,
-    checksum_page,
-};
+use crate::format::{BadBlock, ChangeSubject, PhysicalExtent, Record, ShardEntry, Slab, Superblock};
 use crate::ids::{Blocks as BlockRange, ExtentId, Version};
 use crate::lane::{Origin, ShardSlot};
 
@@ -34,7 +31,7 @@ pub struct DeviceReport {
 pub struct LaneReport {
     /// Lane index.
     pub lane: u32,
-    /// The even and odd root slots.
+    /// The even and odd root slots, each from the copy that recovery would use.
     pub roots: [Result<RootReport, BadBlock>; 2],
     /// The live part of the journal; `None` without a valid root.
     pub journal: Option<JournalSummary>,
@@ -97,9 +94,7 @@ pub async fn inspect<W: World>(world: &W, disk: &W::Disk) -> Result<DeviceReport
     let device = open(world, disk).await?;
     let blocks = BlockIo::new(world, disk);
     let superblock = &device.superblock;
-    let even = catalog::read_slot(&blocks, superblock, Slot::Even).await?;
-    let odd = catalog::read_slot(&blocks, superblock, Slot::Odd).await?;
-    let slots = [(Slot::Even, even), (Slot::Odd, odd)];
+    let slots = catalog::read_slots(&blocks, superblock).await?;
     let catalog =
         newest(&slots, |slot| slot.generation).map(|slot| (slot.generation, slot.bytes.len() as u64));
     let headers = lane_view::slab_headers(&blocks, superblock).await?;
@@ -115,7 +110,7 @@ pub async fn inspect<W: World>(world: &W, disk: &W::Disk) -> Result<DeviceReport
 }
 
 fn lane_report(view: &LaneView, extents_per_slab: u32) -> LaneReport {
-    let roots = view.roots.each_ref().map(|(_, root)| match root {
+    let roots = view.roots.each_ref().map(|slot| match &slot.contents {
         Ok(root) => Ok(RootReport {
             generation: root.generation,
             incarnation: root.incarnation,
@@ -252,10 +247,8 @@ pub async fn history<W: World>(
         let page = match entry.page() {
             None => Ok(Checksum::UNWRITTEN),
             Some(page) => {
-                let address = superblock.layout.checksum_page(extent, Slot::of(page.generation));
-                let bytes = blocks.read_one(address).await?;
-                let location = BlockLocation { device: superblock.device, address };
-                checksum_page::decode(&bytes, location, page).map(|checksums| checksums[block as usize])
+                let copies = lane_view::read_checksum_page(&blocks, superblock, extent, page).await?;
+                copies.contents.map(|checksums| checksums[block as usize])
             }
         };
         let address = superblock.layout.extent_block(extent, block);

@@ -22,8 +22,10 @@ pub struct JournalSummary {
     pub next_record: u64,
     /// The data of all records below this number is durable (PROTOCOL S1).
     pub landed: u64,
-    /// Sequence number of the first block that is known to have been durable but is missing.
+    /// Sequence number of the first block that is known to have been durable but is lost.
     pub gap: Option<u64>,
+    /// Sequence numbers of the durable blocks of which only a copy in a later block is left.
+    pub restored: Vec<u64>,
 }
 
 /// Calls `visit` for each live block, or for its copy if it is missing, exactly as recovery does.
@@ -48,5 +50,6 @@ pub(super) async fn scan<W: World>(
         next_record: end.next_record,
         landed,
         gap: end.gaps.first().map(|gap| gap.first),
+        restored: end.restored,
     })
 }

@@ -4,25 +4,27 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_io::{BLOCK_BYTES, DiskError, World};
+use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use super::journal_scan::{self, JournalSummary};
 use crate::checksum::Checksum;
+use crate::format::checksum_page::{self, PAGE_CHECKSUMS};
 use crate::format::{
-    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, PageRef, PhysicalExtent, Record, Root,
-    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
+    Allocation, BlockLocation, ChangeSubject, Entry, PageRef, PhysicalExtent, Record, Root, ShardEntry, Slab,
+    SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag,
 };
 use crate::ids::Blocks as BlockRange;
-use crate::lane::ShardSlot;
+use crate::lane::copies::{self, Copies};
 use crate::lane::recovery::chain::Candidate;
+use crate::lane::{LaneLocation, ShardSlot};
 
-/// Decoding results for a pair of alternating slots.
-pub(super) type Slots<T> = [(Slot, Result<T, BadBlock>); 2];
+/// The even and the odd slot of a structure.
+pub(super) type Slots<T> = [Copies<T>; 2];
 
-/// Returns the valid slot with the highest generation.
+/// Returns the contents of the valid slot with the highest generation.
 pub(super) fn newest<T>(slots: &Slots<T>, generation: impl Fn(&T) -> u64) -> Option<&T> {
-    slots.iter().filter_map(|(_, slot)| slot.as_ref().ok()).max_by_key(|slot| generation(slot))
+    copies::newest(slots, generation).map(|(contents, _)| contents)
 }
 
 /// A slab of a lane.
@@ -31,14 +33,6 @@ pub(super) struct SlabView {
     pub(super) generation: u64,
     /// One entry per extent, after journal replay.
     pub(super) entries: Vec<Entry>,
-}
-
-/// A table page that cannot be used.
-#[derive(Debug)]
-pub(super) struct BadPage {
-    pub(super) page: TablePage,
-    pub(super) address: u64,
-    pub(super) cause: BadBlock,
 }
 
 /// Journaled versions of a block, which override its checksum page.
@@ -59,7 +53,8 @@ pub(super) struct LaneView {
     pub(super) journal: Option<JournalSummary>,
     pub(super) slabs: BTreeMap<Slab, SlabView>,
     pub(super) shards: BTreeMap<ShardSlot, ShardEntry>,
-    pub(super) bad_pages: Vec<BadPage>,
+    /// The table pages that have a bad copy.
+    pub(super) bad_pages: Vec<(TablePage, Copies<Vec<Entry>>)>,
     /// Journaled versions, by extent and block.
     pub(super) journaled: BTreeMap<PhysicalExtent, BTreeMap<u32, JournaledBlock>>,
     /// Journaled tags, which override the pack maps, by extent and cell.
@@ -74,17 +69,27 @@ pub(super) async fn slab_headers<W: World>(
     let layout = &superblock.layout;
     let mut headers = Vec::new();
     for slab in (0..layout.slabs()).map(Slab) {
-        let first = layout.slab(slab).header(Slot::Even);
-        let both = blocks.read_chunk(first, 2).await?;
-        let slots = Slot::BOTH.map(|slot| {
-            let address = layout.slab(slab).header(slot);
-            let offset = (address - first) as usize * BLOCK_BYTES;
-            let location = BlockLocation { device: superblock.device, address };
-            (slot, SlabHeader::decode(&both[offset..offset + BLOCK_BYTES], location, layout, slab))
-        });
-        headers.push(slots);
+        headers.push(
+            copies::read_slab_headers(blocks.world, blocks.disk, superblock.device, layout, slab).await?,
+        );
     }
     Ok(headers)
+}
+
+/// Reads both copies of the checksum page of `extent`.
+pub(super) async fn read_checksum_page<W: World>(
+    blocks: &BlockIo<'_, W>,
+    Superblock { layout, device, .. }: &Superblock,
+    extent: PhysicalExtent,
+    page: PageRef,
+) -> Result<Copies<Box<[Checksum; PAGE_CHECKSUMS]>>, DiskError> {
+    let address = layout.checksum_page(extent, Slot::of(page.generation));
+    let location = BlockLocation { device: *device, address };
+    let read = async |address| {
+        let bytes = blocks.read_metadata(address, 1).await?;
+        Ok(bytes.and_then(|bytes| checksum_page::decode(&bytes, location, page)))
+    };
+    Copies::read(layout.copies(address), read, |_| page.generation).await
 }
 
 impl LaneView {
@@ -100,11 +105,12 @@ impl LaneView {
         headers: &[Slots<SlabHeader>],
         lane: u32,
     ) -> Result<Self, DiskError> {
-        let even = read_root(blocks, superblock, lane, Slot::Even).await?;
-        let odd = read_root(blocks, superblock, lane, Slot::Odd).await?;
+        let site = LaneLocation { device: superblock.device, layout: superblock.layout, lane };
+        let even = copies::read_root(blocks.world, blocks.disk, &site, Slot::Even).await?;
+        let odd = copies::read_root(blocks.world, blocks.disk, &site, Slot::Odd).await?;
         let mut view = Self {
             lane,
-            roots: [(Slot::Even, even), (Slot::Odd, odd)],
+            roots: [even, odd],
             journal: None,
             slabs: BTreeMap::new(),
             shards: BTreeMap::new(),
@@ -171,6 +177,7 @@ impl LaneView {
         slab: Slab,
         pages: &[Option<PageRef>],
     ) -> Result<Vec<Entry>, DiskError> {
+        let site = LaneLocation { device: superblock.device, layout: superblock.layout, lane: self.lane };
         let layout = superblock.layout.slab(slab);
         let mut entries = Vec::new();
         for (number, expected) in (0..).zip(pages) {
@@ -180,15 +187,10 @@ impl LaneView {
                 entries.extend(free);
                 continue;
             };
-            let address = layout.table_page(number, Slot::of(expected.generation));
-            let location = BlockLocation { device: superblock.device, address };
-            let block = blocks.read_one(address).await?;
-            match table::decode_page(&block, location, *expected, &superblock.layout, page) {
-                Ok(read) => entries.extend(read),
-                Err(cause) => {
-                    self.bad_pages.push(BadPage { page, address, cause });
-                    entries.extend(free);
-                }
+            let read = copies::read_table_page(blocks.world, blocks.disk, &site, page, *expected).await?;
+            entries.extend(read.contents.as_ref().unwrap_or(&free));
+            if !read.bad.is_empty() {
+                self.bad_pages.push((page, read));
             }
         }
         Ok(entries)
@@ -212,23 +214,6 @@ impl LaneView {
             })
         })
     }
-}
-
-async fn read_root<W: World>(
-    blocks: &BlockIo<'_, W>,
-    superblock: &Superblock,
-    lane: u32,
-    slot: Slot,
-) -> Result<Result<Root, BadBlock>, DiskError> {
-    let layout = &superblock.layout;
-    let area = layout.root(lane, slot);
-    let first = blocks.read_one(area.first).await?;
-    let header = match RootHeader::decode(&first, layout, superblock.device, lane, slot) {
-        Ok(header) => header,
-        Err(bad) => return Ok(Err(bad)),
-    };
-    let body = blocks.read(area.first + 1, header.body_blocks()).await?;
-    Ok(header.decode_body(&body, layout))
 }
 
 /// Applies one journal record to a view.

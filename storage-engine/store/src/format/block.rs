@@ -97,6 +97,15 @@ pub enum BadBlock {
     /// The device returned a read error.
     #[error("block is unreadable")]
     Unreadable,
+    /// The device returned a write error.
+    #[error("block cannot be written")]
+    Unwritable,
+    /// The block was durable, but something else is in its place.
+    #[error("durable block is missing")]
+    Missing,
+    /// The block is valid, but its other copy has a later generation.
+    #[error("outdated generation {0}")]
+    Outdated(u64),
     /// The magic number does not match the expected block type.
     #[error("bad magic number for a {expected}")]
     Magic {

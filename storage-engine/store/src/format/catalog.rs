@@ -14,7 +14,7 @@ struct Raw {
     crc: U32,
 }
 
-/// An encoded catalog. Write order: body, flush, first block, flush.
+/// An encoded catalog, which is the same in both copies. Write order: body, flush, first block, flush.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogImage {
     /// Destination slot.

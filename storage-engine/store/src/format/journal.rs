@@ -7,19 +7,19 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, bad_field};
-use super::journal_copies::{self, BlockCopy, RecentBlocks, ShardMask};
+use super::journal_copies::{self, COPY_HEADER_BYTES, RecentBlocks};
 use super::layout::Layout;
 use super::record::{BadRecord, Record, WRITE_BYTES};
 
 /// Byte offset of the first record.
 const RECORDS_OFFSET: usize = HEADER_BYTES + size_of::<Raw>();
-/// Bytes available for records in one block.
-pub const RECORD_BYTES: usize = BLOCK_BYTES - RECORDS_OFFSET;
+/// Bytes available for records in one block. The other half is for a copy of its predecessor (PROTOCOL S5).
+pub const RECORD_BYTES: usize = (BLOCK_BYTES - RECORDS_OFFSET - COPY_HEADER_BYTES) / 2;
 /// Largest write, in blocks, whose record fits in one journal block with a log address.
 pub const MAX_WRITE_BLOCKS: u32 = ((RECORD_BYTES - WRITE_BYTES - size_of::<U64>()) / size_of::<U32>()) as u32;
 
 const _: () =
-    assert!(RECORD_BYTES == 4016 && MAX_WRITE_BLOCKS == 994, "sizes must match the on-disk format reference");
+    assert!(RECORD_BYTES == 1995 && MAX_WRITE_BLOCKS == 488, "sizes must match the on-disk format reference");
 
 /// Header of a journal block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct JournalBuilder<B> {
     block: B,
     used: usize,
     records: u32,
-    shards: ShardMask,
+    changes_shards: bool,
 }
 
 impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
@@ -68,15 +68,16 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     /// If `block` is not 4096 bytes.
     pub fn new(block: B) -> Self {
         assert_eq!(block.len(), BLOCK_BYTES, "a journal block is one block");
-        Self { block, used: 0, records: 0, shards: ShardMask::EMPTY }
+        Self { block, used: 0, records: 0, changes_shards: false }
     }
 
     /// Appends a record and returns its index in the block, or `None` if it does not fit.
     #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) -> Option<u32> {
-        self.used += record.encode(&mut self.block[RECORDS_OFFSET + self.used..])?;
+        self.used +=
+            record.encode(&mut self.block[RECORDS_OFFSET + self.used..RECORDS_OFFSET + RECORD_BYTES])?;
         self.records += 1;
-        self.shards.add(record);
+        self.changes_shards |= changes_shard(record);
         Some(self.records - 1)
     }
 
@@ -97,7 +98,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
 
     /// Returns whether losing the block could expose outdated data.
     pub fn changes_shards(&self) -> bool {
-        self.shards != ShardMask::EMPTY
+        self.changes_shards
     }
 
     /// Finalizes the block and returns it with its CRC, which the next block must reference.
@@ -124,7 +125,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         let end = RECORDS_OFFSET + self.used;
         let copy_bytes = recent.encode(&mut self.block[end..]);
         let crc = self.finish(header, copy_bytes, layout, device, lane);
-        recent.push(header, crc, &self.block[RECORDS_OFFSET..end], self.shards);
+        recent.push(header, crc, &self.block[RECORDS_OFFSET..end]);
         (self.block, crc)
     }
 
@@ -152,6 +153,31 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         self.block[HEADER_BYTES..RECORDS_OFFSET].copy_from_slice(raw.as_bytes());
         self.block[RECORDS_OFFSET + self.used + copy_bytes..].fill(0);
         block::seal(&mut self.block, BlockKind::Journal, BlockLocation { device, address }, header.sequence)
+    }
+}
+
+/// Returns whether a shard could return outdated data if `record` were lost.
+#[inline(always)]
+fn changes_shard(record: &Record<'_>) -> bool {
+    match record {
+        Record::Write { .. }
+        | Record::Zero { .. }
+        | Record::Allocate { .. }
+        | Record::Free { .. }
+        | Record::Placed { .. }
+        | Record::Updated { .. }
+        | Record::Shard(_)
+        | Record::ShardRemoved { .. }
+        | Record::Imported { .. }
+        | Record::Damaged { .. } => true,
+        // Without these, a block at worst fails its checksum, a watermark is too low or a repair is repeated. Slab
+        // ownership is also in the slab headers.
+        Record::Resolved { .. }
+        | Record::Committed { .. }
+        | Record::Empty { .. }
+        | Record::Repaired { .. }
+        | Record::SlabAcquired { .. }
+        | Record::SlabReleased { .. } => false,
     }
 }
 
@@ -215,8 +241,8 @@ impl<'a> JournalBlock<'a> {
             return Err(bad_field("lane", raw.lane.get()).into());
         }
         let used = usize::from(raw.record_bytes.get());
-        let bytes = block
-            .get(RECORDS_OFFSET..RECORDS_OFFSET + used)
+        let bytes = block[RECORDS_OFFSET..][..RECORD_BYTES]
+            .get(..used)
             .ok_or_else(|| bad_field("length of records", raw.record_bytes.get()))?;
         if raw.acked_through.get() >= sequence {
             return Err(bad_field("acked-through", raw.acked_through.get()).into());
@@ -257,10 +283,10 @@ impl<'a> JournalBlock<'a> {
         (self.header.first_record..).zip(decode_records(self.bytes.own, self.layout))
     }
 
-    /// Returns what the block has of the earlier block `sequence`.
-    pub fn copy_of(&self, sequence: u64) -> Option<BlockCopy<'a>> {
+    /// Returns the copy of the earlier block `sequence`, if this one has it.
+    pub fn copy_of(&self, sequence: u64) -> Option<Self> {
         let mut copies = journal_copies::decode(self.bytes.copies, self.header.sequence, self.layout);
-        copies.find(|(copied, _)| *copied == sequence).map(|(_, copy)| copy)
+        copies.find(|copy| copy.header.sequence == sequence)
     }
 
     pub(super) fn record_bytes(&self) -> &'a [u8] {
@@ -269,7 +295,7 @@ impl<'a> JournalBlock<'a> {
 }
 
 /// Iterates over records that have been validated, so that decoding fails only at the end of the input.
-pub(super) fn decode_records<'a>(mut rest: &'a [u8], layout: &'a Layout) -> impl Iterator<Item = Record<'a>> {
+fn decode_records<'a>(mut rest: &'a [u8], layout: &'a Layout) -> impl Iterator<Item = Record<'a>> {
     std::iter::from_fn(move || {
         let (record, length) = Record::decode(rest, layout).ok()?;
         rest = &rest[length..];

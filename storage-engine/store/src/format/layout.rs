@@ -22,6 +22,11 @@ pub const MAX_JOURNAL_BLOCKS: u64 = 1 << 18;
 /// Copies of the superblock: two at the front, two at the back.
 pub const SUPERBLOCK_COPIES: u32 = 4;
 
+/// Copies of each catalog slot, root slot, slab header, table page, checksum page and pack map (PROTOCOL S32).
+pub const COPIES: usize = 2;
+/// Areas that the catalog, or the root of one lane, takes: each copy of both slots.
+pub const SLOT_AREAS: u64 = 2 * COPIES as u64;
+
 /// A slab is at most 1/256 of the device, because only its lane can use its free extents (PROTOCOL S7).
 const SLAB_DIVISOR: u64 = 256;
 /// Alignment of the extents of large devices, in blocks (1 MiB). A drive must read and rewrite every indirection unit
@@ -138,9 +143,9 @@ pub struct Geometry {
     pub extents_per_slab: u32,
     /// Number of lanes.
     pub lanes: u32,
-    /// Two catalog slots.
+    /// Two catalog slots, followed by their second copies.
     pub catalog: AreaArray,
-    /// Two root slots per lane.
+    /// Per lane, two root slots, followed by their second copies.
     pub roots: AreaArray,
     /// A journal per lane.
     pub journals: AreaArray,
@@ -182,6 +187,8 @@ pub enum LayoutError {
 }
 
 /// A validated device layout: all areas lie within the device and none overlap.
+///
+/// Where a structure is stored twice, its address is that of the first copy. [`Layout::copies`] finds the second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Layout {
     geometry: Geometry,
@@ -192,10 +199,13 @@ const fn table_pages(extents_per_slab: u32) -> u32 {
     extents_per_slab.div_ceil(ENTRIES_PER_PAGE)
 }
 
+/// Returns the size of one copy of a slab's headers, table pages and checksum pages.
+const fn slab_metadata_blocks(extents_per_slab: u32) -> u64 {
+    2 + 2 * table_pages(extents_per_slab) as u64 + 2 * extents_per_slab as u64
+}
+
 const fn slab_blocks(extents_per_slab: u32) -> u64 {
-    let pages = table_pages(extents_per_slab) as u64;
-    let extents = extents_per_slab as u64;
-    2 + 2 * pages + 2 * extents + extents * EXTENT_BLOCKS as u64
+    COPIES as u64 * slab_metadata_blocks(extents_per_slab) + extents_per_slab as u64 * EXTENT_BLOCKS as u64
 }
 
 /// Returns the size in bytes of a slab entry in a root.
@@ -231,9 +241,9 @@ impl Layout {
         check_size(device_blocks, lanes)?;
         let extents_max = (device_blocks / SLAB_DIVISOR / u64::from(EXTENT_BLOCKS))
             .clamp(1, u64::from(MAX_EXTENTS_PER_SLAB)) as u32;
-        // The metadata of 125 extents takes exactly 1 MiB, and that of 251 takes 2 MiB. They need no padding.
-        let aligned =
-            (1..=extents_max).rfind(|extents| slab_blocks(*extents).is_multiple_of(ALIGNMENT_BLOCKS));
+        // A copy of the metadata takes exactly 1 MiB for 125 extents, and 2 MiB for 251. They need no padding.
+        let aligned = (1..=extents_max)
+            .rfind(|extents| slab_metadata_blocks(*extents).is_multiple_of(ALIGNMENT_BLOCKS));
         let (extents_per_slab, alignment) =
             aligned.map_or((extents_max, 1), |extents| (extents, ALIGNMENT_BLOCKS));
         let slab_blocks = slab_blocks(extents_per_slab);
@@ -244,11 +254,11 @@ impl Layout {
         let max_slabs = device_blocks / slab_blocks;
         let entries = max_slabs * ROOT_GROWTH * slab_entry_bytes(extents_per_slab);
         let roots = AreaArray {
-            first: catalog.first + 2 * catalog.blocks,
+            first: catalog.first + SLOT_AREAS * catalog.blocks,
             blocks: 1 + 2 * entries.div_ceil(ashlar_io::BLOCK_BYTES as u64),
         };
         let journals = AreaArray {
-            first: roots.first + 2 * u64::from(lanes) * roots.blocks,
+            first: roots.first + SLOT_AREAS * u64::from(lanes) * roots.blocks,
             blocks: (journal_blocks / u64::from(lanes)).clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
         };
         let slabs_first = (journals.first + u64::from(lanes) * journals.blocks).next_multiple_of(alignment);
@@ -314,8 +324,8 @@ impl Layout {
                 }
             };
         let lanes = u64::from(lanes);
-        let after = check_areas(catalog, 2, 2, END_COPIES, ["catalog address", "catalog size"])?;
-        let after = check_areas(roots, 2 * lanes, 2, after, ["root address", "root size"])?;
+        let after = check_areas(catalog, SLOT_AREAS, 2, END_COPIES, ["catalog address", "catalog size"])?;
+        let after = check_areas(roots, SLOT_AREAS * lanes, 2, after, ["root address", "root size"])?;
         let after = check_areas(journals, lanes, 2, after, ["journal address", "journal size"])?;
         let areas = AreaArray { first: slabs_first, blocks: slab_blocks(extents_per_slab) };
         let names = ["slab address", "slab size"];
@@ -397,6 +407,24 @@ impl Layout {
         [0, 1, blocks - 2, blocks - 1]
     }
 
+    /// Returns the addresses of both copies of a block of the catalog, a root or a slab's metadata (PROTOCOL S32).
+    /// The copies are identical, and are not adjacent, because damage often extends to neighboring blocks.
+    ///
+    /// # Panics
+    /// If `address` lies in a journal, which holds its own copies.
+    pub const fn copies(&self, address: u64) -> [u64; COPIES] {
+        let Geometry { catalog, roots, journals, slabs_first, extents_per_slab, .. } = self.geometry;
+        let distance = if address < roots.first {
+            2 * catalog.blocks
+        } else if address < journals.first {
+            2 * roots.blocks
+        } else {
+            assert!(address >= slabs_first, "a journal block is stored once");
+            slab_blocks(extents_per_slab) - slab_metadata_blocks(extents_per_slab)
+        };
+        [address, address + distance]
+    }
+
     /// Returns the area of a catalog slot.
     pub const fn catalog(&self, slot: Slot) -> Area {
         let AreaArray { first, blocks } = self.geometry.catalog;
@@ -415,7 +443,7 @@ impl Layout {
     pub const fn root(&self, lane: u32, slot: Slot) -> Area {
         assert!(lane < self.geometry.lanes, "lane out of range");
         let AreaArray { first, blocks } = self.geometry.roots;
-        Area { first: first + (2 * lane as u64 + slot.index()) * blocks, blocks }
+        Area { first: first + (SLOT_AREAS * lane as u64 + slot.index()) * blocks, blocks }
     }
 
     /// Returns the area of a lane's journal.
@@ -517,9 +545,11 @@ pub struct SlabLayout {
 }
 
 impl SlabLayout {
-    /// Returns the metadata area: headers, table pages and checksum pages.
-    pub const fn metadata(&self) -> Range<u64> {
-        self.first..self.extent_block(0, 0)
+    /// Returns both copies of the headers, table pages and checksum pages. The extents lie between them.
+    pub const fn metadata(&self) -> [Range<u64>; COPIES] {
+        let blocks = slab_metadata_blocks(self.extents);
+        let end = self.first + slab_blocks(self.extents);
+        [self.first..self.first + blocks, end - blocks..end]
     }
 
     /// Returns the address of a header slot.
@@ -566,7 +596,7 @@ impl SlabLayout {
     #[inline]
     pub const fn extent_block(&self, index: u32, block: u32) -> u64 {
         assert!(index < self.extents && block < EXTENT_BLOCKS, "extent index or block out of range");
-        let offset = 2 + 2 * self.table_pages() as u64 + 2 * self.extents as u64;
+        let offset = slab_metadata_blocks(self.extents);
         self.first + offset + index as u64 * EXTENT_BLOCKS as u64 + block as u64
     }
 }

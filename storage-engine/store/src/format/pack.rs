@@ -10,7 +10,7 @@ use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{BadBlock, bad_field};
-use super::layout::{Layout, PhysicalExtent, Slot};
+use super::layout::{COPIES, Layout, PhysicalExtent, Slot};
 use crate::checksum::Checksum;
 use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, LogicalBlock};
 
@@ -240,7 +240,7 @@ impl PackMap {
     ///
     /// # Panics
     /// If the device has no such extent.
-    pub fn addresses(layout: &Layout, pack: PhysicalExtent, slot: Slot) -> [u64; 2] {
+    pub fn addresses(layout: &Layout, pack: PhysicalExtent, slot: Slot) -> [u64; COPIES] {
         [0, 2].map(|copy| layout.extent_block(pack, PACK_CELLS) + (copy + slot.index()) * Self::BLOCKS as u64)
     }
 

@@ -39,21 +39,10 @@ pub struct Root {
     pub slabs: Vec<SlabEntry>,
     /// Shards stored in the lane.
     pub shards: Vec<ShardEntry>,
-    /// What the referenced table pages list for each of `shards`, which shows whose extents a lost page had (PROTOCOL
-    /// S22).
-    pub extent_counts: Vec<ExtentCounts>,
     /// The damage section, if any block is uncertain (PROTOCOL S22).
     pub damage: Option<LaneDamage>,
     /// The summary section. Encoding omits the summaries that do not fit.
     pub summaries: Vec<(ShardSlot, CellSummary)>,
-}
-
-/// The numbers of extents that are allocated to a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ExtentCounts {
-    /// Ordinary extents.
-    pub homes: u32,
-    pub packs: u32,
 }
 
 /// A slab of a lane.
@@ -100,7 +89,7 @@ impl ShardEntry {
     }
 }
 
-/// An encoded root. Write order: body, flush, first block, flush.
+/// An encoded root, which is the same in both copies. Write order: body, flush, first block, flush.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RootImage {
     /// Destination slot.
@@ -183,8 +172,7 @@ struct RawPageRef {
 #[repr(C)]
 struct RawVersion {
     epoch: U32,
-    /// One of the shard's extent counts.
-    count: U32,
+    reserved: U32,
     sequence: U64,
 }
 
@@ -209,8 +197,8 @@ const _: () = assert!(
 );
 
 impl RawVersion {
-    fn new(version: Version, count: u32) -> Self {
-        Self { epoch: version.epoch.0.into(), count: count.into(), sequence: version.sequence.into() }
+    fn new(version: Version) -> Self {
+        Self { epoch: version.epoch.0.into(), reserved: U32::ZERO, sequence: version.sequence.into() }
     }
 
     fn get(&self) -> Version {
@@ -230,7 +218,6 @@ impl Root {
             acked_through: 0,
             slabs: Vec::new(),
             shards: Vec::new(),
-            extent_counts: Vec::new(),
             damage: None,
             summaries: Vec::new(),
         }
@@ -262,7 +249,7 @@ impl Root {
     /// Fails if the body exceeds the slot capacity.
     ///
     /// # Panics
-    /// If the device has no such lane, or a shard has no extent counts.
+    /// If the device has no such lane.
     pub fn encode(&self, layout: &Layout, device: DeviceId) -> Result<RootImage, RootTooLarge> {
         self.encode_reusing(RootImage::default(), layout, device)
     }
@@ -286,9 +273,8 @@ impl Root {
         for slab in &self.slabs {
             push_slab(&mut body, slab, layout.table_pages());
         }
-        assert_eq!(self.shards.len(), self.extent_counts.len(), "each shard has extent counts");
-        for (shard, counts) in self.shards.iter().zip(&self.extent_counts) {
-            push_shard(&mut body, shard, *counts);
+        for shard in &self.shards {
+            push_shard(&mut body, shard);
         }
         // The last block of the slot may hold the journal anchor.
         let has_anchor = JournalAnchor::address(layout, self.lane).is_some();
@@ -351,15 +337,15 @@ fn push_slab(body: &mut Vec<u8>, entry: &SlabEntry, pages: u32) {
     }
 }
 
-fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: ExtentCounts) {
+fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry) {
     let raw = RawShard {
         volume: entry.shard.segment.volume.0.into_bytes(),
         segment: entry.shard.segment.index.0.into(),
         shard: entry.shard.index.0.into(),
         slot: entry.slot.0.into(),
         flags: entry.flags().into(),
-        committed: RawVersion::new(entry.committed, counts.homes),
-        base: RawVersion::new(entry.base, counts.packs),
+        committed: RawVersion::new(entry.committed),
+        base: RawVersion::new(entry.base),
     };
     body.extend_from_slice(raw.as_bytes());
 }
@@ -466,7 +452,6 @@ impl RootHeader {
             acked_through: self.acked_through,
             slabs,
             shards: shards.chunks_exact(SHARD_BYTES).map(shard_entry).collect::<Result<_, _>>()?,
-            extent_counts: shards.chunks_exact(SHARD_BYTES).map(extent_counts).collect::<Result<_, _>>()?,
             damage,
             summaries: cell_summary::decode(summaries)
                 .ok_or_else(|| bad_field("summary section", self.summary_bytes))?,
@@ -488,11 +473,6 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
         })
         .collect::<Result<_, BadBlock>>()?;
     Ok(SlabEntry { slab, owner_generation: block::counter("owner generation", raw.owner_generation)?, pages })
-}
-
-fn extent_counts(bytes: &[u8]) -> Result<ExtentCounts, BadBlock> {
-    let raw: &RawShard = block::fields(bytes, 0)?;
-    Ok(ExtentCounts { homes: raw.committed.count.get(), packs: raw.base.count.get() })
 }
 
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {

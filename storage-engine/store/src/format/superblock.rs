@@ -11,7 +11,7 @@ use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BY
 use super::layout::{AreaArray, Geometry, Layout, LayoutError};
 
 /// The only version of the format that this code reads and writes.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
 /// Maximum label length in bytes.
 pub const LABEL_BYTES: usize = 64;
 

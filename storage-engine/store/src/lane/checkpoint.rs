@@ -7,7 +7,8 @@
 //! 5. Advance the tail.
 //! 6. If stray checksum pages split the I/O of a busy slab, move them to the other slot and write another root.
 //!
-//! Pages and roots alternate between two slots, so the device always has one complete checkpoint.
+//! Pages and roots alternate between two slots, so the device always has one complete checkpoint. Each slot is stored
+//! twice (S32).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,9 +18,9 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 
 use super::base::LaneBase;
-use super::census::Listing;
 use super::checksums::Checksums;
 use super::concurrency::try_for_each_concurrent;
+use super::copies::CopyWriter;
 use super::damage::DamageTracker;
 use super::damage::state::omit_repairs;
 use super::device::LaneDevice;
@@ -197,21 +198,17 @@ impl<W: World> Checkpointer<W> {
         let mut buffer = self.device.world.spare_buffer(1);
         let (address, image) = {
             let mut tables = self.tables.borrow_mut();
-            let Tables { slabs, census, .. } = &mut *tables;
-            let Some(state) = slabs.get_mut(page.slab) else { return Ok(()) };
+            let Some(state) = tables.slabs.get_mut(page.slab) else { return Ok(()) };
             state.dirty[number] = false;
             state.writing += 1;
             let generation = state.pages[number].map_or(0, |old| old.generation) + 1;
             let address = self.device.site.layout.table_page(page, Slot::of(generation));
             let infos = state
                 .extents
-                .chunks_mut(ENTRIES_PER_PAGE as usize)
+                .chunks(ENTRIES_PER_PAGE as usize)
                 .nth(number)
                 .expect("every table page has entries");
             let entries = self.scratch.entries.collect(infos.iter().map(ExtentInfo::entry));
-            for (info, listed) in infos.iter_mut().zip(entries.iter().map(Listing::of)) {
-                census.replace(std::mem::replace(&mut info.listed, listed), listed);
-            }
             let location = BlockLocation { device: self.device.site.device, address };
             (address, table::encode_page(&mut buffer, location, generation, page, entries.iter()))
         };
@@ -272,7 +269,7 @@ impl<W: World> Checkpointer<W> {
     fn encode_root(&self, generation: u64, tail: Tail, acked_through: u64) -> Result<RootImage, LaneError> {
         let tables = self.tables.borrow();
         let lane = self.device.site.lane;
-        let Root { mut slabs, mut shards, mut extent_counts, mut summaries, .. } =
+        let Root { mut slabs, mut shards, mut summaries, .. } =
             self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
         slabs.resize(
             tables.slabs.iter().count(),
@@ -285,8 +282,6 @@ impl<W: World> Checkpointer<W> {
         }
         shards.clear();
         shards.extend(self.shard_slots().iter().map(|slot| tables.shards[slot].entry(*slot)));
-        extent_counts.clear();
-        extent_counts.extend(shards.iter().map(|shard| tables.census.counts(shard.slot)));
         summaries.clear();
         for shard in &shards {
             if let Some(summary) = self.index.cell_summary(shard.slot) {
@@ -304,7 +299,6 @@ impl<W: World> Checkpointer<W> {
             acked_through,
             slabs,
             shards,
-            extent_counts,
             damage,
             summaries,
         };
@@ -333,13 +327,15 @@ impl<W: World> Checkpointer<W> {
         if self.journal.has_space(SpaceClass::Reserve) {
             self.journal.wait_durable(&self.journal.barrier()).await?;
         }
+        let layout = &self.device.site.layout;
+        let writer = CopyWriter::default();
         let addresses = (image.slot.first + 1..).step_by(W::MAX_BUFFER_BLOCKS);
         let parts = addresses.zip(image.body.chunks(W::MAX_BUFFER_BLOCKS * BLOCK_BYTES));
         try_for_each_concurrent(parts, async |(address, part): (u64, &[u8])| {
             let mut buffer = self.device.world.spare_buffer(part.len().div_ceil(BLOCK_BYTES));
             buffer[..part.len()].copy_from_slice(part);
             buffer[part.len()..].fill(0);
-            self.device.write_metadata(address, buffer).await
+            self.device.write_copies(&writer, layout.copies(address), buffer).await
         })
         .await?;
         // PROTOCOL S4, S6: the referenced pages, their data and the carried records must be durable before the root.
@@ -348,12 +344,17 @@ impl<W: World> Checkpointer<W> {
         }
         let mut buffer = self.device.world.spare_buffer(1);
         buffer.copy_from_slice(&image.first);
-        self.device.write_metadata(image.slot.first, buffer).await?;
+        self.device.write_copies(&writer, layout.copies(image.slot.first), buffer).await?;
         self.log.flush().await?;
         assert_eq!(self.root_generation.get() + 1, generation, "one checkpoint runs at a time");
         self.root_generation.set(generation);
         self.scratch.root_image.set(image);
         Ok(())
+    }
+
+    /// Returns the generation of the newest root that has been written completely.
+    pub(super) fn root_generation(&self) -> u64 {
+        self.root_generation.get()
     }
 
     /// Returns the number of checkpoints since the lane was opened.

@@ -317,9 +317,9 @@ impl ChecksumCache {
         }
     }
 
-    /// Inserts a dirty replacement for a lost page. Blocks without a pending delta are marked [`Checksum::LOST`].
-    pub(super) fn install_lost(&mut self, extent: PhysicalExtent) {
-        self.install(extent, &[Checksum::LOST; PAGE_CHECKSUMS]);
+    /// Like [`ChecksumCache::install`], but keeps the page until a checkpoint has written it again.
+    pub(super) fn install_dirty(&mut self, extent: PhysicalExtent, checksums: &[Checksum; PAGE_CHECKSUMS]) {
+        self.install(extent, checksums);
         if let Some(checksums) = self.page(extent).copied() {
             self.set_all(extent, 0, &checksums);
         }
@@ -504,7 +504,7 @@ mod tests {
     #[test]
     fn newly_installed_and_lost_pages_are_not_evicted() {
         let mut cache = ChecksumCache::new(1);
-        cache.install_lost(PhysicalExtent(0));
+        cache.install_dirty(PhysicalExtent(0), &[Checksum::LOST; PAGE_CHECKSUMS]);
         install_many(&mut cache);
         assert!(cache.has_full_page(PhysicalExtent(0)) && cache.has_full_page(PhysicalExtent(199)));
         assert!(cache.is_checkpoint_due());

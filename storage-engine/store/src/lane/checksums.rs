@@ -1,24 +1,24 @@
 //! Loads and writes checksum pages, merging adjacent pages into one I/O (PROTOCOL S4, S10).
 
-use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::cell::{Ref, RefCell, RefMut};
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Disk, World};
 use smallvec::SmallVec;
 
 use super::base::LaneBase;
 use super::checksum_cache::{ChecksumCache, PageChecksums};
 use super::concurrency::try_for_each_concurrent;
+use super::copies::Copies;
 use super::device::LaneDevice;
 use super::journal::Journal;
-use super::retry;
 use super::scratch::{Scratch, ScratchList};
 use super::tables::Tables;
 use super::tables::io_guard::IoGuard;
 use super::types::LaneError;
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::format::{BlockLocation, PageRef, PhysicalExtent, Slot, checksum_page};
+use crate::format::{BadBlock, BlockLocation, PageRef, PhysicalExtent, Slot, checksum_page};
 use crate::ids::{Blocks, ExtentId};
 
 /// Pages that a checkpoint loads and writes per batch. Bounds memory use beyond the cache limit.
@@ -43,7 +43,6 @@ pub(super) struct Checksums<W: World> {
     journal: Rc<Journal<W>>,
     tables: Rc<RefCell<Tables>>,
     cache: RefCell<ChecksumCache>,
-    lost_pages: Cell<u64>,
     strays: Scratch<PhysicalExtent>,
     pinned: Scratch<PhysicalExtent>,
     page_ios: Scratch<PageIo>,
@@ -56,7 +55,6 @@ impl<W: World> Checksums<W> {
             journal: Rc::clone(&base.journal),
             tables: Rc::clone(&base.tables),
             cache: RefCell::new(cache),
-            lost_pages: Cell::new(0),
             strays: Scratch::default(),
             pinned: Scratch::default(),
             page_ios: Scratch::default(),
@@ -87,34 +85,78 @@ impl<W: World> Checksums<W> {
         Some(PageIo { extent, address, page, id: info.id })
     }
 
-    /// Reads a run of adjacent pages into the cache.
+    /// Reads the first copies of a run of adjacent pages into the cache, and the second where that fails.
     async fn load_run(&self, run: &[PageIo]) -> Result<(), LaneError> {
         let Some(first) = run.first() else { return Ok(()) };
         self.device.count_metadata_io();
         let buffer = self.device.world.spare_buffer(run.len());
-        let (result, buffer): (Result<(), DiskError>, _) =
-            retry::read(&self.device.world, &self.device.disk, first.address, buffer).await;
-        if let Err(error) = result {
-            return self.handle_read_error(run, error).await;
-        }
+        // An error is retried page by page.
+        let (result, buffer) = self.device.disk.read(first.address, buffer).await;
         for (io, bytes) in run.iter().zip(buffer.chunks_exact(BLOCK_BYTES)) {
             if !self.is_current(io) {
                 continue;
             }
-            let location = BlockLocation { device: self.device.site.device, address: io.address };
-            let mut cache = self.cache.borrow_mut();
-            match checksum_page::decode(bytes, location, io.page) {
-                Ok(checksums) => cache.install(io.extent, &checksums),
-                Err(_) if self.device.world.bug(Bug::AcceptStaleChecksumPage) => {
-                    cache.install(io.extent, &decode_unverified(bytes));
-                }
-                Err(error) => {
-                    drop(cache);
-                    self.mark_page_lost(io, error);
-                }
+            if result.is_ok()
+                && let Ok(checksums) = self.decode(io, bytes)
+            {
+                self.cache.borrow_mut().install(io.extent, &checksums);
+            } else {
+                Box::pin(self.load_copies(io)).await?;
             }
         }
         Ok(())
+    }
+
+    fn decode(&self, io: &PageIo, bytes: &[u8]) -> Result<PageChecksums, BadBlock> {
+        let location = BlockLocation { device: self.device.site.device, address: io.address };
+        match checksum_page::decode(bytes, location, io.page) {
+            Err(_) if self.device.world.bug(Bug::AcceptStaleChecksumPage) => Ok(decode_unverified(bytes)),
+            decoded => decoded,
+        }
+    }
+
+    /// Loads a page from whichever copy is intact.
+    async fn load_copies(&self, io: &PageIo) -> Result<(), LaneError> {
+        let copies = self.read_copies(io).await?;
+        if self.is_current(io)
+            && self.replace_bad_copies(io, &copies) == 0
+            && let Ok(checksums) = &copies.contents
+        {
+            self.cache.borrow_mut().install(io.extent, checksums);
+        }
+        Ok(())
+    }
+
+    async fn read_copies(&self, io: &PageIo) -> Result<Copies<PageChecksums>, LaneError> {
+        let read = async |address| {
+            let bytes = self.device.read_metadata(address, 1).await?;
+            Ok(bytes.and_then(|bytes| self.decode(io, &bytes)))
+        };
+        Copies::read(self.device.site.layout.copies(io.address), read, |_| io.page.generation).await
+    }
+
+    /// Starts a checkpoint that rewrites a current page if it has bad copies, and returns their number (PROTOCOL S33).
+    /// Without an intact copy, the checksums are lost, so that reads repair their blocks from other replicas (S4).
+    fn replace_bad_copies(&self, io: &PageIo, copies: &Copies<PageChecksums>) -> u64 {
+        if copies.bad.is_empty() {
+            return 0;
+        }
+        for bad in &copies.bad {
+            self.device.report(*bad);
+        }
+        let checksums = copies.contents.as_deref().unwrap_or(&[Checksum::LOST; PAGE_CHECKSUMS]);
+        self.cache.borrow_mut().install_dirty(io.extent, checksums);
+        self.journal.request_checkpoint();
+        copies.bad.len() as u64
+    }
+
+    /// Verifies both copies of an extent's page, and returns the number of bad ones.
+    pub(super) async fn scrub_page(&self, id: ExtentId) -> Result<u64, LaneError> {
+        let Some(extent) = self.tables.borrow().find(id) else { return Ok(0) };
+        let Some(io) = self.page_to_load(extent) else { return Ok(0) };
+        let _guard = IoGuard::new(&self.tables, extent);
+        let copies = self.read_copies(&io).await?;
+        Ok(if self.is_current(&io) { self.replace_bad_copies(&io, &copies) } else { 0 })
     }
 
     /// Returns false if the page was superseded or its extent reallocated during the read.
@@ -122,30 +164,6 @@ impl<W: World> Checksums<W> {
         let tables = self.tables.borrow();
         let info = tables.info(io.extent);
         info.page() == Some(io.page) && info.id == io.id
-    }
-
-    /// Retries a failed run page by page and marks unreadable pages as lost. Fails only if the whole device has failed.
-    async fn handle_read_error(&self, run: &[PageIo], error: DiskError) -> Result<(), LaneError> {
-        if let [io] = run {
-            if let stopped @ LaneError::Stopped(_) = self.device.read_failed(error.clone()).await {
-                return Err(stopped);
-            }
-            if self.is_current(io) {
-                self.mark_page_lost(io, error);
-            }
-            return Ok(());
-        }
-        for io in run.chunks(1) {
-            Box::pin(self.load_run(io)).await?;
-        }
-        Ok(())
-    }
-
-    /// Marks a page's checksums as lost, so that reads repair its blocks from other replicas (PROTOCOL S4).
-    fn mark_page_lost(&self, io: &PageIo, cause: impl std::fmt::Display) {
-        tracing::debug!(extent = %io.id, address = io.address, error = %cause, "failed to load checksum page");
-        self.lost_pages.set(self.lost_pages.get() + 1);
-        self.cache.borrow_mut().install_lost(io.extent);
     }
 
     /// Writes the pages of `extents`, which are in disk order.
@@ -277,11 +295,6 @@ impl<W: World> Checksums<W> {
     #[inline]
     pub(super) fn cache_mut(&self) -> RefMut<'_, ChecksumCache> {
         self.cache.borrow_mut()
-    }
-
-    /// Returns the number of pages that were found corrupt or unreadable since the lane was opened.
-    pub(super) fn lost_pages(&self) -> u64 {
-        self.lost_pages.get()
     }
 
     /// Like [`Lane::checksums`], even for uncertain blocks.

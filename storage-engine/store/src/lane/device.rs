@@ -4,12 +4,15 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Disk, DiskError, Tearing, World};
+use ashlar_io::{Buffer, Bug, Disk, DiskError, Tearing, World};
 
+use super::copies::{BadCopy, CopyWriter};
 use super::journal::Journal;
 use super::medium::Medium;
+use super::retry;
 use super::types::{LaneConfig, LaneError, LaneLocation};
-use crate::format::Slot;
+use crate::format::layout::COPIES;
+use crate::format::{BadBlock, Slot};
 
 /// Delay before the second probe read. Well below host I/O timeouts.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -27,6 +30,7 @@ pub(super) struct LaneDevice<W: World> {
     pub(super) requires_log: bool,
     journal: Rc<Journal<W>>,
     metadata_ios: Cell<u64>,
+    bad_copies: Cell<u64>,
 }
 
 impl<W: World> LaneDevice<W> {
@@ -50,6 +54,7 @@ impl<W: World> LaneDevice<W> {
             requires_log,
             journal,
             metadata_ios: Cell::new(0),
+            bad_copies: Cell::new(0),
         })
     }
 
@@ -63,9 +68,21 @@ impl<W: World> LaneDevice<W> {
         self.metadata_ios.get()
     }
 
-    /// Counts a read or write of metadata. [`LaneDevice::write_metadata`] does that by itself.
+    /// Counts a read of metadata. Writes are counted automatically.
     pub(super) fn count_metadata_io(&self) {
         self.metadata_ios.update(|count| count + 1);
+    }
+
+    /// Returns the number of bad copies of metadata that the lane has found since it was opened.
+    pub(super) fn bad_copies(&self) -> u64 {
+        self.bad_copies.get()
+    }
+
+    /// Counts and logs a bad copy of metadata (PROTOCOL S33).
+    pub(super) fn report(&self, bad: BadCopy) {
+        self.bad_copies.update(|count| count + 1);
+        let LaneLocation { device, lane, .. } = self.site;
+        tracing::warn!(%device, lane, block = bad.address, error = %bad.cause, "found a corrupt copy of metadata");
     }
 
     /// Checks that the device responds by reading a root slot. Falls back to the other slot after a delay, so that one
@@ -91,9 +108,40 @@ impl<W: World> LaneDevice<W> {
         }
     }
 
-    /// Writes metadata with retries. An error does not stop the lane.
+    /// Reads one copy of metadata with retries. The outer error means that the device has failed, and stops the lane.
+    pub(super) async fn read_metadata(
+        &self,
+        address: u64,
+        blocks: usize,
+    ) -> Result<Result<W::Buffer, BadBlock>, LaneError> {
+        match retry::read(&self.world, &self.disk, address, self.world.spare_buffer(blocks)).await {
+            (Ok(()), buffer) => Ok(Ok(buffer)),
+            (Err(error), _) => match self.read_failed(error).await {
+                LaneError::Disk(_) => Ok(Err(BadBlock::Unreadable)),
+                stopped => Err(stopped),
+            },
+        }
+    }
+
+    /// Writes both copies of a structure that fits in one buffer. An error does not stop the lane.
     pub(super) async fn write_metadata(&self, address: u64, buffer: W::Buffer) -> Result<(), LaneError> {
-        self.count_metadata_io();
-        Ok(self.medium.write(address, &buffer.freeze()).await?)
+        self.write_copies(&CopyWriter::default(), self.site.layout.copies(address), buffer).await
+    }
+
+    /// Writes one part of the structure for which `writer` was created, and reports a copy that cannot be written.
+    pub(super) async fn write_copies(
+        &self,
+        writer: &CopyWriter,
+        mut addresses: [u64; COPIES],
+        buffer: W::Buffer,
+    ) -> Result<(), LaneError> {
+        if self.world.bug(Bug::WriteOneMetadataCopy) {
+            addresses[1] = addresses[0];
+        }
+        self.metadata_ios.update(|count| count + COPIES as u64);
+        if let Some(bad) = self.medium.write_copies(writer, addresses, &buffer.freeze()).await? {
+            self.report(bad);
+        }
+        Ok(())
     }
 }

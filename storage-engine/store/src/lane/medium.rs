@@ -19,8 +19,10 @@ use std::sync::{Arc, OnceLock};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskErrorKind, World};
 use futures_util::future::join_all;
 
+use super::copies::{BadCopy, CopyWriter};
 use super::retry;
 use super::types::DataOf;
+use crate::format::layout::COPIES;
 
 /// Number of unwritable blocks that a lane tolerates (128 KiB). More are not isolated defects.
 const BAD_BLOCKS_MAX: usize = 32;
@@ -125,6 +127,21 @@ impl<W: World> Medium<W> {
         }
         let written = retry::write(&self.world, &self.disk, address, data).await;
         written.inspect_err(|_| self.device.record_refusal(addresses(address, data)))
+    }
+
+    /// Like [`Medium::write`], for both copies of metadata. Returns the copy that has failed, if the other is left.
+    pub(super) async fn write_copies(
+        &self,
+        writer: &CopyWriter,
+        copies: [u64; COPIES],
+        data: &DataOf<W>,
+    ) -> Result<Option<BadCopy>, DiskError> {
+        if self.is_read_only() {
+            return Ok(None);
+        }
+        let write = async |address| retry::write(&self.world, &self.disk, address, data).await;
+        let written = writer.write(copies, write).await;
+        written.inspect_err(|_| self.device.record_refusal(addresses(copies[0], data)))
     }
 
     /// Continues a write whose first attempt has failed with `error`. Returns the addresses of the blocks that are

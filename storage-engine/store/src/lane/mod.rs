@@ -11,11 +11,12 @@
 //!
 //! | module | part | purpose |
 //! |---|---|---|
+//! | `copies` | | reads and writes both copies of a metadata structure |
 //! | `slabs`, `flush` | `SlabMap`, `FlushCoalescer` | slab ownership and cache flushes, shared by a device's lanes |
 //! | `medium` | `Medium` | writes that the device refuses, and read-only access |
 //! | `journal` | `Journal` | group commit, watermarks and journal space |
 //! | `device`, `tasks` | `LaneDevice`, `BackgroundTasks` | the disk, probes, metadata I/O and tasks |
-//! | `tables`, `pack_maps`, `census` | `Tables` | in-memory slab, extent and shard state |
+//! | `tables`, `pack_maps` | `Tables` | in-memory slab, extent and shard state |
 //! | `stranded` | `StrandedBlocks` | data that cannot be written to its place |
 //! | `log`, `write_load` | `WriteLog`, `WriteLoad` | the write log, and the queue depth that decides when it is used |
 //! | `journal_sync` | `JournalSync` | waits until writes have landed and the watermarks are durable |
@@ -29,6 +30,7 @@
 //! | `read`, `write` | `BlockReader`, `BlockWriter` | the I/O path |
 //! | `shards` | `Shards` | slots, stages and watermarks of shards |
 //! | `checkpoint` | `Checkpointer` | writes dirty metadata and advances the journal tail |
+//! | `scrub` | `MetadataScrubber` | finds bad copies of metadata that nothing else reads |
 //! | `layers` | `Layers` | snapshots and clones |
 //! | `transfer` | `Transfers` | copying a shard to another lane, and deleting it |
 //! | `handle` | [`Lane`] | the public interface, which passes requests to the parts |
@@ -36,11 +38,11 @@
 
 mod allocator;
 mod base;
-mod census;
 mod checkpoint;
 mod checksum_cache;
 mod checksums;
 mod concurrency;
+pub(crate) mod copies;
 mod damage;
 mod device;
 mod exports;
@@ -59,6 +61,7 @@ mod read;
 pub(crate) mod recovery;
 pub(crate) mod retry;
 mod scratch;
+mod scrub;
 mod shard_guard;
 mod shards;
 mod slabs;

@@ -6,7 +6,6 @@ use ashlar_io::{BLOCK_BYTES, Disk, DiskError, World};
 use futures_util::future::join_all;
 
 use super::types::DataOf;
-use crate::format::BadBlock;
 
 /// Delay before each retry. The total is well below the 5 s allowed for detecting a dead device.
 const BACKOFFS: [Duration; 3] =
@@ -117,18 +116,4 @@ async fn retry_read<W: World>(
         }
     }
     (Err(error), buffer)
-}
-
-/// Combines the results for two slots, treating a single unreadable slot as corrupt.
-///
-/// # Errors
-/// Fails if both slots are unreadable.
-pub(crate) fn either_slot<T>(
-    even: Result<Result<T, BadBlock>, DiskError>,
-    odd: Result<Result<T, BadBlock>, DiskError>,
-) -> Result<[Result<T, BadBlock>; 2], DiskError> {
-    match (even, odd) {
-        (Err(error), Err(_)) => Err(error),
-        (even, odd) => Ok([even, odd].map(|slot| slot.unwrap_or(Err(BadBlock::Unreadable)))),
-    }
 }

@@ -1,15 +1,18 @@
 //! Slab ownership map, shared across cores by all lanes of a device (PROTOCOL S7).
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{Buffer, DiskError, World};
 
 use super::concurrency::try_for_each_concurrent;
+use super::copies::{self, BadCopy};
 use super::flush::DeviceFlushes;
-use super::medium::{Access, Medium, RefusedWrite, Writability};
+use super::medium::{Access, RefusedWrite, Writability};
 use super::retry;
 use super::types::LaneError;
+use crate::format::layout::COPIES;
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
 use crate::qos::{BackgroundThrottle, Contention};
 
@@ -28,6 +31,8 @@ pub struct SlabMap {
     count: AtomicU32,
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
+    /// The bad copies of current headers that [`SlabMap::read`] has found and rewritten.
+    pub(super) bad_copies: Vec<BadCopy>,
     pub(super) writability: Arc<Writability>,
     pub(super) flushes: Arc<DeviceFlushes>,
     pub(super) contention: Arc<Contention>,
@@ -92,34 +97,41 @@ impl SlabMap {
     ) -> Result<Self, LaneError> {
         let largest = layout.largest();
         let words: Vec<_> = (0..largest.slabs()).map(|_| AtomicU64::new(0)).collect();
-        let map = Self {
+        let mut map = Self {
             device,
             layout: largest,
             words,
             count: AtomicU32::new(0),
             waiting_lanes: AtomicU32::new(0),
+            bad_copies: Vec::new(),
             writability: Arc::new(Writability::new(access)),
             flushes: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),
         };
-        map.extend(world, disk, layout).await?;
+        map.bad_copies = map.extend(world, disk, layout).await?;
         Ok(map)
     }
 
     /// Reads the headers of the slabs that `layout` adds, and then offers all of them to the lanes at once. Calls must
-    /// not overlap.
+    /// not overlap. Returns the bad copies that it has rewritten.
     pub(super) async fn extend<W: World>(
         &self,
         world: &W,
         disk: &W::Disk,
         layout: &Layout,
-    ) -> Result<(), LaneError> {
+    ) -> Result<Vec<BadCopy>, LaneError> {
         assert_eq!(layout.largest(), self.layout, "growing a device moves nothing");
         let added: Vec<_> = (self.count.load(Ordering::Relaxed)..layout.slabs()).map(Slab).collect();
-        try_for_each_concurrent(&added, async |slab: &Slab| self.read_one(world, disk, *slab).await).await?;
+        let bad_copies = RefCell::new(Vec::new());
+        try_for_each_concurrent(&added, async |slab: &Slab| {
+            let bad = self.read_one(world, disk, *slab).await?;
+            bad_copies.borrow_mut().extend(bad);
+            Ok::<_, DiskError>(())
+        })
+        .await?;
         self.count.fetch_max(layout.slabs(), Ordering::Release);
-        Ok(())
+        Ok(bad_copies.into_inner())
     }
 
     /// Returns the words of the slabs that the device has now.
@@ -127,33 +139,41 @@ impl SlabMap {
         &self.words[..self.count.load(Ordering::Acquire) as usize]
     }
 
-    async fn read_one<W: World>(&self, world: &W, disk: &W::Disk, slab: Slab) -> Result<(), LaneError> {
-        let slab_layout = self.layout.slab(slab);
-        let first = slab_layout.header(Slot::Even);
-        let (buffer, unreadable) = retry::read_lossy(world, disk, first, world.spare_buffer(2)).await?;
-        if self.writability.access == Access::ReadWrite {
-            // Zero unreadable headers. If one became readable later, it could override an owner assigned from the other
-            // slot. Each lane flushes the device before it does anything else.
-            for block in unreadable {
-                let mut zeroes = world.spare_buffer(1);
-                zeroes.fill(0);
-                if let Err(error) = retry::write(world, disk, block, &zeroes.freeze()).await {
-                    tracing::warn!(device = %self.device, %slab, %error, "failed to erase unreadable slab header");
+    /// Loads the owner of a slab. Returns the copy of its current header that was bad, if one was.
+    async fn read_one<W: World>(
+        &self,
+        world: &W,
+        disk: &W::Disk,
+        slab: Slab,
+    ) -> Result<Option<BadCopy>, DiskError> {
+        let slots = copies::read_slab_headers(world, disk, self.device, &self.layout, slab).await?;
+        for slot in &slots {
+            // If an unreadable slot became readable later, it could override an owner assigned from the other one.
+            if slot.bad.iter().filter(|bad| bad.cause == BadBlock::Unreadable).count() == COPIES {
+                for bad in &slot.bad {
+                    let mut zeroes = world.spare_buffer(1);
+                    zeroes.fill(0);
+                    self.replace_header(world, disk, bad.address, zeroes).await;
                 }
             }
         }
-        let decode = |slot| {
-            let address = slab_layout.header(slot);
-            let offset = (address - first) as usize * BLOCK_BYTES;
-            let location = BlockLocation { device: self.device, address };
-            SlabHeader::decode(&buffer[offset..offset + BLOCK_BYTES], location, &self.layout, slab)
-        };
-        let headers: Vec<Result<SlabHeader, BadBlock>> = Slot::BOTH.map(decode).into();
-        if let Some(newest) = headers.iter().flatten().max_by_key(|header| header.generation) {
-            let owner = Owner { lane: newest.owner, generation: newest.generation };
-            self.words[slab.0 as usize].store(owner.word(), Ordering::Relaxed);
+        let Some((header, bad)) = copies::newest(&slots, |header| header.generation) else { return Ok(None) };
+        let owner = Owner { lane: header.owner, generation: header.generation };
+        self.words[slab.0 as usize].store(owner.word(), Ordering::Relaxed);
+        if let Some(bad) = bad {
+            let (_, buffer) = self.encode_header(world, slab, owner);
+            self.replace_header(world, disk, bad.address, buffer).await;
         }
-        Ok(())
+        Ok(bad)
+    }
+
+    /// Overwrites a bad copy of a header, if the device allows. Each lane flushes before it does anything else.
+    async fn replace_header<W: World>(&self, world: &W, disk: &W::Disk, address: u64, buffer: W::Buffer) {
+        if self.writability.access == Access::ReadWrite
+            && let Err(error) = retry::write(world, disk, address, &buffer.freeze()).await
+        {
+            tracing::warn!(device = %self.device, %error, "failed to replace a corrupt slab header");
+        }
     }
 
     /// Returns the write or flush that has stopped a lane of the device, if any has (PROTOCOL S35).
@@ -239,14 +259,8 @@ impl SlabMap {
         self.waiting_lanes.load(Ordering::Relaxed) & !(1 << lane) != 0
     }
 
-    /// Writes a slab's owner to its header. The caller must flush.
-    pub(super) async fn write_header<W: World>(
-        &self,
-        world: &W,
-        medium: &Medium<W>,
-        slab: Slab,
-        owner: Owner,
-    ) -> Result<(), LaneError> {
+    /// Returns the address and the contents of the header that records `owner`.
+    pub(super) fn encode_header<W: World>(&self, world: &W, slab: Slab, owner: Owner) -> (u64, W::Buffer) {
         debug_assert!(
             owner.generation > 0 || owner.lane.is_none(),
             "each acquisition increments the generation"
@@ -255,7 +269,7 @@ impl SlabMap {
         let mut buffer = world.spare_buffer(1);
         let header = SlabHeader { slab, owner: owner.lane, generation: owner.generation };
         header.encode(&mut buffer, BlockLocation { device: self.device, address });
-        Ok(medium.write(address, &buffer.freeze()).await?)
+        (address, buffer)
     }
 }
 
@@ -273,6 +287,7 @@ mod tests {
             words,
             count: AtomicU32::new(1),
             waiting_lanes: AtomicU32::new(0),
+            bad_copies: Vec::new(),
             writability: Arc::default(),
             flushes: Arc::default(),
             contention: Arc::default(),

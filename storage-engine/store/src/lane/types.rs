@@ -3,6 +3,7 @@
 use ashlar_io::{Buffer, DiskError, DiskFull, World};
 
 use crate::checksum::Checksum;
+use crate::format::journal::RECORD_BYTES;
 use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{DeviceId, Layout};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, Version};
@@ -250,7 +251,7 @@ impl Default for LaneConfig {
         Self {
             cache_pages: 4096,
             index_bytes: 64 << 20,
-            early_bytes: 2048,
+            early_bytes: RECORD_BYTES,
             non_atomic_writes: false,
             reached: JournalPosition::default(),
         }

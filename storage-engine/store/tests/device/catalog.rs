@@ -81,14 +81,17 @@ fn extension_is_atomic_and_requires_its_base() {
 }
 
 #[test]
-fn corrupt_catalog_falls_back_to_older_slot_or_fails() {
+fn corrupt_catalog_falls_back_to_its_copy_and_then_to_the_older_slot() {
     let (disk, superblock) = formatted();
     run(write_catalog(&world(), &disk, &superblock, 1, b"old")).expect("data fits in the slot or block");
     run(write_catalog(&world(), &disk, &superblock, 2, b"new")).expect("data fits in the slot or block");
-    let body = |slot| (superblock.layout.catalog(slot).first + 1) * 4096;
-    disk.poke(body(Slot::Odd), b"x");
-    assert_eq!(run(read_catalog(&world(), &disk, &superblock)).expect("older slot is valid").bytes, b"old");
-    disk.poke(body(Slot::Even), b"x");
+    let [new, old] = [Slot::Odd, Slot::Even]
+        .map(|slot| superblock.layout.copies(superblock.layout.catalog(slot).first + 1));
+    for (body, expected) in [(new[0], b"new"), (new[1], b"old"), (old[1], b"old")] {
+        disk.poke(body * 4096, b"x");
+        assert_eq!(run(read_catalog(&world(), &disk, &superblock)).expect("a copy is valid").bytes, expected);
+    }
+    disk.poke(old[0] * 4096, b"x");
     let error = run(read_catalog(&world(), &disk, &superblock)).expect_err("both slots are corrupt");
     assert!(matches!(error, CatalogError::BothBad { .. }), "{error:?}");
 }

@@ -34,6 +34,24 @@ fn single_severity(fixture: &Fixture) -> Severity {
     severity
 }
 
+/// Asserts that either bad copy of the block at `address` is a warning, and that both together have `severity`.
+fn assert_copies_are_checked(address: u64, component: &Component, severity: Severity) {
+    let copies = Fixture::new().superblock.layout.copies(address);
+    for (copy, is_unreadable) in copies.into_iter().flat_map(|copy| [(copy, false), (copy, true)]) {
+        let fixture = Fixture::new();
+        if is_unreadable {
+            fixture.disk.device().make_unreadable(copy)
+        } else {
+            fixture.corrupt(copy)
+        }
+        assert_eq!(single_finding(&fixture), (Severity::Warning, component.clone(), Some(copy)));
+    }
+    let fixture = Fixture::new();
+    fixture.lose(address);
+    let found = findings(&fixture).into_iter().map(|found| (found.severity, found.component, found.address));
+    assert_eq!(Vec::from_iter(found), copies.map(|copy| (severity, component.clone(), Some(copy))));
+}
+
 #[test]
 fn a_new_device_has_no_findings() {
     let (disk, superblock) = formatted();
@@ -75,8 +93,10 @@ fn a_lost_catalog_is_an_error() {
     let fixture = Fixture::new();
     let address = fixture.superblock.layout.catalog(Slot::Odd).first;
     fixture.corrupt(address);
+    assert_eq!(single_finding(&fixture), (Severity::Warning, Component::Catalog, Some(address)));
+    fixture.corrupt(fixture.superblock.layout.copies(address)[1]);
     let findings = findings(&fixture);
-    assert_eq!(findings.len(), 2, "both slots are bad: {findings:?}");
+    assert_eq!(findings.len(), 4, "both slots are bad: {findings:?}");
     assert!(
         findings
             .iter()
@@ -88,11 +108,10 @@ fn a_lost_catalog_is_an_error() {
 fn a_bad_older_root_is_a_warning_and_a_bad_newest_root_an_error() {
     let fixture = Fixture::new();
     let address = fixture.superblock.layout.root(LANE, Slot::Odd).first;
-    fixture.corrupt(address);
-    assert_eq!(single_finding(&fixture), (Severity::Warning, Component::Root { lane: LANE }, Some(address)));
+    assert_copies_are_checked(address, &Component::Root { lane: LANE }, Severity::Warning);
 
     let fixture = Fixture::new();
-    fixture.corrupt(fixture.superblock.layout.root(LANE, Slot::Even).first);
+    fixture.lose(fixture.superblock.layout.root(LANE, Slot::Even).first);
     let findings = findings(&fixture);
     let lost = findings.iter().find(|finding| finding.severity == Severity::Error);
     let lost = lost.expect("journal blocks needed by the older root are missing");
@@ -102,7 +121,7 @@ fn a_bad_older_root_is_a_warning_and_a_bad_newest_root_an_error() {
 #[test]
 fn corrupt_root_body_is_detected() {
     let fixture = Fixture::new();
-    fixture.corrupt(fixture.superblock.layout.root(LANE, Slot::Even).first + 1);
+    fixture.lose(fixture.superblock.layout.root(LANE, Slot::Even).first + 1);
     assert_eq!(check(&fixture.disk, Depth::Metadata).worst(), Some(Severity::Error));
 }
 
@@ -110,10 +129,10 @@ fn corrupt_root_body_is_detected() {
 fn a_lane_without_a_root_is_an_error() {
     let fixture = Fixture::new();
     for slot in Slot::BOTH {
-        fixture.corrupt(fixture.superblock.layout.root(LANE, slot).first);
+        fixture.lose(fixture.superblock.layout.root(LANE, slot).first);
     }
     let findings = findings(&fixture);
-    assert_eq!(findings.len(), 2, "{findings:?}");
+    assert_eq!(findings.len(), 4, "{findings:?}");
     assert!(findings.iter().all(|finding| finding.severity == Severity::Error));
 }
 
@@ -149,7 +168,7 @@ fn corrupt_slab_header_is_a_warning() {
 #[test]
 fn stale_slab_header_is_a_warning_and_newer_header_wins() {
     let fixture = Fixture::new();
-    fixture.corrupt(fixture.superblock.layout.slab(SLAB).header(Slot::Odd));
+    fixture.lose(fixture.superblock.layout.slab(SLAB).header(Slot::Odd));
     fixture.slab_header(None, 0);
     assert_eq!(single_severity(&fixture), Severity::Warning);
 
@@ -200,24 +219,20 @@ fn bad_sector_is_an_error_of_its_block() {
 }
 
 #[test]
-fn a_bad_table_page_is_an_error() {
-    let fixture = Fixture::new();
-    let address = fixture.superblock.layout.slab(SLAB).table_page(1, Slot::Even);
-    fixture.corrupt(address);
-    assert_eq!(
-        single_finding(&fixture),
-        (Severity::Error, Component::TablePage { slab: SLAB, page: 1 }, Some(address))
-    );
+fn a_table_page_without_a_valid_copy_is_an_error() {
+    let address = Fixture::new().superblock.layout.slab(SLAB).table_page(1, Slot::Even);
+    assert_copies_are_checked(address, &Component::TablePage { slab: SLAB, page: 1 }, Severity::Error);
 }
 
 #[test]
-fn a_bad_checksum_page_is_an_error() {
-    let fixture = Fixture::new();
-    let extent = fixture.unchanged;
-    let address = fixture.superblock.layout.checksum_page(extent, Slot::Odd);
-    fixture.corrupt(address);
-    let component = Component::ChecksumPage { extent, extent_id: id(0) };
-    assert_eq!(single_finding(&fixture), (Severity::Error, component, Some(address)));
+fn a_checksum_page_without_a_valid_copy_is_an_error() {
+    let Fixture { superblock, unchanged: extent, .. } = Fixture::new();
+    let address = superblock.layout.checksum_page(extent, Slot::Odd);
+    assert_copies_are_checked(
+        address,
+        &Component::ChecksumPage { extent, extent_id: id(0) },
+        Severity::Error,
+    );
 }
 
 #[test]

@@ -6,9 +6,9 @@ use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
-    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, ExtentCounts, JournalBuilder, JournalHeader,
-    PageRef, PhysicalExtent, Record, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock,
-    TablePage, checksum_page, table,
+    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, JournalBuilder, JournalHeader, PageRef,
+    PhysicalExtent, Record, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage,
+    checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{
@@ -139,11 +139,17 @@ impl Fixture {
         self.superblock.device
     }
 
-    /// Overwrites a block with the output of `fill`.
+    /// Overwrites both copies of a metadata block with the output of `fill`.
     fn put(&self, address: u64, fill: impl FnOnce(&mut [u8], BlockLocation)) {
         let mut block = [0; BLOCK_BYTES];
         fill(&mut block, BlockLocation { device: self.device(), address });
-        self.disk.poke(address * BLOCK_BYTES as u64, &block);
+        self.put_bytes(address, &block);
+    }
+
+    fn put_bytes(&self, address: u64, bytes: &[u8]) {
+        for address in self.superblock.layout.copies(address) {
+            self.disk.poke(address * BLOCK_BYTES as u64, bytes);
+        }
     }
 
     pub(crate) fn data(&self, extent: PhysicalExtent, index: u32, block: u32, version: u8) {
@@ -215,15 +221,13 @@ impl Fixture {
             acked_through: *JOURNAL.end() - 1,
             slabs: vec![SlabEntry { slab: SLAB, owner_generation: 1, pages }],
             shards: vec![shard()],
-            extent_counts: vec![ExtentCounts { homes: 3, packs: 0 }],
             summaries: Vec::new(),
             damage: None,
         };
         let image =
             root.encode(&self.superblock.layout, self.device()).expect("data fits in the slot or block");
-        let offset = image.slot.first * BLOCK_BYTES as u64;
-        self.disk.poke(offset, &image.first);
-        self.disk.poke(offset + BLOCK_BYTES as u64, &image.body);
+        self.put_bytes(image.slot.first, &image.first);
+        self.put_bytes(image.slot.first + 1, &image.body);
     }
 
     fn journal(&self) {
@@ -291,6 +295,13 @@ impl Fixture {
         let header = SlabHeader { slab: SLAB, owner, generation };
         let address = self.superblock.layout.slab(SLAB).header(Slot::of(generation));
         self.put(address, |block, location| header.encode(block, location));
+    }
+
+    /// Corrupts both copies of a metadata block.
+    pub(crate) fn lose(&self, address: u64) {
+        for address in self.superblock.layout.copies(address) {
+            self.corrupt(address);
+        }
     }
 
     /// Changes one byte of a block.

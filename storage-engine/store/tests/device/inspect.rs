@@ -27,6 +27,7 @@ fn inspect_reports_state_after_crash() {
         next_record: 107,
         landed: 105,
         gap: None,
+        restored: Vec::new(),
     };
     assert_eq!(lane.journal, Some(journal));
     assert_eq!(lane.shards[0].committed, version(7), "the journal has a later mark than the root");
@@ -76,7 +77,7 @@ fn unallocated_block_has_no_history() {
 #[test]
 fn history_reports_corrupt_checksum_page() {
     let fixture = Fixture::new();
-    fixture.corrupt(fixture.superblock.layout.checksum_page(fixture.changed, Slot::Even));
+    fixture.lose(fixture.superblock.layout.checksum_page(fixture.changed, Slot::Even));
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     assert!(histories[0].page.is_err());
 }

@@ -123,9 +123,9 @@ fn unsupported_format_is_rejected_despite_valid_older_copies() {
     let (disk, superblock) = formatted();
     let newer = Superblock { generation: superblock.generation + 1, ..superblock.clone() };
     let address = superblock.layout.superblocks()[newer.copies()[0]];
-    put(&disk, &newer, address, |block| block[40] = 4);
+    put(&disk, &newer, address, |block| block[40] = 5);
     let error = open(&disk).expect_err("unknown version");
-    assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Version { found: 4 })), "{error:?}");
+    assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Version { found: 5 })), "{error:?}");
     put(&disk, &newer, address, |block| block[44] = 4);
     let error = open(&disk).expect_err("feature bit is unsupported");
     assert!(matches!(error, OpenError::UnsupportedFormat(BadSuperblock::Features { bits: 4 })), "{error:?}");

@@ -17,9 +17,10 @@ fn areas(layout: &Layout) -> Vec<Area> {
     let [front, second, back, last] = layout.superblocks();
     let one = |first| Area { first, blocks: 1 };
     let mut areas = vec![one(front), one(second)];
-    areas.extend(Slot::BOTH.map(|slot| layout.catalog(slot)));
-    for lane in 0..layout.lanes() {
-        areas.extend(Slot::BOTH.map(|slot| layout.root(lane, slot)));
+    let roots = (0..layout.lanes()).map(|lane| Slot::BOTH.map(|slot| layout.root(lane, slot)));
+    for slots in [Slot::BOTH.map(|slot| layout.catalog(slot))].into_iter().chain(roots) {
+        areas.extend(slots);
+        areas.extend(slots.map(|slot| Area { first: layout.copies(slot.first)[1], ..slot }));
     }
     areas.extend((0..layout.lanes()).map(|lane| layout.journal(lane)));
     let first = layout.slab(Slab(0)).header(Slot::Even);
@@ -50,9 +51,12 @@ fn slab_structures_are_contiguous() {
     for slot in Slot::BOTH {
         blocks.extend(layout.extents_of(Slab(3)).map(|extent| layout.checksum_page(extent, slot)));
     }
+    let second_copies = Vec::from_iter(blocks.iter().map(|block| layout.copies(*block)[1]));
+    assert_eq!(slab.metadata().map(Vec::from_iter), [blocks.clone(), second_copies.clone()]);
     for extent in layout.extents_of(Slab(3)) {
         blocks.extend((0..EXTENT_BLOCKS).map(|block| layout.extent_block(extent, block)));
     }
+    blocks.extend(second_copies);
     let first = slab.header(Slot::Even);
     let expected: Vec<_> = (first..first + layout.slab_blocks()).collect();
     assert_eq!(blocks, expected);
@@ -87,7 +91,7 @@ fn metadata_overhead_is_bounded_at_size_limits() {
             let layout = Layout::plan(blocks, lanes).expect("plan layout at size limit");
             assert_valid(&layout);
             let data = u64::from(layout.extents()) * u64::from(EXTENT_BLOCKS);
-            let min_percent = if lanes == MAX_LANES { 94 } else { 97 };
+            let min_percent = if lanes == MAX_LANES { 90 } else { 96 };
             assert!(
                 data * 100 >= blocks * min_percent,
                 "{data} of {blocks} blocks hold data, with {lanes} lanes"
@@ -114,7 +118,7 @@ proptest! {
         prop_assert_eq!(Layout::check(layout.geometry()), Ok(layout));
         let slab = layout.slab_blocks();
         // Slab metadata may slightly exceed the fraction that S7 allows.
-        prop_assert!(slab <= (blocks / 256 + blocks / 256 / 50).max(1030), "a slab has {} blocks", slab);
+        prop_assert!(slab <= (blocks / 256 + blocks / 256 / 50).max(1036), "a slab has {} blocks", slab);
         let behind = layout.superblocks()[2] - layout.slab(Slab(layout.slabs() - 1)).header(Slot::Even);
         prop_assert!(behind < 2 * slab, "no further slab fits");
     }

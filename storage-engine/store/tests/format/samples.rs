@@ -5,8 +5,8 @@ use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
     Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry,
-    ExtentCounts, JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent,
-    Record, RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, Tag,
+    JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent, Record,
+    RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, Tag,
     TagKind, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
@@ -117,7 +117,6 @@ fn root() -> Root {
         incarnation: 9,
         tail: 70_000,
         first_record: 5_000_000,
-        extent_counts: vec![ExtentCounts { homes: 0, packs: 0 }, ExtentCounts { homes: 256, packs: 7 }],
         damage: None,
         summaries: Vec::new(),
         acked_through: 70_009,

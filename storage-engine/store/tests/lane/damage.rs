@@ -99,11 +99,11 @@ impl Fixture {
         Slot::BOTH.into_iter().filter_map(read).max_by_key(|root| root.generation).expect("lane has a root")
     }
 
-    /// Closes the lane and corrupts the table page with the first allocated extent. Each slab has one extent.
+    /// Closes the lane and corrupts both copies of the table page with the first allocated extent. Each slab has one extent.
     pub(super) async fn lose_table_page(&self, lane: Lane<SimWorld>) {
         lane.close().await.expect("close lane");
         for slot in Slot::BOTH {
-            self.device.corrupt(self.layout.slab(Slab(0)).table_page(0, slot));
+            self.lose(self.layout.slab(Slab(0)).table_page(0, slot));
         }
         self.kill(lane).await;
     }
@@ -154,7 +154,7 @@ fn runs_of_bad_sectors_do_not_fail_the_device() {
         let lane = fixture.populate(1).await;
         let headers = Slot::BOTH.map(|slot| fixture.layout.slab(Slab(0)).header(slot));
         let unused = (100..200).map(|sequence| fixture.layout.journal_block(0, sequence));
-        for address in unused.chain(headers) {
+        for address in unused.chain(headers.into_iter().flat_map(|header| fixture.layout.copies(header))) {
             fixture.device.make_unreadable(address);
         }
         let lane = fixture.reopen(lane).await;
@@ -175,14 +175,17 @@ fn long_run_of_bad_sectors_is_not_the_end_of_the_journal() {
 }
 
 #[test]
-fn full_journal_block_costs_only_its_shards() {
-    run(async |fixture: Fixture| {
-        let lane = fixture.populate(300).await;
-        fixture.device.corrupt(fixture.layout.journal_block(0, fixture.zeroing_block()));
-        let lane = fixture.reopen(lane).await;
-        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [[None; 3], EXPECTED]);
-        assert!(!lane.damage().may_lack_shards);
-    });
+fn full_journal_block_is_lost_only_together_with_its_successor() {
+    for (count, expected) in [(1, EXPECTED), (2, [None; 3])] {
+        run(async move |fixture: Fixture| {
+            let lane = fixture.populate(300).await;
+            for sequence in (fixture.zeroing_block()..).take(count) {
+                fixture.device.corrupt(fixture.layout.journal_block(0, sequence));
+            }
+            let lane = fixture.reopen(lane).await;
+            assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [expected; 2]);
+        });
+    }
 }
 
 #[test]
@@ -219,19 +222,17 @@ fn shard_that_is_lost_with_its_records_is_recreated_as_damaged() {
 }
 
 #[test]
-fn table_page_costs_only_the_missing_extents_of_its_shards() {
+fn lost_table_page_makes_the_shards_of_its_lane_uncertain() {
     run(async |fixture: Fixture| {
         fixture.lose_table_page(fixture.populate(1).await).await;
         let mut lane = fixture.reopen(()).await;
         for _ in 0..3 {
-            assert_eq!(
-                [contents(&lane, 0).await, contents(&lane, 1).await],
-                [[None, Some(0), None], EXPECTED]
-            );
+            assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [[None; 3]; 2]);
+            assert!(!lane.damage().may_lack_shards);
             assert_eq!(lane.checksums(id(0, 0)).await.expect("read checksums")[7], Checksum::LOST);
             let slot = lane.slot(shard(0)).expect("shard exists");
             let flags = Vec::from_iter(lane.extents(slot).iter().map(|extent| extent.is_uncertain));
-            assert_eq!(flags, [true, false, true]);
+            assert_eq!(flags, [true; 3]);
             assert_eq!(lane.begin_export(shard(0)), Err(TransferError::Damaged));
             fixture.checkpoint(&lane).await;
             lane = fixture.reopen(lane).await;
@@ -250,14 +251,16 @@ fn repairs_survive_restarts_but_not_further_damage() {
         let mut lane = lane;
         for _ in 0..2 {
             lane = fixture.reopen(lane).await;
-            assert_eq!(contents(&lane, 0).await, [Some(9), Some(0), None]);
+            assert_eq!(contents(&lane, 0).await, [Some(9), None, None]);
             assert!(lane.read(id(0, 0), blocks(1, 1)).await.is_err());
         }
         fixture.lose_table_page(lane).await;
         let lane = fixture.reopen(()).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
-        for index in EXTENTS.map(ExtentIndex) {
-            lane.mark_repaired(shard(0), None, index, Blocks::ALL).await.expect("repair extent");
+        for (number, index) in
+            (0..2).flat_map(|number| EXTENTS.map(move |index| (number, ExtentIndex(index))))
+        {
+            lane.mark_repaired(shard(number), None, index, Blocks::ALL).await.expect("repair extent");
         }
         let lane = fixture.reopen(lane).await;
         assert_eq!(contents(&lane, 0).await, [Some(0); 3]);
@@ -268,21 +271,11 @@ fn repairs_survive_restarts_but_not_further_damage() {
     });
 }
 
-#[test]
-fn journal_replaces_the_only_root() {
-    run(async |fixture: Fixture| {
-        let lane = fixture.populate(1).await;
-        fixture.device.corrupt(fixture.layout.root(0, Slot::Odd).first);
-        let lane = fixture.reopen(lane).await;
-        assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
-    });
-}
-
 /// Zeroes a block with as many records as `count` returns for the size of the journal, and loses the roots since then.
 async fn reopen_with_old_roots(fixture: &Fixture, count: impl Fn(u64) -> u64) -> Lane<SimWorld> {
     let lane = fixture.populate(1).await;
     fixture.checkpoint(&lane).await;
-    let roots = Slot::BOTH.map(|slot| fixture.layout.root(0, slot).first);
+    let roots = Slot::BOTH.map(|slot| fixture.layout.copies(fixture.layout.root(0, slot).first)).concat();
     let old = Vec::from_iter(
         roots.iter().flat_map(|first| [*first, first + 1]).map(|at| (at, fixture.device.peek(at))),
     );

@@ -10,8 +10,9 @@ use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::{Fault, Zone};
 use ashlar_sim::process::ProcessSettings;
+use ashlar_sim::tiny_layout;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{DeviceId, JournalBlock, Layout, Record, Root, RootHeader, Slab, Slot};
+use ashlar_store::format::{DeviceId, JournalBlock, Layout, Record, RootHeader, Slab, Slot};
 use ashlar_store::lane::{
     Change, Lane, LaneConfig, LaneError, LaneLocation, OpenError, Origin, ShardSlot, SlabMap, Write,
 };
@@ -75,10 +76,7 @@ pub(crate) fn run_in<T: 'static>(
         false => Zone::Data,
     };
     let device = Device::new(simulation, "disk", settings, Rc::new(zone));
-    for lane in 0..layout.lanes() {
-        let image = Root::empty(lane).encode(&layout, DEVICE).expect("data fits in the slot or block");
-        device.poke(image.slot.first, Content::new(image.first));
-    }
+    tiny_layout::write_roots(&device, &layout, DEVICE);
     let world = simulation.start(ProcessSettings::named("store"));
     let world = Rc::new(RefCell::new(world));
     let fixture = Fixture { simulation: simulation.clone(), device, layout, world, version: Rc::default() };
@@ -230,9 +228,14 @@ impl Fixture {
         self.device.counts().values().map(|count| count.reads).sum()
     }
 
-    /// Corrupts the header of the first slab that the lane acquired.
+    /// Corrupts both copies of a metadata block.
+    pub(crate) fn lose(&self, address: u64) {
+        tiny_layout::corrupt_copies(&self.device, &self.layout, address);
+    }
+
+    /// Corrupts both copies of the header of the first slab that the lane acquired.
     pub(crate) fn corrupt_slab_header(&self) {
-        self.device.corrupt(self.layout.slab(Slab(0)).header(Slot::of(1)));
+        self.lose(self.layout.slab(Slab(0)).header(Slot::of(1)));
     }
 
     /// Makes redundant blocks of lane 0 unreadable: the older root, the spare slab header and some unused journal
@@ -264,7 +267,8 @@ impl Fixture {
     pub(crate) fn slab_headers(&self) -> Vec<(u64, Content)> {
         let slabs = (0..self.layout.slabs()).map(|slab| self.layout.slab(Slab(slab)));
         let addresses = slabs.flat_map(|slab| Slot::BOTH.map(|slot| slab.header(slot)));
-        addresses.map(|address| (address, self.device.peek(address))).collect()
+        let copies = addresses.flat_map(|address| self.layout.copies(address));
+        copies.map(|address| (address, self.device.peek(address))).collect()
     }
 
     /// Returns whether the journal of lane 0 contains a slab release record.

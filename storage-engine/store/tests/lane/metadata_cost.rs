@@ -98,6 +98,10 @@ fn checkpoints_realign_checksum_pages_so_that_they_share_an_io() {
             fixture.world().sleep(Duration::from_secs(1)).await;
             lane.counters().metadata_writes - before
         };
+        // These also acquire the slabs for the data and the write log.
+        for _ in 0..2 {
+            checkpoint_cost(1).await;
+        }
         let aligned = checkpoint_cost(1).await;
         checkpoint_cost(2).await;
         assert!(checkpoint_cost(1).await > 32);

@@ -1,5 +1,6 @@
 //! Lane tests on a simulated disk: normal operation, faults and crash recovery.
 
+mod copies;
 mod damage;
 mod fixture;
 mod flush;
@@ -467,7 +468,7 @@ fn reacquired_slab_stays_owned_after_the_loss_of_both_headers() {
         lanes[0].flush().await.expect("flush lane");
         fixture.kill(lanes).await;
         for slot in Slot::BOTH {
-            fixture.device.corrupt(fixture.layout.slab(Slab(0)).header(slot));
+            fixture.lose(fixture.layout.slab(Slab(0)).header(slot));
         }
 
         let lane = fixture.open().await;

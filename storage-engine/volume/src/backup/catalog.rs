@@ -36,10 +36,7 @@ pub(super) async fn write_update<P: Platform>(
     let write = platform.run_on(CoreId::FIRST, move |core| async move {
         let world = core.world();
         let disk = core.platform.open_disk(&handle)?;
-        let read = async || match read_catalog(world, &disk, &superblock).await {
-            Err(CatalogError::BothBad { .. }) => Ok((0, Vec::new())),
-            catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes)),
-        };
+        let read = async || read_catalog(world, &disk, &superblock).await;
         let (generation, bytes) = match (update, generation) {
             (Update::Extend(older, changes), _) => {
                 return Ok(extend_catalog(world, &disk, &superblock, older, &changes).await?);
@@ -47,18 +44,16 @@ pub(super) async fn write_update<P: Platform>(
             (Update::Rewrite(backup), Some(generation)) => (generation, backup),
             (Update::Rewrite(backup), None) => match read().await {
                 // Only a write heals unreadable slots. Both are written, since either may have a higher generation.
-                Err(CatalogError::Disk(_)) => {
+                Err(CatalogError::BothBad { .. }) => {
                     (write_catalog(world, &disk, &superblock, 0, &backup).await?.generation, backup)
                 }
-                found => {
-                    let (generation, _) = found?;
-                    (generation, backup)
-                }
+                found => (found?.generation, backup),
             },
-            (Update::Mark(revision), _) => {
-                let (generation, previous) = read().await?;
-                (generation, with_mark(&previous, revision))
-            }
+            (Update::Mark(revision), _) => match read().await {
+                Ok(previous) => (previous.generation, with_mark(&previous.bytes, revision)),
+                Err(CatalogError::BothBad { .. }) => (0, with_mark(&[], revision)),
+                Err(error) => return Err(error.into()),
+            },
         };
         Ok(write_catalog(world, &disk, &superblock, generation, &bytes).await?)
     });

@@ -3,8 +3,9 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::random::Random;
+use ashlar_sim::tiny_layout::corrupt_copies;
 use ashlar_sim::value::Value;
-use ashlar_store::format::{BlockCopy, JournalBlock, PhysicalExtent, RootHeader, Slab, Slot};
+use ashlar_store::format::{JournalBlock, PhysicalExtent, RootHeader, Slab, Slot};
 use ashlar_store::lane::{LaneError, LaneLocation};
 
 use super::addresses::address;
@@ -45,11 +46,20 @@ impl Damage {
     ) -> bool {
         let Some((slot, root)) = newest_root(device, site) else { return false };
         match self {
-            Self::Root => device.corrupt(site.layout.root(site.lane, slot).first),
+            Self::OneCopy => {
+                let copies = site.layout.copies(aim_at_metadata(device, site, slot, random));
+                let address = *random.pick(&copies);
+                match random.below(3) {
+                    0 => device.corrupt(address),
+                    1 => device.overwrite(address, Content::ZERO),
+                    _ => device.make_unreadable(address),
+                }
+            }
+            Self::Root => corrupt_copies(device, &site.layout, site.layout.root(site.lane, slot).first),
             Self::TablePage => {
                 let slab = site.layout.slab(Slab(random.below(site.layout.slabs().into()) as u32));
                 for slot in Slot::BOTH {
-                    device.corrupt(slab.table_page(0, slot));
+                    corrupt_copies(device, &site.layout, slab.table_page(0, slot));
                 }
             }
             Self::Data => {
@@ -59,7 +69,10 @@ impl Damage {
             Self::JournalBlock => {
                 let Some(last) = last_durable(device, site, &root) else { return false };
                 let sequence = random.between(root.tail, last);
-                state.has_lost_records = !has_copy(device, site, sequence);
+                if sequence < last && random.one_in(3) {
+                    device.corrupt(site.layout.journal_block(site.lane, sequence + 1));
+                }
+                state.has_lost_records = !is_valid(device, site, sequence + 1);
                 let lost = site.layout.journal_block(site.lane, sequence);
                 let other = site.layout.journal_block(site.lane, random.between(root.tail, last + 1));
                 match random.below(3) {
@@ -106,17 +119,27 @@ fn bytes(content: &Content) -> Vec<u8> {
     content.bytes().map_or_else(|| vec![0; BLOCK_BYTES], <[u8]>::to_vec)
 }
 
-/// Returns whether the successor of a journal block has all its records.
-fn has_copy(device: &Device, site: &LaneLocation, sequence: u64) -> bool {
-    let address = site.layout.journal_block(site.lane, sequence + 1);
+/// Returns a block of the root in `root_slot`, or a block of a slab's metadata that has been written.
+fn aim_at_metadata(device: &Device, site: &LaneLocation, root_slot: Slot, random: &mut Random) -> u64 {
+    let root = site.layout.root(site.lane, root_slot).first;
+    let [area, _] = site.layout.slab(Slab(random.below(site.layout.slabs().into()) as u32)).metadata();
+    let written = area.filter(|address| device.peek(*address) != Content::ZERO);
+    *random.pick(&Vec::from_iter(written.chain([root, root + 1])))
+}
+
+/// Returns whether the journal has the block `sequence`.
+fn is_valid(device: &Device, site: &LaneLocation, sequence: u64) -> bool {
+    let address = site.layout.journal_block(site.lane, sequence);
     let block = bytes(&device.peek(address));
-    let next = JournalBlock::open(&block, &site.layout, site.device, site.lane, address);
-    next.is_ok_and(|next| matches!(next.copy_of(sequence), Some(BlockCopy::Whole(_))))
+    let block = JournalBlock::open(&block, &site.layout, site.device, site.lane, address);
+    block.is_ok_and(|block| block.header.sequence == sequence)
 }
 
 fn newest_root(device: &Device, site: &LaneLocation) -> Option<(Slot, RootHeader)> {
-    let headers = Slot::BOTH.into_iter().filter_map(|slot| {
-        let block = bytes(&device.peek(site.layout.root(site.lane, slot).first));
+    let copies =
+        |slot| site.layout.copies(site.layout.root(site.lane, slot).first).map(|address| (slot, address));
+    let headers = Slot::BOTH.into_iter().flat_map(copies).filter_map(|(slot, address)| {
+        let block = bytes(&device.peek(address));
         let header = RootHeader::decode(&block, &site.layout, site.device, site.lane, slot).ok()?;
         Some((slot, header))
     });

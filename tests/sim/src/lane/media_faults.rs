@@ -11,7 +11,7 @@ pub(super) enum Medium {
     Healthy,
     /// Operations fail once and succeed on retry.
     TransientErrors,
-    /// Checksum pages are lost. Reads may fail but must not return wrong data.
+    /// Checksum pages are damaged, so often that both copies can be. Reads may fail but must not return wrong data.
     LosesChecksums,
     /// Data blocks become unreadable until rewritten, in place or in the write log.
     BadSectors,
@@ -22,13 +22,15 @@ pub(super) enum Medium {
 /// One-time damage to a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// A journal block that later blocks record as durable. If the next block has a copy, nothing may be lost
-    /// (PROTOCOL S5). Otherwise reads may fail.
+    /// One block of a root or of a slab's metadata. Nothing may be lost (PROTOCOL S32).
+    OneCopy,
+    /// A journal block that is recorded as durable, and sometimes the next one. As long as that is left, nothing may be
+    /// lost (PROTOCOL S5). Otherwise reads may fail.
     JournalBlock,
-    /// Both slots of a table page. Reads may fail, but must not return wrong data (PROTOCOL S22).
+    /// Both copies of a table page. Reads may fail, but must not return wrong data (PROTOCOL S22).
     TablePage,
-    /// The newest root. The lane may open from the older root if the journal covers it. Results of the last recovery
-    /// may be lost, which causes read errors.
+    /// Both copies of the newest root. The lane may open from the older root if the journal covers it. Results of the
+    /// last recovery may be lost, which causes read errors.
     Root,
     /// One data block, in place or in the write log, before or after recovery. No other block may fail to read.
     Data,
@@ -42,15 +44,16 @@ const TRANSIENT_ERROR_GAP: u32 = 2000;
 
 impl Medium {
     pub(super) fn draw(random: &mut Random) -> Self {
-        match random.below(12) {
-            0..6 => Self::Healthy,
+        match random.below(14) {
+            0..6 | 12 => Self::Healthy,
             6 => Self::TransientErrors,
             7 => Self::LosesChecksums,
             8 => Self::BadSectors,
             9 if random.one_in(3) => Self::Damaged(Damage::TablePage),
             9 => Self::Damaged(Damage::JournalBlock),
             10 => Self::Damaged(Damage::Root),
-            _ => Self::Damaged(Damage::Data),
+            11 => Self::Damaged(Damage::Data),
+            _ => Self::Damaged(Damage::OneCopy),
         }
     }
 

@@ -119,7 +119,11 @@ impl Engine {
         let config = LaneConfig {
             cache_pages: random.between(1, u64::from(EXTENTS)) as usize,
             // Use the default, or a small value that keeps several journal blocks in flight at any load.
-            early_bytes: if random.coin() { 2048 } else { random.between(1, 200) as usize },
+            early_bytes: if random.coin() {
+                LaneConfig::default().early_bytes
+            } else {
+                random.between(1, 200) as usize
+            },
             non_atomic_writes: false,
             ..LaneConfig::default()
         };

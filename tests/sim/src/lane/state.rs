@@ -18,7 +18,7 @@ pub(super) struct State {
     pub(super) shards: Vec<Shard>,
     /// Whether durable data was deliberately damaged.
     pub(super) damaged: bool,
-    /// Whether that was a journal block without a copy.
+    /// Whether that was a journal block and its copy, or the newest block, which has none.
     pub(super) has_lost_records: bool,
     /// The data block that was damaged, if any.
     pub(super) corrupt_block: Option<CorruptBlock>,

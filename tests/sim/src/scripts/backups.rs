@@ -78,7 +78,9 @@ pub(super) async fn unreadable_catalog_is_rewritten(h: &Harness) {
     h.kill(0);
     for drive in (0..2).map(|index| h.drive(0, index)) {
         for slot in Slot::BOTH {
-            drive.device.make_unreadable(drive.layout.catalog(slot).first);
+            for address in drive.layout.copies(drive.layout.catalog(slot).first) {
+                drive.device.make_unreadable(address);
+            }
         }
     }
     h.start(0);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
-use ashlar_store::format::{Root, Slot};
+use ashlar_store::format::Slot;
 use ashlar_volume::ScrubSettings;
 
 use super::resync::is_addition;
@@ -21,15 +21,14 @@ async fn wait_until_missing(h: &Harness, drive: &Drive) {
     h.wait("the drive to be reported missing", || h.cluster.state().devices[&drive.id].is_missing).await;
 }
 
-/// Restarts a node with both roots of one lane corrupt, and also the first journal block, from which the lane could
-/// be replayed (PROTOCOL S22). Returns their addresses and original contents.
-async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 3] {
+/// Restarts a node with all roots of one lane corrupt (PROTOCOL S22). Returns their addresses and original contents.
+async fn corrupt_lane(h: &Harness, node: usize) -> Vec<(u64, Content)> {
     let drive = h.drive(node, 0);
     let lane = 1;
     h.cut_power(node);
-    let [even, odd] = Slot::BOTH.map(|slot| drive.layout.root(lane, slot).first);
-    let first = drive.layout.journal_block(lane, Root::empty(lane).tail);
-    let originals = [even, odd, first].map(|block| (block, drive.device.peek(block)));
+    let roots =
+        Slot::BOTH.into_iter().flat_map(|slot| drive.layout.copies(drive.layout.root(lane, slot).first));
+    let originals = Vec::from_iter(roots.map(|block| (block, drive.device.peek(block))));
     for (block, _) in &originals {
         drive.device.corrupt(*block);
     }

@@ -262,9 +262,11 @@ impl<W: World> Allocator<W> {
             return Ok(true);
         }
         let Some((slab, generation)) = self.slabs.acquire(self.device.site.lane) else { return Ok(false) };
-        if let Err(full) = self.device.disk.reserve(self.device.site.layout.slab(slab).metadata()).await {
-            self.slabs.release(slab, generation);
-            return Err(full.into());
+        for area in self.device.site.layout.slab(slab).metadata() {
+            if let Err(full) = self.device.disk.reserve(area).await {
+                self.slabs.release(slab, generation);
+                return Err(full.into());
+            }
         }
         if !self.device.world.bug(Bug::TakeSlabBeforeReleaseDurable) {
             self.write_owner(slab, Owner { lane: Some(self.device.site.lane), generation }).await?;
@@ -301,9 +303,19 @@ impl<W: World> Allocator<W> {
         Ok(())
     }
 
+    /// Writes the header of a slab again, unless the lane has released the slab since `generation`.
+    pub(super) async fn rewrite_owner(&self, slab: Slab, generation: u64) -> Result<(), LaneError> {
+        let _guard = self.allocation_lock.lock().await;
+        if !self.tables.borrow().owns_slab(slab, generation) {
+            return Ok(());
+        }
+        self.write_owner(slab, Owner { lane: Some(self.device.site.lane), generation }).await
+    }
+
     /// Durably records the owner of a slab.
     pub(super) async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
-        let written = self.slabs.write_header(&self.device.world, &self.device.medium, slab, owner).await;
+        let (address, buffer) = self.slabs.encode_header(&self.device.world, slab, owner);
+        let written = self.device.write_metadata(address, buffer).await;
         if let Err(error) = &written {
             // Ownership is now unknown. Stop the lane, or each further write would leak another slab.
             self.journal.stop(&format!("failed to write slab header: {error}"));

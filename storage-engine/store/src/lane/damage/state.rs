@@ -9,7 +9,7 @@ use crate::format::{LaneDamage, Repaired, ShardDamage};
 use crate::ids::{Blocks, Delta, ExtentIndex, Layer, LogicalBlock, ShardId};
 
 /// The only layer of a volume that never had a snapshot.
-pub(in crate::lane) const PLAIN: Delta = Delta::single(Layer::BASE);
+pub(super) const PLAIN: Delta = Delta::single(Layer::BASE);
 
 impl ShardDamage {
     /// Returns the highest of `layers` in which a block is uncertain.
@@ -37,7 +37,7 @@ impl ShardDamage {
         (blocks.first()..blocks.end()).rev().any(is_uncertain)
     }
 
-    pub(in crate::lane) fn repair(&mut self, index: ExtentIndex, blocks: Blocks, delta: Delta) {
+    pub(super) fn repair(&mut self, index: ExtentIndex, blocks: Blocks, delta: Delta) {
         debug_assert!(!index.is_pack(), "uncertainty is tracked for logical extents");
         if self.is_listed && !self.extents.contains_key(&index) {
             return;

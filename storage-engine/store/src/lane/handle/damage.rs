@@ -1,4 +1,4 @@
-//! Requests about uncertain blocks (PROTOCOL S22).
+//! Requests about damaged metadata and uncertain blocks (PROTOCOL S22, S33).
 
 use ashlar_io::World;
 
@@ -8,6 +8,15 @@ use crate::lane::damage::{DamageReport, ShardCondition};
 use crate::lane::types::LaneError;
 
 impl<W: World> Lane<W> {
+    /// Verifies both copies of the metadata that describes a shard. Returns the number of bad copies, and starts a
+    /// checkpoint that rewrites them.
+    ///
+    /// # Errors
+    /// Fails if the shard does not exist or the device has failed.
+    pub fn scrub_metadata(&self, shard: ShardId) -> impl Future<Output = Result<u64, LaneError>> {
+        self.0.scrubber.scrub(shard)
+    }
+
     /// Returns whether a shard has uncertain blocks.
     #[inline]
     pub fn condition(&self, shard: ShardId) -> ShardCondition {

@@ -23,15 +23,6 @@ impl<W: World> Lane<W> {
         self.0.metadata.index.index_usage()
     }
 
-    /// Verifies both copies of the maps of a shard's packs, of which a load reads only one. Returns the number of
-    /// damaged copies, and starts a checkpoint that rewrites them.
-    ///
-    /// # Errors
-    /// Fails if the shard does not exist or the lane has stopped.
-    pub fn scrub_maps(&self, shard: ShardId) -> impl Future<Output = Result<u64, LaneError>> {
-        self.0.metadata.index.scrub_maps(shard)
-    }
-
     /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes.
     /// This affects only placement. It moves with the shard, but is not persisted.
     pub fn set_lineage(&self, shard: ShardSlot, lineage: Lineage) {

@@ -17,6 +17,7 @@ use super::layer_index::IndexUsage;
 use super::layers::Layers;
 use super::metadata::LaneMetadata;
 use super::read::BlockReader;
+use super::scrub::MetadataScrubber;
 use super::shards::Shards;
 use super::tasks::TICK;
 use super::transfer::Transfers;
@@ -54,8 +55,8 @@ pub struct LaneCounters {
     pub checkpoints: u64,
     /// Checksum pages in memory.
     pub cached_pages: u64,
-    /// Checksum pages found corrupt or unreadable (PROTOCOL S4).
-    pub lost_pages: u64,
+    /// Copies of metadata that were corrupt, outdated, unreadable or unwritable (PROTOCOL S33).
+    pub bad_copies: u64,
     /// Writes to blocks without data, which went in parallel with their record (PROTOCOL S2).
     pub fresh_writes: u64,
     /// Writes that waited for their record.
@@ -79,6 +80,7 @@ struct Inner<W: World> {
     writer: Rc<BlockWriter<W>>,
     shards: Rc<Shards<W>>,
     checkpointer: Rc<Checkpointer<W>>,
+    scrubber: MetadataScrubber<W>,
     layers: Rc<Layers<W>>,
     transfers: Rc<Transfers<W>>,
 }
@@ -95,10 +97,21 @@ impl<W: World> Lane<W> {
         let reader = BlockReader::new(&base, &metadata);
         let writer = BlockWriter::new(&base, &metadata);
         let shards = Shards::new(&base, &metadata, reports);
+        let scrubber = MetadataScrubber::new(&base, &metadata, &checkpointer);
         let layers = Layers::new(&base, &metadata, &reader, &writer, &shards);
         let transfers = Transfers::new(&base, &metadata, &reader, &writer, &shards, &layers);
-        let inner =
-            Rc::new(Inner { base, metadata, queue, reader, writer, shards, checkpointer, layers, transfers });
+        let inner = Rc::new(Inner {
+            base,
+            metadata,
+            queue,
+            reader,
+            writer,
+            shards,
+            checkpointer,
+            scrubber,
+            layers,
+            transfers,
+        });
         inner.base.tasks.spawn(Rc::clone(&inner.checkpointer).checkpoint_loop());
         inner.base.tasks.spawn(Rc::clone(&inner).tick());
         Self(inner)
@@ -195,7 +208,7 @@ impl<W: World> Lane<W> {
             metadata_writes: self.0.base.device.metadata_ios(),
             checkpoints: self.0.checkpointer.checkpoint_count(),
             cached_pages: self.0.metadata.checksums.cache().len() as u64,
-            lost_pages: self.0.metadata.checksums.lost_pages(),
+            bad_copies: self.0.base.device.bad_copies(),
             fresh_writes: self.0.writer.write_counts().fresh.get(),
             record_first_writes: self.0.writer.write_counts().record_first.get(),
             logged_writes: self.0.writer.write_counts().logged.get(),
@@ -240,7 +253,7 @@ impl<W: World> Lane<W> {
     /// Fails on an I/O error. No slab has been added then.
     pub async fn add_slabs(&self, grown: &Layout) -> Result<(), LaneError> {
         let device = &self.0.base.device;
-        self.0.base.slabs.extend(&device.world, &device.disk, grown).await
+        self.0.base.slabs.extend(&device.world, &device.disk, grown).await.map(drop)
     }
 
     /// Returns the space that the lane's shards occupy.

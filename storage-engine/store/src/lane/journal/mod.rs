@@ -5,7 +5,7 @@
 //!
 //! - With an idle core and device, a block is submitted together with the data of its first record.
 //! - While the core keeps receiving writes, the block collects them for a short time.
-//! - While another block is in flight, the block waits for that one, or until it is about half full.
+//! - While another block is in flight, the block waits for that one, or until it is full.
 //! - On a saturated device, where each journal write displaces a data write, the block waits until it is full or half
 //!   of its data writes have completed.
 //!
@@ -36,8 +36,8 @@ use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, RecentBlocks, Record};
 
-/// Bytes per block reserved for commit watermark records and the summary of the previous block (S5).
-const MARK_BYTES: usize = 512;
+/// Bytes per block reserved for commit watermark records.
+const MARK_BYTES: usize = 256;
 
 /// Journal usage that triggers a checkpoint, early enough that writes can continue while it runs (S4).
 const CHECKPOINT_PERCENT: u64 = 50;

@@ -79,11 +79,12 @@ impl<W: World> Journal<W> {
         self.state.borrow().landed_durable
     }
 
-    /// Returns whether any completed record is still unflushed.
+    /// Returns whether a completed record is still unflushed, or the later block that says that it has landed. Without
+    /// that block, recovery could not tell damage to the record from the end of the journal (S5).
     pub(in crate::lane) fn is_flush_due(&self) -> bool {
         let mut state = self.state.borrow_mut();
         self.update_watermarks(&mut state);
-        self.volatile && state.landed < state.progress.completed
+        self.volatile && state.landed_durable < state.progress.completed
     }
 
     /// Returns the tail for a checkpoint of the currently applied records.

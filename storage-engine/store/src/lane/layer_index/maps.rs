@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 
-use ashlar_io::{Buffer, Bug, World};
+use ashlar_io::{Bug, World};
 use rustc_hash::FxHashMap;
 
 use super::LayerIndex;
@@ -14,8 +14,8 @@ use crate::format::shard::ShardSlot;
 use crate::format::{BadBlock, CellSummary, MapRef, PackMap, PhysicalExtent, Slot, Tag};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, ShardId};
 use crate::lane::concurrency::try_for_each_concurrent;
+use crate::lane::copies::{BadCopy, CopyWriter};
 use crate::lane::pack_maps::MapState;
-use crate::lane::retry;
 use crate::lane::tables::Tables;
 use crate::lane::tables::extents::ExtentInfo;
 use crate::lane::tables::io_guard::IoGuard;
@@ -199,13 +199,21 @@ impl<W: World> LayerIndex<W> {
             return Ok(MapLoad::InMemory);
         };
         let copies = [PackMap::addresses(&self.device.site.layout, extent, expected.slot); READ_ATTEMPTS];
-        for (attempt, address) in copies.into_iter().flatten().enumerate() {
+        let mut is_bad = false;
+        for address in copies.into_iter().flatten() {
             match self.read_map(address, pack, expected).await? {
                 Ok(tags) => {
-                    set(tags, attempt > 0);
+                    set(tags, is_bad);
+                    if is_bad {
+                        self.journal.request_checkpoint();
+                    }
                     return Ok(MapLoad::InMemory);
                 }
-                Err(error) => tracing::debug!(%pack, address, %error, "failed to read a copy of a pack map"),
+                Err(_) if is_bad => {}
+                Err(cause) => {
+                    is_bad = true;
+                    self.device.report(BadCopy { address, cause });
+                }
             }
         }
         Ok(MapLoad::Lost)
@@ -229,14 +237,8 @@ impl<W: World> LayerIndex<W> {
         pack: ExtentId,
         expected: MapRef,
     ) -> Result<Result<PackMap, BadBlock>, LaneError> {
-        let buffer = self.device.world.spare_buffer(PackMap::BLOCKS);
-        match retry::read(&self.device.world, &self.device.disk, address, buffer).await {
-            (Ok(()), buffer) => Ok(PackMap::decode(&buffer, pack, expected)),
-            (Err(error), _) => match self.device.read_failed(error).await {
-                LaneError::Disk(_) => Ok(Err(BadBlock::Unreadable)),
-                stopped => Err(stopped),
-            },
-        }
+        let bytes = self.device.read_metadata(address, PackMap::BLOCKS).await?;
+        Ok(bytes.and_then(|bytes| PackMap::decode(&bytes, pack, expected)))
     }
 
     /// Writes the dirty maps. A checkpoint calls this once, so the slot that the current root refers to stays intact.
@@ -278,11 +280,8 @@ impl<W: World> LayerIndex<W> {
             MapRef { slot, crc: tags.encode(&mut buffer, id) }
         };
         let _guard = IoGuard::new(&self.tables, extent);
-        let data = buffer.freeze();
-        for address in PackMap::addresses(&self.device.site.layout, extent, written.slot) {
-            self.device.count_metadata_io();
-            self.device.medium.write(address, &data).await?;
-        }
+        let addresses = PackMap::addresses(&self.device.site.layout, extent, written.slot);
+        self.device.write_copies(&CopyWriter::default(), addresses, buffer).await?;
         let mut tables = self.tables.borrow_mut();
         if tables.info(extent).state.has_page() {
             tables.modify(extent).map = Some(written);
@@ -295,7 +294,8 @@ impl<W: World> LayerIndex<W> {
         Ok(())
     }
 
-    /// Implements [`crate::lane::Lane::scrub_maps`].
+    /// Verifies both copies of the maps of a shard's packs, of which a load reads only one. Returns the number of bad
+    /// copies, and starts a checkpoint that rewrites them.
     pub(in crate::lane) async fn scrub_maps(&self, shard: ShardId) -> Result<u64, LaneError> {
         let slot = self.require_shard(shard)?;
         let current = |pack: ExtentId| {
@@ -310,12 +310,11 @@ impl<W: World> LayerIndex<W> {
             let pack = ExtentId { segment: shard.segment, index: report.index };
             let Some((extent, expected)) = current(pack) else { continue };
             for address in PackMap::addresses(&self.device.site.layout, extent, expected.slot) {
-                if self.read_map(address, pack, expected).await?.is_ok() {
-                    continue;
-                }
+                let Err(cause) = self.read_map(address, pack, expected).await? else { continue };
                 self.load_index(slot).await?;
                 if current(pack) == Some((extent, expected)) {
                     self.tables.borrow_mut().maps.update(extent, |state| state.is_dirty = true);
+                    self.device.report(BadCopy { address, cause });
                     damaged += 1;
                     self.journal.request_checkpoint();
                 }

@@ -12,9 +12,9 @@ pub enum OpenError {
     /// Disk I/O failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Both root slots are corrupt, and the journal no longer goes back to the formatting of the device.
+    /// Both copies of both root slots are corrupt.
     #[error(
-        "both roots of lane {lane} are corrupt ({even}; {odd}); run `ashlar device check` for details; \
+        "all roots of lane {lane} are corrupt ({even}; {odd}); run `ashlar device check` for details; \
          the device must be rebuilt from other replicas"
     )]
     NoRoot {

@@ -1,21 +1,19 @@
 //! Reads the newest root and its tables, and replays the journal on them.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 
 use super::error::OpenError;
 use super::losses::Losses;
 use super::replay::Replay;
 use super::scan;
-use crate::format::layout::ENTRIES_PER_PAGE;
-use crate::format::{
-    BadBlock, BlockLocation, Entry, JournalBlock, PageRef, Root, RootHeader, Slab, SlabEntry, Slot,
-    TablePage, table,
-};
+use crate::format::{BadBlock, Entry, Root, Slab, SlabEntry, Slot, TablePage};
 use crate::lane::checksum_cache::ChecksumCache;
 use crate::lane::concurrency::try_for_each_concurrent;
+use crate::lane::copies::{self, BadCopy};
+use crate::lane::medium::Access;
 use crate::lane::retry;
 use crate::lane::slabs::{Claim, SlabMap};
 use crate::lane::tables::Tables;
@@ -55,6 +53,10 @@ pub(super) async fn replay<W: World>(
         end.tail += half as u64;
         losses.has_lost_roots = true;
     }
+    for sequence in &end.restored {
+        let address = site.layout.journal_block(site.lane, *sequence);
+        losses.bad_copies.push(BadCopy { address, cause: BadBlock::Missing });
+    }
     losses.gaps = std::mem::take(&mut end.gaps);
     if let Some((slab, other)) = replay.conflict {
         tracing::error!(device = %site.device, lane = site.lane, %slab, other, "lost a new slab to another lane");
@@ -63,59 +65,41 @@ pub(super) async fn replay<W: World>(
     Ok((replay, end))
 }
 
-/// Reads the newest valid root. The initial root replaces two invalid ones as long as the journal has its first block.
+/// Reads the newest valid root. If one of its copies is bad, rewrites that, and the caller must flush.
 pub(super) async fn read_root<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
+    access: Access,
     losses: &mut Losses,
 ) -> Result<Root, OpenError> {
-    let even = read_root_slot(world, disk, site, Slot::Even).await;
-    let odd = read_root_slot(world, disk, site, Slot::Odd).await;
-    match retry::either_slot(even, odd)?.into() {
-        (Ok(even), Ok(odd)) => Ok(if even.generation > odd.generation { even } else { odd }),
-        (Ok(root), Err(_)) | (Err(_), Ok(root)) => Ok(root),
-        (Err(even), Err(odd)) => {
-            let root = Root::empty(site.lane);
-            let LaneLocation { device, layout, lane } = site;
-            let address = layout.journal_block(*lane, root.tail);
-            let (bytes, _) = retry::read_lossy(world, disk, address, world.spare_buffer(1)).await?;
-            let first = JournalBlock::open(&bytes, layout, *device, *lane, address);
-            if !first.is_ok_and(|block| block.header.sequence == root.tail) {
-                return Err(OpenError::NoRoot { lane: *lane, even, odd });
+    let even = copies::read_root(world, disk, site, Slot::Even).await?;
+    let odd = copies::read_root(world, disk, site, Slot::Odd).await?;
+    if let (Err(even), Err(odd)) = (&even.contents, &odd.contents) {
+        return Err(OpenError::NoRoot { lane: site.lane, even: *even, odd: *odd });
+    }
+    let slots = [even, odd];
+    let (root, bad) = copies::newest(&slots, |root| root.generation).expect("one slot is valid");
+    // This cannot wait for a checkpoint. If a crash has interrupted the root's write, its predecessor still stands in
+    // for the second copy, but only until the journal or a page is overwritten (PROTOCOL S33).
+    losses.bad_copies.extend(bad);
+    if let Some(bad) = bad
+        && access == Access::ReadWrite
+        && !world.bug(Bug::KeepBadMetadataCopy)
+        && let Ok(image) = root.encode(&site.layout, site.device)
+    {
+        let bytes = [image.first, image.body].concat();
+        let addresses = (bad.address..).step_by(W::MAX_BUFFER_BLOCKS);
+        for (address, part) in addresses.zip(bytes.chunks(W::MAX_BUFFER_BLOCKS * BLOCK_BYTES)) {
+            let mut buffer = world.spare_buffer(part.len() / BLOCK_BYTES);
+            buffer.copy_from_slice(part);
+            // The other copy suffices if this one cannot be written.
+            if retry::write(world, disk, address, &buffer.freeze()).await.is_err() {
+                break;
             }
-            tracing::warn!(%device, lane, %even, %odd, "found no valid root; replaying the whole journal");
-            losses.has_lost_roots = true;
-            Ok(root)
         }
     }
-}
-
-async fn read_root_slot<W: World>(
-    world: &W,
-    disk: &W::Disk,
-    site: &LaneLocation,
-    slot: Slot,
-) -> Result<Result<Root, BadBlock>, DiskError> {
-    let area = site.layout.root(site.lane, slot);
-    let (result, buffer) = retry::read(world, disk, area.first, world.spare_buffer(1)).await;
-    result?;
-    let header = match RootHeader::decode(&buffer, &site.layout, site.device, site.lane, slot) {
-        Ok(header) => header,
-        Err(bad) => return Ok(Err(bad)),
-    };
-    let blocks = header.body_blocks();
-    let mut body = Vec::with_capacity(blocks as usize * BLOCK_BYTES);
-    let mut offset = 0;
-    while offset < blocks {
-        let count = (blocks - offset).min(W::MAX_BUFFER_BLOCKS as u64);
-        let buffer = world.spare_buffer(count as usize);
-        let (result, buffer) = retry::read(world, disk, area.first + 1 + offset, buffer).await;
-        result?;
-        body.extend_from_slice(&buffer);
-        offset += count;
-    }
-    Ok(header.decode_body(&body, &site.layout))
+    Ok(root.clone())
 }
 
 /// Loads the tables of the lane's slabs, and returns them with the slabs whose headers were lost. Slabs acquired after
@@ -130,7 +114,6 @@ async fn read_tables<W: World>(
 ) -> Result<(Tables, Vec<(Slab, u64)>), OpenError> {
     let tables = RefCell::new(Tables::new(site.layout.largest()));
     let mut entries = Vec::new();
-    let has_lost_pages = Cell::new(false);
     let mut lost_headers = Vec::new();
     for entry in &root.slabs {
         match slabs.claim(entry.slab, site.lane, entry.owner_generation) {
@@ -145,26 +128,22 @@ async fn read_tables<W: World>(
             Claim::Conflict(other) => {
                 let LaneLocation { device, lane, .. } = *site;
                 tracing::error!(%device, lane, slab = %entry.slab, other, "lost a slab to another lane");
-                has_lost_pages.set(true);
+                losses.has_lost_table_page = true;
             }
         }
     }
+    let losses = RefCell::new(losses);
     try_for_each_concurrent(&entries, async |entry: &&SlabEntry| {
-        let (table_entries, lost_pages) = read_slab(world, disk, site, entry).await?;
+        let (table_entries, bad_pages) = read_slab(world, disk, site, entry, &losses).await?;
         let mut tables = tables.borrow_mut();
         tables.add_slab(entry.slab, entry.owner_generation, entry.pages.clone(), &table_entries);
-        for page in lost_pages {
-            has_lost_pages.set(true);
-            // The next checkpoint replaces the page.
-            tables.modify(site.layout.extent(page.slab, page.number * ENTRIES_PER_PAGE));
+        for page in bad_pages {
+            tables.rewrite_page(page);
         }
         Ok::<_, OpenError>(())
     })
     .await?;
     let mut tables = tables.into_inner();
-    if has_lost_pages.get() {
-        losses.set_lost_entries(root, &tables.census);
-    }
     for (slab, generation) in slabs.owned_by(site.lane) {
         if tables.slabs.get(slab).is_none() {
             tables.add_slab(slab, generation, vec![None; site.layout.table_pages() as usize], &[]);
@@ -173,56 +152,39 @@ async fn read_tables<W: World>(
     Ok((tables, lost_headers))
 }
 
-/// Returns the entries of a slab, and the pages that are lost. The extents of those count as free.
+/// Returns the entries of a slab, and the pages that must be rewritten. The extents of a lost page count as free.
 async fn read_slab<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,
     entry: &SlabEntry,
+    losses: &RefCell<&mut Losses>,
 ) -> Result<(Vec<Entry>, Vec<TablePage>), OpenError> {
     let mut entries = Vec::new();
-    let mut lost = Vec::new();
+    let mut bad_pages = Vec::new();
     let slab = entry.slab;
     let layout = site.layout.slab(entry.slab);
     for (number, expected) in (0u32..).zip(&entry.pages) {
         let page = TablePage { slab, number };
         let end = entries.len() + layout.entries(number) as usize;
         if let Some(expected) = expected {
-            match read_page(world, disk, site, page, *expected).await? {
+            let read = copies::read_table_page(world, disk, site, page, *expected).await?;
+            let mut losses = losses.borrow_mut();
+            match read.contents {
                 Ok(read) => entries.extend(read),
                 Err(error) => {
                     let LaneLocation { device, lane, .. } = *site;
                     tracing::error!(%device, lane, %slab, page = number, %error, "failed to read table page");
-                    lost.push(page);
+                    losses.has_lost_table_page = true;
                 }
+            }
+            if !read.bad.is_empty() && !world.bug(Bug::KeepBadMetadataCopy) {
+                losses.bad_copies.extend(read.bad);
+                bad_pages.push(page);
             }
         }
         entries.resize(end, Entry::default());
     }
     debug_assert_eq!(entries.len(), site.layout.extents_per_slab() as usize, "each extent has an entry");
-    Ok((entries, lost))
-}
-
-/// Reads a table page. The outer error means that the device has failed.
-async fn read_page<W: World>(
-    world: &W,
-    disk: &W::Disk,
-    site: &LaneLocation,
-    page: TablePage,
-    expected: PageRef,
-) -> Result<Result<Vec<Entry>, BadBlock>, DiskError> {
-    let address = site.layout.table_page(page, Slot::of(expected.generation));
-    let (mut result, mut buffer) = retry::read(world, disk, address, world.spare_buffer(1)).await;
-    if result.is_err() {
-        // Giving up a page is final, so the error must outlast a read that shows that the device works.
-        let even = read_root_slot(world, disk, site, Slot::Even).await;
-        let odd = read_root_slot(world, disk, site, Slot::Odd).await;
-        _ = retry::either_slot(even, odd)?;
-        (result, buffer) = retry::read(world, disk, address, buffer).await;
-    }
-    if result.is_err() {
-        return Ok(Err(BadBlock::Unreadable));
-    }
-    let location = BlockLocation { device: site.device, address };
-    Ok(table::decode_page(&buffer, location, expected, &site.layout, page))
+    Ok((entries, bad_pages))
 }

@@ -1,45 +1,30 @@
 //! Determines which shards lost metadata may have described, and marks them as damaged (PROTOCOL S22).
 //!
-//! | lost | uncertain |
+//! | lost, with its copy | uncertain |
 //! |---|---|
-//! | a journal block of which a later block has a copy | nothing |
-//! | a journal block of which a later block has a summary | the shards in the summary |
-//! | any other journal block | all shards, including those that the lane no longer knows |
-//! | a table page | the unallocated extents of the shards that had extents in it, or all blocks if one was a pack |
-//! | both copies of a pack map | the shard of the pack |
-
-use std::collections::BTreeMap;
+//! | a journal block | all shards, including those that the lane no longer knows |
+//! | a table page | all shards |
+//! | a pack map | the shard of the pack |
 
 use ashlar_io::{Bug, World};
 
 use super::Recovery;
 use super::scan::Gap;
+use crate::format::ShardDamage;
 use crate::format::shard::ShardSlot;
-use crate::format::{Root, ShardDamage, ShardMask};
-use crate::ids::{Blocks, Layer, ShardId, Version};
-use crate::lane::census::Census;
-use crate::lane::damage::state::PLAIN;
+use crate::ids::Version;
+use crate::lane::copies::BadCopy;
 use crate::lane::tables::extents::ExtentState;
 use crate::lane::types::LaneLocation;
 
-/// What a shard may have lost, in increasing order of uncertainty.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Loss {
-    /// Table entries of ordinary extents.
-    Homes,
-    /// Cells, which may have hidden any block.
-    Cells,
-    /// Changes of any kind and version.
-    Records,
-}
-
-/// The metadata that one recovery has found to be lost.
+/// The metadata that one recovery has found to be bad or lost.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
-    /// The journal has to replace both roots.
+    /// These alone lose nothing.
+    pub(super) bad_copies: Vec<BadCopy>,
+    /// The newest root is lost, and its predecessor needed the whole journal.
     pub(super) has_lost_roots: bool,
-    /// The shards that had extents in lost table pages, if any page is lost.
-    entries: Option<BTreeMap<ShardId, Loss>>,
+    pub(super) has_lost_table_page: bool,
     /// The shard of each lost pack map.
     pub(super) maps: Vec<ShardSlot>,
     pub(super) gaps: Vec<Gap>,
@@ -49,40 +34,22 @@ pub(super) struct Losses {
 
 impl Losses {
     pub(super) fn any(&self) -> bool {
-        self.has_lost_roots
-            || self.has_lost_new_slab
-            || self.entries.is_some()
-            || !self.maps.is_empty()
-            || !self.gaps.is_empty()
+        self.has_lost_roots || self.has_lost_records() || self.has_lost_table_page || !self.maps.is_empty()
     }
 
-    /// Compares the counts in `root` with those of the table pages that could be read.
-    pub(super) fn set_lost_entries(&mut self, root: &Root, found: &Census) {
-        let mut losses = BTreeMap::new();
-        for (entry, expected) in root.shards.iter().zip(&root.extent_counts) {
-            let found = found.counts(entry.slot);
-            if found.packs != expected.packs {
-                losses.insert(entry.shard, Loss::Cells);
-            } else if found.homes != expected.homes {
-                losses.insert(entry.shard, Loss::Homes);
-            }
-        }
-        self.entries = Some(losses);
+    fn has_lost_records(&self) -> bool {
+        self.has_lost_new_slab || !self.gaps.is_empty()
     }
 
-    fn of(&self, slot: ShardSlot, shard: ShardId) -> Option<Loss> {
-        if self.has_lost_new_slab || self.gaps.iter().any(|gap| gap.shards.contains(slot)) {
-            return Some(Loss::Records);
-        }
-        let entries = self.entries.as_ref().and_then(|entries| entries.get(&shard).copied());
-        entries.max(self.maps.contains(&slot).then_some(Loss::Cells))
+    fn affects(&self, slot: ShardSlot) -> bool {
+        self.has_lost_records() || self.has_lost_table_page || self.maps.contains(&slot)
     }
 }
 
 impl<W: World> Recovery<W> {
     /// Frees the extents that lost records have left without a shard, or that a later allocation has replaced.
     pub(super) fn free_orphans(&self, losses: &Losses) {
-        if losses.gaps.iter().all(|gap| gap.shards == ShardMask::EMPTY) {
+        if losses.gaps.is_empty() {
             return;
         }
         let mut tables = self.tables.borrow_mut();
@@ -102,6 +69,18 @@ impl<W: World> Recovery<W> {
         }
     }
 
+    /// Reports the bad copies. The first checkpoint rewrites those of pages, and drops those in the journal (S33).
+    pub(super) fn report_bad_copies(&self, losses: &Losses) {
+        // The slab headers were read for the whole device.
+        let headers = if self.device.site.lane == 0 { &self.slabs.bad_copies[..] } else { &[] };
+        for bad in losses.bad_copies.iter().chain(headers) {
+            self.device.report(*bad);
+        }
+        if !losses.bad_copies.is_empty() {
+            self.journal.request_checkpoint();
+        }
+    }
+
     /// Marks the shards that are affected by `losses` as damaged.
     pub(super) fn mark_damage(&self, losses: &Losses) {
         let tables = self.tables.borrow();
@@ -111,38 +90,20 @@ impl<W: World> Recovery<W> {
         if !losses.any() || self.device.world.bug(Bug::ServeUncertainBlocks) {
             return;
         }
-        let (restored, lost): (Vec<&Gap>, _) =
-            losses.gaps.iter().partition(|gap| gap.shards == ShardMask::EMPTY);
-        if let Some(Gap { first, .. }) = restored.first() {
-            tracing::warn!(%device, lane, first, count = restored.len(), "restored journal blocks from their copies");
-        }
-        for Gap { first, count, shards } in lost {
+        for Gap { first, count } in &losses.gaps {
             tracing::error!(%device, lane, first, count, "failed to read journal blocks");
-            state.may_lack_shards |= *shards == ShardMask::ALL;
+            state.may_lack_shards = true;
         }
-        for (slot, shard) in &tables.shards {
-            let Some(mut loss) = losses.of(*slot, shard.id) else { continue };
-            // Earlier repairs may have been in the extents that are now lost.
-            if let Some(earlier) = state.shards.get(&shard.id) {
-                loss = loss.max(if earlier.version.is_some() { Loss::Cells } else { Loss::Records });
-            }
-            let earlier = state.shards.get(&shard.id).and_then(|earlier| earlier.version);
+        for (_, shard) in tables.shards.iter().filter(|(slot, _)| losses.affects(**slot)) {
             // Lost records may have had any version.
-            let version = match loss {
-                Loss::Records => None,
-                Loss::Homes | Loss::Cells => {
-                    Some(shard.newest_version().max(earlier.unwrap_or(Version::ZERO)))
-                }
+            let lost_version = match state.shards.get(&shard.id) {
+                _ if losses.has_lost_records() => None,
+                Some(earlier) => earlier.version,
+                None => Some(Version::ZERO),
             };
-            let mut damage =
-                ShardDamage { since: self.journal.next_record(), version, ..ShardDamage::default() };
-            if loss == Loss::Homes {
-                // The packs and the remaining homes are intact.
-                damage.top = Some(Layer::BASE);
-                for home in tables.extents_of(*slot).filter(|info| !info.id.is_pack()) {
-                    damage.repair(home.id.index, Blocks::ALL, PLAIN);
-                }
-            }
+            let version = lost_version.map(|lost| lost.max(shard.newest_version()));
+            // Earlier repairs are dropped, because they may have been in what is now lost.
+            let damage = ShardDamage { since: self.journal.next_record(), version, ..ShardDamage::default() };
             state.shards.insert(shard.id, damage);
         }
         if !state.is_empty() {

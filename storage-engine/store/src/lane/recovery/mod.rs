@@ -23,9 +23,9 @@
 //! ```
 //!
 //! A checkpoint would have to read and write a page for every recently written extent, so it runs later, while the
-//! lane serves I/O. Lost metadata does not prevent the lane from opening. `losses` determines what it may have
-//! described (S22). Neither does an unwritable block (S34). A read-only lane skips step 3, and keeps in memory what
-//! step 2 would have put in place (S35).
+//! lane serves I/O. A bad copy of metadata costs nothing (S32). Even the loss of both does not prevent the lane from
+//! opening, and `losses` determines what they may have described (S22). Neither does an unwritable block (S34). A
+//! read-only lane skips step 3, and keeps in memory what step 2 would have put in place (S35).
 //!
 //! `docs/design/walkthroughs/crash-recovery.md` follows a crash through both the store and replication.
 
@@ -44,7 +44,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::World;
 
 use self::error::OpenError;
 use super::allocator::Allocator;
@@ -61,10 +61,11 @@ use super::slabs::{Owner, SlabMap};
 use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::types::{LaneError, LaneLocation};
+use crate::format::journal::RECORD_BYTES;
 use crate::format::{Record, Root, Slab, Slot};
 
 /// Records of the recovery result that are appended at once: at most 32 journal blocks.
-const RECORDS_IN_FLIGHT: usize = 7000;
+const RECORDS_IN_FLIGHT: usize = 3500;
 
 /// The steps of recovery that follow the replay of the journal.
 struct Recovery<W: World> {
@@ -129,8 +130,7 @@ impl<W: World> Recovery<W> {
     async fn restore_headers(&self, lost_headers: Vec<(Slab, u64)>) -> Result<(), OpenError> {
         let mut restored = 0;
         for (slab, generation) in lost_headers {
-            let kept = self.tables.borrow().slabs.get(slab).is_some_and(|kept| kept.generation == generation);
-            if kept {
+            if self.tables.borrow().owns_slab(slab, generation) {
                 let owner = Owner { lane: Some(self.device.site.lane), generation };
                 self.allocator.write_owner(slab, owner).await?;
                 restored += 1;
@@ -149,7 +149,7 @@ impl<W: World> Recovery<W> {
         // A checkpoint must not leave part of the result in the journal, so append all of it or nothing. Blocks are
         // more than half full, apart from the last two.
         let bytes: usize = result.iter().map(Record::encoded_bytes).sum();
-        if !self.journal.has_space_for(SpaceClass::Ordinary, (2 * bytes / BLOCK_BYTES) as u64 + 2) {
+        if !self.journal.has_space_for(SpaceClass::Ordinary, (2 * bytes / RECORD_BYTES) as u64 + 2) {
             return Ok(false);
         }
         for records in result.chunks(RECORDS_IN_FLIGHT) {

@@ -52,7 +52,10 @@ impl<W: World> Lane<W> {
         );
         flushes.flush().await?;
         let mut losses = Losses::default();
-        let root = read_root(&world, &disk, &site, &mut losses).await?;
+        let root = read_root(&world, &disk, &site, slabs.writability.access, &mut losses).await?;
+        if !losses.bad_copies.is_empty() {
+            flushes.flush().await?;
+        }
         let (replay, end) = replay(&world, &disk, &site, &slabs, &root, config, &mut losses).await?;
         let resume = resume_point(&world, &root, &replay, &end);
         // What was read had to fit the device's present size. From here on, it can grow (PROTOCOL S31).
@@ -112,6 +115,7 @@ impl<W: World> Recovery<W> {
         }
         let reports = self.build_reports(tails, &missing).await?;
         self.mark_damage(losses);
+        self.report_bad_copies(losses);
         self.list_new_slabs(root, &mut result);
         self.checkpointer.assert_consistent();
         Ok(Findings { reports, result })

@@ -16,7 +16,7 @@ use futures_util::stream::StreamExt;
 use crate::format::block::unverified_generation;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
-use crate::format::{BlockCopy, JournalAnchor, JournalBlock, RecentBlocks, Root, ShardMask};
+use crate::format::{JournalAnchor, JournalBlock, RecentBlocks, Root};
 use crate::lane::retry;
 use crate::lane::types::{JournalPosition, LaneLocation};
 
@@ -34,14 +34,12 @@ const UNREADABLE_RUN_BLOCKS: u64 = 32;
 /// Upper bound of the number of records in a block, whose smallest record has 8 bytes.
 const RECORDS_PER_BLOCK_MAX: u64 = RECORD_BYTES as u64 / 8;
 
-/// Consecutive durable blocks that are missing.
+/// Consecutive durable blocks that are missing, and have no copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Gap {
     /// Sequence number of the first.
     pub(crate) first: u64,
     pub(crate) count: u64,
-    /// The shards whose records are lost. Empty if the blocks were restored from their copies.
-    pub(crate) shards: ShardMask,
 }
 
 /// The live part of a journal.
@@ -60,6 +58,8 @@ pub(crate) struct JournalEnd {
     pub(crate) first_records: VecDeque<u64>,
     pub(crate) recent: RecentBlocks,
     pub(crate) gaps: Vec<Gap>,
+    /// The sequence numbers of the missing blocks that were replayed from a copy.
+    pub(crate) restored: Vec<u64>,
     /// Whether the last block is known, so that the next one must chain to it.
     is_linked: bool,
 }
@@ -84,11 +84,11 @@ impl JournalEnd {
         self.recent.push_recovered(block);
     }
 
-    /// Passes the next block, whose records for `shards` are lost.
-    fn skip(&mut self, shards: ShardMask) {
+    /// Passes the next block, whose records are lost.
+    fn skip(&mut self) {
         match self.gaps.last_mut() {
-            Some(gap) if gap.first + gap.count == self.sequence && gap.shards == shards => gap.count += 1,
-            _ => self.gaps.push(Gap { first: self.sequence, count: 1, shards }),
+            Some(gap) if gap.first + gap.count == self.sequence => gap.count += 1,
+            _ => self.gaps.push(Gap { first: self.sequence, count: 1 }),
         }
         self.sequence += 1;
         self.crc = 0;
@@ -164,6 +164,7 @@ pub(crate) async fn journal<W: World>(
         first_records: VecDeque::new(),
         recent: RecentBlocks::default(),
         gaps: Vec::new(),
+        restored: Vec::new(),
         // The tail block's predecessor may have been overwritten.
         is_linked: false,
     };
@@ -206,7 +207,7 @@ pub(crate) async fn journal<W: World>(
     }
     let is_unreadable = |sequence| unreadable.contains(&site.layout.journal_block(site.lane, sequence));
     if is_rolled_back || (end.sequence..end.sequence + UNREADABLE_RUN_BLOCKS).all(is_unreadable) {
-        end.skip(ShardMask::ALL);
+        end.skip();
     }
     if !end.is_linked && !end.gaps.is_empty() {
         // Record numbers and incarnations must not repeat those of the missing blocks.
@@ -222,7 +223,6 @@ pub(crate) async fn journal<W: World>(
         is_ignored || end.sequence > evidence.acked_through,
         "the journal continues after all durable blocks"
     );
-    end.recent.finish_recovery(&site.layout);
     Ok(end)
 }
 
@@ -241,7 +241,7 @@ async fn pass_gaps<W: World>(
         // A newer root was lost, and the journal has since overwritten what this one needs. Half of the ring is given
         // up as well, so that it has space for a checkpoint.
         let tail = (newest + 1 - ring / 2).max(end.sequence);
-        end.gaps.push(Gap { first: end.sequence, count: tail - end.sequence, shards: ShardMask::ALL });
+        end.gaps.push(Gap { first: end.sequence, count: tail - end.sequence });
         end.tail = tail;
         end.sequence = tail;
         end.is_linked = false;
@@ -257,15 +257,12 @@ async fn pass_gaps<W: World>(
             let Some(block) = block.filter(is_current) else { return ControlFlow::Continue(()) };
             while end.sequence < position && end.sequence <= evidence.acked_through {
                 match block.copy_of(end.sequence) {
-                    Some(BlockCopy::Whole(copy))
-                        if !end.is_linked || copy.header.first_record == end.next_record =>
-                    {
-                        end.gaps.push(Gap { first: end.sequence, count: 1, shards: ShardMask::EMPTY });
+                    Some(copy) if !end.is_linked || copy.header.first_record == end.next_record => {
+                        end.restored.push(end.sequence);
                         end.accept(&copy);
                         visit(&copy);
                     }
-                    Some(BlockCopy::Summary(shards)) => end.skip(shards),
-                    _ => end.skip(ShardMask::ALL),
+                    _ => end.skip(),
                 }
             }
         }
@@ -281,7 +278,7 @@ async fn pass_gaps<W: World>(
     })
     .await?;
     while end.sequence <= evidence.acked_through {
-        end.skip(ShardMask::ALL);
+        end.skip();
     }
     Ok(())
 }

@@ -6,7 +6,6 @@ use uuid::Uuid;
 use crate::format::shard::ShardSlot;
 use crate::format::{Allocation, Entry, MapRef, PageRef, Slab};
 use crate::ids::{ExtentId, ExtentIndex, SegmentId, Version};
-use crate::lane::census::Listing;
 use crate::lane::flush::FlushSequence;
 
 /// Allocation state of a physical extent.
@@ -50,8 +49,6 @@ pub(in crate::lane) struct ExtentInfo {
     pub(in crate::lane) in_flight: u32,
     /// From when it is durable that the blocks without data have none (PROTOCOL S2).
     pub(in crate::lane) cleared_at: FlushSequence,
-    /// What the table page on the device lists.
-    pub(in crate::lane) listed: Option<Listing>,
 }
 
 impl ExtentInfo {
@@ -71,7 +68,6 @@ impl ExtentInfo {
             map: allocation.and_then(|allocation| allocation.map),
             in_flight: 0,
             cleared_at: FlushSequence::default(),
-            listed: Listing::of(entry),
         }
     }
 

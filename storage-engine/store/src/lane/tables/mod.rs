@@ -14,14 +14,12 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use self::extents::{ExtentInfo, ExtentState, SlabState, Slabs};
 use self::shards::{ShardState, WriteChecksums};
-use super::census::Census;
 use super::journal::MarkSource;
 use super::pack_maps::PackMaps;
 use super::types::{ExtentReport, Occupancy, Space};
 use crate::checksum::Checksum;
-use crate::format::journal_copies::SUMMARY_BYTES;
 use crate::format::shard::ShardSlot;
-use crate::format::{Entry, JournalBuilder, Layout, PageRef, PhysicalExtent, Record, Slab};
+use crate::format::{Entry, JournalBuilder, Layout, PageRef, PhysicalExtent, Record, Slab, TablePage};
 use crate::ids::{ExtentId, ShardId, Version};
 
 /// Maximum number of checksum vectors kept for reuse by large writes.
@@ -34,8 +32,7 @@ impl<B: Buffer> MarkSource<B> for RefCell<Tables> {
         while let Some(slot) = tables.pending_marks.front().copied() {
             if let Some(shard) = tables.shards.get_mut(&slot) {
                 let record = Record::Committed { shard: slot, version: shard.committed };
-                if block.remaining() < record.encoded_bytes() + SUMMARY_BYTES || block.push(&record).is_none()
-                {
+                if block.push(&record).is_none() {
                     break;
                 }
                 shard.mark_pending = false;
@@ -102,7 +99,6 @@ pub(super) struct Tables {
     /// Number of extents reserved for the write log.
     log_extents: u64,
     pub(super) maps: PackMaps,
-    pub(super) census: Census,
 }
 
 impl Tables {
@@ -118,7 +114,6 @@ impl Tables {
             spare_checksums: Vec::new(),
             log_extents: 0,
             maps: PackMaps::default(),
-            census: Census::default(),
         }
     }
 
@@ -126,7 +121,6 @@ impl Tables {
     pub(super) fn assert_consistent(&self) {
         let mut free = 0;
         let mut log = 0;
-        let mut listed = 0;
         let mut packs = 0;
         for (extent, info) in self.extents() {
             let is_free = info.state == ExtentState::Free;
@@ -134,12 +128,10 @@ impl Tables {
             debug_assert!(!is_free || info.in_flight == 0, "a free extent has no I/O in flight");
             free += usize::from(is_free);
             log += u64::from(info.state == ExtentState::Log);
-            listed += usize::from(info.listed.is_some());
             packs += usize::from(info.state.has_page() && info.id.is_pack());
         }
         debug_assert_eq!(self.free.len(), free, "free extents lie in the lane's own slabs");
         debug_assert_eq!(self.log_extents, log, "each log extent is counted once");
-        debug_assert_eq!(self.census.total(), listed, "the root counts what the table pages list");
         debug_assert_eq!(
             self.maps.states.len(),
             packs,
@@ -178,7 +170,6 @@ impl Tables {
         let extents: Vec<_> =
             (0..count).map(|index| ExtentInfo::from_entry(entries.get(index).unwrap_or(&free))).collect();
         for (extent, info) in self.layout.extents_of(slab).zip(&extents) {
-            self.census.replace(None, info.listed);
             match info.state {
                 ExtentState::Free => {
                     self.free.insert(extent);
@@ -200,8 +191,6 @@ impl Tables {
         for extent in self.layout.extents_of(slab) {
             let was_free = self.free.remove(&extent);
             assert!(was_free, "only an empty slab is released");
-            let listed = self.info(extent).listed;
-            self.census.replace(listed, None);
         }
         self.slabs.set(slab, None);
     }
@@ -210,6 +199,11 @@ impl Tables {
     #[inline]
     pub(super) fn owns(&self, extent: PhysicalExtent) -> bool {
         self.layout.has_extent(extent) && self.slabs.get(self.layout.slab_of(extent).0).is_some()
+    }
+
+    /// Returns whether the lane has owned `slab` ever since it acquired it at `generation`.
+    pub(super) fn owns_slab(&self, slab: Slab, generation: u64) -> bool {
+        self.slabs.get(slab).is_some_and(|state| state.generation == generation)
     }
 
     /// Returns the physical extent that stores `id`.
@@ -239,6 +233,13 @@ impl Tables {
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
         state.dirty[(index / crate::format::layout::ENTRIES_PER_PAGE) as usize] = true;
         &mut state.extents[index as usize]
+    }
+
+    /// Makes the next checkpoint write a table page, even if it is unchanged.
+    pub(super) fn rewrite_page(&mut self, page: TablePage) {
+        if let Some(state) = self.slabs.get_mut(page.slab) {
+            state.dirty[page.number as usize] = true;
+        }
     }
 
     /// Like [`Tables::modify`], but leaves the page clean. For changes that are not persisted.

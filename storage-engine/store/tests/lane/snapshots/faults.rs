@@ -317,7 +317,7 @@ fn lost_checksum_page_does_not_expose_older_data() {
         for (extent, slot) in
             [PACK, PhysicalExtent(2)].into_iter().flat_map(|extent| Slot::BOTH.map(|slot| (extent, slot)))
         {
-            fixture.device.corrupt(fixture.layout.checksum_page(extent, slot));
+            fixture.lose(fixture.layout.checksum_page(extent, slot));
         }
         let lane = fixture.layered_lane().await;
         for volume in [volume, clone] {
@@ -336,11 +336,11 @@ fn pack_map_survives_the_loss_of_one_copy() {
         let lane = fixture.layered_lane().await;
         assert_head(&lane, &volume).await;
         fixture.checkpoint(&lane).await;
-        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(0), "the checkpoint rewrote the map");
+        assert_eq!(lane.scrub_metadata(volume.shard).await, Ok(0), "the checkpoint rewrote the map");
         fixture.device.corrupt(PackMap::addresses(&fixture.layout, PACK, Slot::Odd)[1]);
-        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(1));
+        assert_eq!(lane.scrub_metadata(volume.shard).await, Ok(1));
         fixture.checkpoint(&lane).await;
-        assert_eq!(lane.scrub_maps(volume.shard).await, Ok(0));
+        assert_eq!(lane.scrub_metadata(volume.shard).await, Ok(0));
     });
 }
 
@@ -386,6 +386,10 @@ fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
         fixture.lose_table_page(lane).await;
         let lane = fixture.layered_lane().await;
         lane.limit_damaged_extents(source.shard, [ExtentIndex(0)]);
+        // The clone's own extent was not in the page.
+        lane.mark_repaired(clone.shard, Some(clone.delta(Layer::BASE)), ExtentIndex(0), Blocks::ALL)
+            .await
+            .expect("repair");
         let repair = async |block| {
             source.write(&fixture, &lane, 0, block, 1).await.expect("write block");
             lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), ExtentIndex(0), block)

@@ -9,7 +9,7 @@ mod replica;
 mod rules;
 mod salvage;
 mod simulation;
-mod volume;
+pub(super) mod volume;
 mod workload;
 
 /// Describes a violated expectation.

@@ -107,12 +107,12 @@ fn damaged_and_outdated_ranges_are_listed() {
         assert_eq!(defects, [(1, 1, missing), (2, 1, unverified)]);
         // The journal still has all records of extent 1, which therefore needs neither page.
         for slot in Slot::BOTH {
-            fixture.device.corrupt(fixture.layout.checksum_page(PhysicalExtent(0), slot));
+            fixture.lose(fixture.layout.checksum_page(PhysicalExtent(0), slot));
         }
         let (_, defects) = salvage(&fixture, &plan).await;
         assert_eq!(defects, [(0, 1, unverified), (1, 1, missing), (2, 1, unverified), (3, 1021, missing)]);
         for slot in Slot::BOTH {
-            fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, slot));
+            fixture.lose(fixture.layout.slab(Slab(0)).table_page(0, slot));
         }
         let (image, defects) = salvage(&fixture, &plan).await;
         assert_eq!(image.len(), 3);

@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::Outcome;
 use crate::lane::fixture::{DEVICE, Fixture, embed_crc};
 
-pub(super) type SimLane = Lane<SimWorld>;
+pub(crate) type SimLane = Lane<SimWorld>;
 
 /// Blocks per request, which is the size of the largest simulated buffer.
 pub(super) const CHUNK: u32 = 32;
@@ -51,7 +51,9 @@ impl Fixture {
     /// Adds a catalog and superblocks, which the offline tools need.
     pub(crate) fn add_superblocks(&self) {
         let catalog = CatalogImage::new(&self.layout, DEVICE, 1, &[]).expect("encode empty catalog");
-        self.device.poke(catalog.slot.first, Content::new(catalog.first));
+        for address in self.layout.copies(catalog.slot.first) {
+            self.device.poke(address, Content::new(catalog.first.clone()));
+        }
         for generation in [1, 2] {
             let superblock = Superblock {
                 generation,
@@ -80,7 +82,7 @@ impl Fixture {
     }
 
     /// Like [`Self::open_layered`], but returns only lane 0.
-    pub(super) async fn layered_lane(&self) -> SimLane {
+    pub(crate) async fn layered_lane(&self) -> SimLane {
         self.open_layered(LaneConfig::default()).await.expect("open lanes").remove(0)
     }
 
@@ -118,14 +120,14 @@ impl Fixture {
 
 /// What the control plane would know about a volume.
 #[derive(Debug, Clone)]
-pub(super) struct Volume {
-    pub(super) shard: ShardId,
+pub(crate) struct Volume {
+    pub(crate) shard: ShardId,
     pub(super) ancestors: Vec<Ancestor>,
     pub(super) retention: Retention,
 }
 
 impl Volume {
-    pub(super) fn new(number: usize) -> Self {
+    pub(crate) fn new(number: usize) -> Self {
         let segment =
             SegmentId { volume: VolumeId(Uuid::from_u128(100 + number as u128)), index: SegmentIndex::FIRST };
         let retention = Retention {
@@ -145,7 +147,7 @@ impl Volume {
         clone
     }
 
-    pub(super) fn head(&self) -> Layer {
+    pub(crate) fn head(&self) -> Layer {
         let Head::Live(head) = self.retention.head else { panic!("the volume is deleted") };
         head
     }
@@ -154,7 +156,7 @@ impl Volume {
         self.retention.delta_of(view).expect("the view exists")
     }
 
-    pub(super) fn snapshot(&mut self) -> Layer {
+    pub(crate) fn snapshot(&mut self) -> Layer {
         let layer = self.head();
         self.retention.snapshots.insert(layer);
         self.retention.head = Head::Live(Layer(layer.0 + 1));
@@ -168,7 +170,7 @@ impl Volume {
     }
 
     /// Writes `value` to blocks of the head.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &self,
         fixture: &Fixture,
         lane: &SimLane,
@@ -188,7 +190,7 @@ impl Volume {
         }
     }
 
-    pub(super) async fn zero(
+    pub(crate) async fn zero(
         &self,
         fixture: &Fixture,
         lane: &SimLane,
@@ -198,7 +200,7 @@ impl Volume {
         lane.zero_layer(self.delta(self.head()), self.change(fixture, lane, index).await, blocks).await
     }
 
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &self,
         lane: &SimLane,
         view: Layer,
