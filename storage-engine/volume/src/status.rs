@@ -126,6 +126,8 @@ pub struct DeviceStatus {
     pub journal_writes: u64,
     /// Reads and writes of other metadata since start.
     pub metadata_writes: u64,
+    /// Bad copies of metadata that were found since start (PROTOCOL S33).
+    pub bad_metadata_copies: u64,
     /// Writes to blocks without data since start, which went in parallel with their record (PROTOCOL S2).
     pub fresh_writes: u64,
     /// Writes since start that waited for their record.
@@ -331,6 +333,7 @@ impl DeviceStatus {
         self.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
         self.journal_writes += counters.journal_writes;
         self.metadata_writes += counters.metadata_writes;
+        self.bad_metadata_copies += counters.bad_copies;
         self.fresh_writes += counters.fresh_writes;
         self.record_first_writes += counters.record_first_writes;
         self.logged_writes += counters.logged_writes;

@@ -14,6 +14,10 @@ const DEVICE: Descriptor = Descriptor::count("device", "Current or last known pa
 const SPACE: Descriptor = Descriptor::bytes("device_space", "Used and free space on a device.");
 const METADATA: Descriptor =
     Descriptor::count("device_metadata_io", "Journal writes and other metadata I/O operations.");
+const METADATA_ERRORS: Descriptor = Descriptor::count(
+    "device_metadata_errors",
+    "Copies of metadata that were corrupt, unreadable or unwritable.",
+);
 const WRITES: Descriptor =
     Descriptor::count("device_writes", "Data writes, by the method that makes them crash-safe.");
 const LOG_BACKLOG: Descriptor =
@@ -85,6 +89,8 @@ pub(super) fn encode(
         [("journal", device.journal_writes), ("other", device.metadata_writes)]
     });
     counters(encoder, &METADATA, metadata)?;
+    let bad_copies = labeled.iter().map(|(labels, device)| (Labels(*labels), device.bad_metadata_copies));
+    counters(encoder, &METADATA_ERRORS, bad_copies)?;
     let writes = by_label(&labeled, "method", |device| {
         [
             ("fresh", device.fresh_writes),

@@ -66,6 +66,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_device_info", vec![("device", "d"), ("path", "/dev/x")], 1.0),
         ("ashlar_device_space_bytes", vec![("device", "d"), ("state", "used")], 4096.0),
         ("ashlar_device_metadata_io_total", vec![("device", "d"), ("kind", "journal")], 11.0),
+        ("ashlar_device_metadata_errors_total", vec![("device", "d")], 2.0),
         ("ashlar_device_writes_total", vec![("device", "d"), ("method", "fresh")], 13.0),
         ("ashlar_device_writes_total", vec![("device", "d"), ("method", "record_first")], 14.0),
         ("ashlar_device_writes_total", vec![("device", "d"), ("method", "logged")], 15.0),

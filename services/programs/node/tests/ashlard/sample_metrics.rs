@@ -134,6 +134,7 @@ fn device() -> DeviceStatus {
         free_bytes: 8192,
         journal_writes: 11,
         metadata_writes: 12,
+        bad_metadata_copies: 2,
         fresh_writes: 13,
         record_first_writes: 14,
         logged_writes: 15,
