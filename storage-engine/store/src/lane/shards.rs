@@ -1,11 +1,12 @@
 //! The shards of a lane: their slots, stages and watermarks (PROTOCOL S1, R5).
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::World;
 use ashlar_io::sync::FifoMutex;
+use rustc_hash::FxHashMap;
 
 use super::base::LaneBase;
 use super::damage::DamageTracker;
@@ -29,8 +30,8 @@ pub(super) struct Shards<W: World> {
     tables: Rc<RefCell<Tables>>,
     damage: Rc<DamageTracker<W>>,
     reports: Vec<ShardReport>,
-    /// The shards in `reports` that have since been removed, and may have been added again.
-    removed_shards: RefCell<BTreeSet<ShardId>>,
+    /// The position of each shard in `reports`, until the shard is removed. It may then be added again.
+    report_positions: RefCell<FxHashMap<ShardId, usize>>,
     /// The reports that have come with shards from other lanes.
     imported_reports: RefCell<BTreeMap<ShardId, ShardReport>>,
     import_lock: FifoMutex,
@@ -38,6 +39,8 @@ pub(super) struct Shards<W: World> {
 
 impl<W: World> Shards<W> {
     pub(super) fn new(base: &LaneBase<W>, metadata: &LaneMetadata<W>, reports: Vec<ShardReport>) -> Rc<Self> {
+        let positions =
+            reports.iter().enumerate().map(|(position, report)| (report.shard, position)).collect();
         Rc::new(Self {
             device: Rc::clone(&base.device),
             journal: Rc::clone(&base.journal),
@@ -45,7 +48,7 @@ impl<W: World> Shards<W> {
             tables: Rc::clone(&base.tables),
             damage: Rc::clone(&metadata.damage),
             reports,
-            removed_shards: RefCell::default(),
+            report_positions: RefCell::new(positions),
             imported_reports: RefCell::default(),
             import_lock: FifoMutex::new(),
         })
@@ -97,10 +100,7 @@ impl<W: World> Shards<W> {
         if let Some(imported) = self.imported_reports.borrow().get(&shard) {
             return Some(imported.clone());
         }
-        if self.removed_shards.borrow().contains(&shard) {
-            return None;
-        }
-        self.reports.iter().find(|report| report.shard == shard).cloned()
+        self.reports.get(*self.report_positions.borrow().get(&shard)?).cloned()
     }
 
     pub(super) fn import_report(&self, report: ShardReport) {
@@ -192,11 +192,8 @@ impl<W: World> Shards<W> {
 
     /// Keeps the report of a shard that is being removed from describing a successor with the same ID.
     pub(super) fn forget_report(&self, slot: ShardSlot) {
-        let id = self.tables.borrow().shard_id(slot);
-        if let Some(id) = id
-            && self.report(id).is_some()
-        {
-            self.removed_shards.borrow_mut().insert(id);
+        if let Some(id) = self.tables.borrow().shard_id(slot) {
+            self.report_positions.borrow_mut().remove(&id);
             self.imported_reports.borrow_mut().remove(&id);
         }
     }
