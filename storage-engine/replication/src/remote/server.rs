@@ -397,7 +397,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let _lookup = Rc::clone(&self.volume(id).lookups);
         let registrations = loop {
             let removed_devices = self.removed_devices.get();
-            let registrations = join_all(shards.iter().map(|location| self.look_up(id, *location))).await;
+            let registrations = self.look_up(id, shards).await;
             // A route that is added after its device was removed would never be closed.
             if self.removed_devices.get() == removed_devices {
                 break registrations;
@@ -413,27 +413,59 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         peers.collect()
     }
 
-    /// Finds the registration of a shard in a working lane.
-    async fn look_up(&self, volume: VolumeId, location: ShardLocation) -> Option<Registration> {
-        // The location may come from the network.
-        if location.core.0 >= self.node.core_count() {
-            return None;
+    /// Finds the registration of each of `shards` in a working lane, with one call per core.
+    async fn look_up(&self, volume: VolumeId, shards: &[ShardLocation]) -> Vec<Option<Registration>> {
+        let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
+        for (position, location) in shards.iter().enumerate() {
+            by_core.entry(location.core).or_default().push((position, location.key()));
         }
-        let key = location.key();
-        let look_up_on = async |core: CoreId| {
-            let call = self.node.call(core, move |server| async move {
-                let registration = server.registration(volume, key)?;
-                let peer = server.registered(registration.id)?;
-                let is_working = peer.lane().stopped().is_none();
-                is_working.then_some(registration)
-            });
-            call.await?
-        };
-        if let Some(found) = look_up_on(location.core).await {
-            return Some(found);
+        // The locations may come from the network.
+        by_core.retain(|core, _| core.0 < self.node.core_count());
+        let mut missing = Vec::from_iter(by_core.values().flatten().copied());
+        let mut found = vec![None; shards.len()];
+        self.ask_cores(volume, by_core, &mut found).await;
+        // A shard may have moved since it was located.
+        missing.retain(|(position, _)| found[*position].is_none());
+        if !missing.is_empty() {
+            let everywhere =
+                CoreId::all(self.node.core_count()).map(|core| (core, missing.clone())).collect();
+            self.ask_cores(volume, everywhere, &mut found).await;
         }
-        // The shard may have moved since it was located.
-        join_all(CoreId::all(self.node.core_count()).map(look_up_on)).await.into_iter().flatten().next()
+        found
+    }
+
+    /// Asks each core for some shards, and stores those that it has at their positions in `found`.
+    async fn ask_cores(
+        &self,
+        volume: VolumeId,
+        requests: BTreeMap<CoreId, Vec<(usize, ShardKey)>>,
+        found: &mut [Option<Registration>],
+    ) {
+        let calls = requests.into_iter().map(|(core, keys)| {
+            self.node.call(core, move |server| async move { server.working_registrations(volume, keys) })
+        });
+        for (position, registration) in join_all(calls).await.into_iter().flatten().flatten() {
+            found[position].get_or_insert(registration);
+        }
+    }
+
+    /// Returns the registrations of those shards that are in a working lane of this core, each with its position.
+    fn working_registrations(
+        &self,
+        id: VolumeId,
+        keys: Vec<(usize, ShardKey)>,
+    ) -> Vec<(usize, Registration)> {
+        let Some(volume) = self.volumes.borrow().get(&id).cloned() else { return Vec::new() };
+        let registrations = volume.registrations.borrow();
+        let mut working = Vec::new();
+        for (position, key) in keys {
+            if let Some(shard) = registrations.get(&key)
+                && shard.peer.lane().stopped().is_none()
+            {
+                working.push((position, shard.registration));
+            }
+        }
+        working
     }
 
     fn add_route(
