@@ -143,6 +143,8 @@ bugs! {
     SkipHashProof = "R5",
     /// Resync relies on change tracking that began after the returning replica had missed updates.
     TrustLateTracking = "R34",
+    /// A returning replica counts as unchanged although it has updates that the source lacks.
+    JoinWithOwnUpdates = "R39",
     /// Resync does not zero blocks that were deallocated while the replica was offline.
     ForgetDeallocations = "S3",
     /// Ordinary records use the journal's reserve.

@@ -51,6 +51,8 @@ pub(crate) struct Member<P> {
     pub(crate) is_unremovable: Cell<bool>,
     /// Set once a resync has compared all changed extents. Valid for as long as the replica receives every write.
     pub(crate) is_compared: Cell<bool>,
+    /// Set once a resync has asked the replica to freeze its base (PROTOCOL R5).
+    pub(crate) has_frozen_base: Cell<bool>,
     /// Set if the replica was joining and accepted an update that the last in-sync replica rejected. It serves no reads
     /// while a replica without that update is in sync, because a takeover could undo the update (PROTOCOL R5).
     pub(crate) is_ahead: Cell<bool>,
@@ -85,6 +87,7 @@ impl<P> Member<P> {
             role: Cell::new(role),
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
+            has_frozen_base: Cell::new(false),
             is_ahead: Cell::new(false),
             is_slow: Cell::new(false),
             is_read_only: Cell::new(false),

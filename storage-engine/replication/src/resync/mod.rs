@@ -11,6 +11,9 @@
 //! 4. Mark the replica as joining, after which only a membership change can drop it, and settle it. Once all shards of
 //!    the segment are done, add it to the in-sync set and durably unfreeze the base.
 //!
+//! If the report of step 1 shows that the shard has changed on neither side, the replica joins at once, and nothing is
+//! written (R39). After a short outage, that holds for almost all shards of a large volume.
+//!
 //! Each extent has the version of its last change, which takes the place of a dirty bitmap. With a base of 3.1041:
 //!
 //! ```text
@@ -49,6 +52,7 @@ use crate::layout::EXTENT_BYTES;
 use crate::member::{Member, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
+use crate::range_lock::RangeLock;
 use crate::recovery::in_doubt::{as_layer_update, block_versions, contiguous_end, take_regressed};
 use crate::shard::{ShardError, ShardState};
 use crate::standing::Proofs;
@@ -117,6 +121,31 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
         // The replica may have lost updates below its watermark, so compare all extents (PROTOCOL R4).
         Condition::Incomplete | Condition::Damaged => FULL_RESYNC_BASE,
     }
+}
+
+/// Returns whether a returning replica provably has every update of the shard, and no other (PROTOCOL R39).
+///
+/// An epoch is used only once, so two replicas that have committed the same version have the same history. Equal
+/// sequence numbers alone would not show that, because a source that was rolled back uses its numbers again.
+fn is_unchanged<W: World, P: Peer<W>>(
+    shard: &ShardState<W, P>,
+    report: &ReplicaReport,
+    inventory: Option<&Inventory>,
+) -> bool {
+    let newest = shard.versions.newest();
+    let has_same_history = report.committed.sequence == newest.sequence
+        && (newest.sequence == 0 || [newest, shard.versions.at_open().committed].contains(&report.committed));
+    let has_own_updates =
+        !report.tail.is_empty() || inventory.is_some_and(|inventory| !inventory.updates.is_empty());
+    // A comparison is what lets the replica heal the blocks that the source has lost.
+    let is_source_intact = !shard.damage.has_uncertain() && shard.lost.is_empty();
+    has_same_history
+        && (!has_own_updates || shard.world.bug(Bug::JoinWithOwnUpdates))
+        && report.condition == Condition::Intact
+        && report.extents.iter().all(|extent| !extent.is_uncertain)
+        && report.base.is_none()
+        && !report.is_read_only
+        && is_source_intact
 }
 
 /// Notes what a returning replica has, before it receives the commit watermark and forgets its tail.
@@ -218,7 +247,6 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         member.is_ahead.set(false);
         member.set_role(Role::Returning);
     }
-    shard.tracking.wait_for_change().await;
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
     let lock = shard.watch_lock();
     let destination = shard.initial_report(member, &lock).await.map_err(ResyncError::Replica)?;
@@ -228,12 +256,18 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     if committed.epoch < shard.versions.newest().epoch && committed.sequence > source_sequence {
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
+    if is_unchanged(shard, &destination, inventory.as_ref()) {
+        progress.skip_shard(shard.present.bytes());
+        return join_unchanged(shard, member, &lock, committed).await;
+    }
+    shard.wait_for_tracking().await;
     let base = base(&shard.world, &destination);
     assert!(
         base <= committed,
         "updates above the commit watermark may have gaps, so they are not in the base"
     );
     record_proofs(shard, member, &destination, inventory.as_ref());
+    member.has_frozen_base.set(true);
     if !shard.world.bug(Bug::BaseDuringResync) {
         shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(ResyncError::Replica)?;
     }
@@ -390,11 +424,41 @@ async fn join<W: World, P: Peer<W>>(
     shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
 }
 
+/// Marks a replica as joining that [`is_unchanged`] has just found current, and whose watermark is `committed`. It gets
+/// every later write, so its base need not be frozen.
+async fn join_unchanged<W: World, P: Peer<W>>(
+    shard: &Rc<ShardState<W, P>>,
+    member: &Rc<Member<P>>,
+    lock: &RangeLock,
+    committed: Version,
+) -> Result<(), ResyncError> {
+    if member.role() == Role::Returning {
+        member.set_role(Role::Attached);
+    }
+    check_attached(member)?;
+    member.is_compared.set(true);
+    member.proofs.take();
+    member.set_role(Role::Joining);
+    // With equal watermarks, the next takeover has nothing to write, and a new replica can prove that it is empty.
+    let watermark = shard.versions.committed().max(shard.versions.at_open().committed);
+    if watermark > committed {
+        member.peer.set_committed(watermark);
+    }
+    if shard.is_plain() {
+        return Ok(());
+    }
+    // Snapshots may have been sealed without this replica (SNAPSHOTS H7).
+    shard.call(member, lock, member.peer.settle()).await.map_err(ResyncError::Replica)
+}
+
 /// Makes the base track the commit watermark again, after the replica was added to the in-sync set (PROTOCOL R5).
 pub(crate) async fn unfreeze_base<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
 ) -> Result<(), ResyncError> {
+    if !member.has_frozen_base.get() {
+        return Ok(());
+    }
     member.peer.set_committed(shard.versions.committed());
     let lock = shard.watch_lock();
     shard.call(member, &lock, member.peer.set_base(None)).await.map_err(ResyncError::Replica)

@@ -250,6 +250,8 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
         let peers = [Behavior::Hangs, Behavior::Stopped].map(|behavior| {
             let peer = MemoryPeer::new(&world, segment());
             peer.set_behavior(behavior);
+            // An unchanged replica would join without a further request.
+            peer.condition.set(crate::peer::Condition::Incomplete);
             peer
         });
         volume

@@ -112,7 +112,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Records that everything was flushed when the shard had this watermark and update count.
     async fn mark_durable(&self, complete: Version, updates: UpdateCount) {
         // Callers rely on the watermark having advanced.
-        self.tracking.wait_for_change().await;
+        self.wait_for_tracking().await;
         self.commit(complete);
         self.flush.mark_durable(updates);
         if self.flush.is_clean() {

@@ -3,6 +3,8 @@
 //! A replica starts with the updates above its commit watermark. Those include all that the departed replica has
 //! missed, as long as the watermark has not moved since its removal. The shard therefore holds the watermark back until
 //! all replicas have started. Writes do not wait for that.
+//!
+//! The replicas are told only when the watermark is about to move, so an idle shard sends nothing (R39).
 
 use std::rc::Rc;
 
@@ -21,11 +23,37 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.failures.set().has_out_of_sync { Tracking::On } else { Tracking::Off }
     }
 
-    /// Starts or stops the tracking to match the in-sync set.
+    /// Stops the tracking, or schedules its start, to match the in-sync set.
     pub(crate) fn update_tracking(self: &Rc<Self>) {
-        if self.needed_tracking() == self.tracking.requested() || self.tracking.is_changing() {
+        if self.tracking.is_changing() {
             return;
         }
+        match (self.tracking.requested(), self.needed_tracking()) {
+            (Tracking::Off, Tracking::On) => self.tracking.defer_start(),
+            (Tracking::On, Tracking::Off) => self.change_tracking(),
+            (Tracking::Off, Tracking::Off) | (Tracking::On, Tracking::On) => self.tracking.cancel_start(),
+        }
+    }
+
+    /// Starts the tracking if that was deferred.
+    #[cold]
+    pub(super) fn start_due_tracking(&self) {
+        if self.tracking.is_due()
+            && let Some(shard) = self.group.shard(self.slot)
+        {
+            shard.change_tracking();
+        }
+    }
+
+    /// Waits until the replicas track what the in-sync set needs, so that the commit watermark may advance.
+    pub(crate) async fn wait_for_tracking(&self) {
+        while self.tracking.holds_watermark() {
+            self.start_due_tracking();
+            self.tracking.wait_for_change().await;
+        }
+    }
+
+    fn change_tracking(self: &Rc<Self>) {
         self.tracking.begin_change();
         let shard = Rc::clone(self);
         self.world.spawn(async move {

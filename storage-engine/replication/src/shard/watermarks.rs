@@ -37,8 +37,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.members.current().iter().any(has_diverged) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;
         }
-        if self.tracking.is_changing() {
+        if self.tracking.holds_watermark() {
             self.tracking.hold_back(version);
+            self.start_due_tracking();
             return;
         }
         self.versions.commit(version);

@@ -25,6 +25,11 @@ const RESYNC_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
+    /// Returns whether this core has shards of a segment, and does not know `replica` to be in sync there.
+    pub fn is_out_of_sync(&self, segment: SegmentIndex, replica: ReplicaId) -> bool {
+        self.segment(segment).is_some_and(|segment| !segment.members.set().contains(replica))
+    }
+
     /// Resyncs or rebuilds a replica and adds it to the segment's in-sync set. `peers` must cover all shards that this
     /// core owns. Transient errors are retried indefinitely, so only permanent ones are returned. If the future is
     /// dropped, the replica keeps the data copied so far and stays out of sync.

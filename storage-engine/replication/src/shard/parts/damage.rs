@@ -60,6 +60,11 @@ impl Damage {
         self.mark_seen(extent, Blocks::ALL);
     }
 
+    /// Returns whether an in-sync replica is known to have had any uncertain block.
+    pub(crate) fn has_uncertain(&self) -> bool {
+        !self.uncertain.borrow().is_empty()
+    }
+
     /// Returns whether an in-sync replica is known to have had uncertain blocks in an extent.
     pub(crate) fn is_uncertain(&self, extent: ExtentIndex) -> bool {
         self.uncertain.borrow().contains(&extent)

@@ -7,10 +7,21 @@ use ashlar_store::Version;
 
 use crate::peer::Tracking;
 
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    /// The replicas have been told what the in-sync set needs.
+    #[default]
+    Current,
+    /// They must start tracking before the commit watermark advances.
+    Due,
+    /// They are being told.
+    Changing,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct TrackingState {
     requested: Cell<Tracking>,
-    is_changing: Cell<bool>,
+    stage: Cell<Stage>,
     /// The version that the commit watermark would have reached during the change.
     held_back: Cell<Version>,
     changed: Notify,
@@ -24,12 +35,32 @@ impl TrackingState {
 
     /// Returns whether the commit watermark must be held back.
     #[inline]
+    pub(crate) fn holds_watermark(&self) -> bool {
+        self.stage.get() != Stage::Current
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        self.stage.get() == Stage::Due
+    }
+
     pub(crate) fn is_changing(&self) -> bool {
-        self.is_changing.get()
+        self.stage.get() == Stage::Changing
+    }
+
+    /// Notes that the replicas have yet to start tracking.
+    pub(crate) fn defer_start(&self) {
+        debug_assert!(!self.is_changing(), "a running change adapts to the in-sync set by itself");
+        self.stage.set(Stage::Due);
+    }
+
+    /// Notes that the replicas need not be told anything.
+    pub(crate) fn cancel_start(&self) {
+        debug_assert!(!self.is_changing(), "a running change adapts to the in-sync set by itself");
+        self.stage.set(Stage::Current);
     }
 
     pub(crate) fn begin_change(&self) {
-        self.is_changing.set(true);
+        self.stage.set(Stage::Changing);
     }
 
     pub(crate) fn request(&self, tracking: Tracking) {
@@ -43,12 +74,12 @@ impl TrackingState {
 
     /// Returns the commit watermark that was held back.
     pub(crate) fn end_change(&self) -> Version {
-        self.is_changing.set(false);
+        self.stage.set(Stage::Current);
         self.changed.notify_all();
         self.held_back.take()
     }
 
-    /// Waits until the replicas have been told, and the commit watermark may advance.
+    /// Waits until no change is in progress.
     pub(crate) async fn wait_for_change(&self) {
         while self.is_changing() {
             self.changed.notified().await;
