@@ -101,10 +101,13 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
     let now = volume.world.now();
     // One shard represents each replica.
     let mut expired = BTreeMap::new();
-    volume.peers.borrow_mut().retain(|&((segment, replica, _), ref peer)| {
-        let Some(peer) = peer.upgrade() else { return false };
-        if peer.local().is_none() && (is_refused::<C>(&peer) || !peer.has_lease(now)) {
-            expired.entry((segment, replica)).or_insert(peer);
+    volume.peers.borrow_mut().retain(|key, peers| {
+        let mut in_use = peers.iter().filter_map(|(_, peer)| peer.upgrade()).peekable();
+        let Some(first) = in_use.peek() else { return false };
+        if first.local().is_none()
+            && let Some(peer) = in_use.find(|peer| is_refused::<C>(peer) || !peer.has_lease(now))
+        {
+            expired.insert(*key, peer);
         }
         true
     });

@@ -52,6 +52,7 @@ pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
 pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage};
 pub use request::{Durability, IoError, ShardRequest, ShardResponse};
+pub use resync::{OutOfSyncReplica, ResyncPlan};
 pub use route::ShardRoute;
 pub use server_node::{CoreNode, ServerCalls};
 pub(crate) use shard_move::{CopiedBatch, Cutover, ShardMove};

@@ -21,8 +21,8 @@ use super::platform::CorePlatform;
 use super::server_node::{CoreNode, ServerCalls};
 use crate::task::CancelSignal;
 
-/// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
-const CONCURRENT_EVICTIONS_MAX: usize = 32;
+/// Maximum number of concurrent evictions per volume. Those that are pending together share a Raft proposal.
+const CONCURRENT_EVICTIONS_MAX: usize = 1024;
 
 /// Interval for checking whether in-flight requests have drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -36,8 +36,10 @@ pub type Shards<C> = Volume<<C as CorePlatform>::World, Peer<C>, CoreMembership>
 /// Segment index, replica ID and shard index.
 pub(super) type PeerKey = (SegmentIndex, ReplicaId, ShardIndex);
 
-/// A key can repeat, because a shard keeps its old peer until a resync replaces it.
-pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
+/// The peers of one replica. A shard can repeat, because it keeps its old peer until a resync replaces it.
+pub(super) type ReplicaPeers<C> = Vec<(ShardIndex, Weak<Peer<C>>)>;
+
+pub(super) type TrackedPeers<C> = BTreeMap<(SegmentIndex, ReplicaId), ReplicaPeers<C>>;
 
 /// A replica to stop using.
 #[derive(Debug, Clone)]
@@ -161,11 +163,32 @@ impl<C: ServerCalls> OpenVolume<C> {
 
     /// Calls `visit` for each local shard replica that is in use.
     pub(super) fn for_each_local(&self, mut visit: impl FnMut(PeerKey, &FencedPeer<C::World, CoreNode<C>>)) {
-        for (key, peer) in self.peers.borrow().iter() {
-            if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
-                visit(*key, local);
+        for (&(segment, replica), peers) in self.peers.borrow().iter() {
+            for (shard, peer) in peers {
+                if let Some(local) = peer.upgrade().as_deref().and_then(NodePeer::local) {
+                    visit((segment, replica, *shard), local);
+                }
             }
         }
+    }
+
+    /// Adds newly fenced peers of a replica, and forgets those that are no longer in use.
+    pub(super) fn track_peers(&self, segment: SegmentIndex, replica: ReplicaId, new: ReplicaPeers<C>) {
+        let mut tracked = self.peers.borrow_mut();
+        let peers = tracked.entry((segment, replica)).or_default();
+        peers.retain(|(_, peer)| peer.strong_count() > 0);
+        peers.extend(new);
+    }
+
+    /// Returns the shards of a local replica whose lanes have stopped.
+    pub(super) fn stopped_shards(&self, segment: SegmentIndex, replica: ReplicaId) -> Vec<ShardIndex> {
+        let mut shards = Vec::new();
+        for (shard, peer) in self.peers.borrow().get(&(segment, replica)).into_iter().flatten() {
+            if peer.upgrade().as_deref().and_then(NodePeer::local).is_some_and(FencedPeer::is_stopped) {
+                shards.push(*shard);
+            }
+        }
+        shards
     }
 
     /// Waits until a closed volume has no I/O in flight on healthy local lanes. I/O on remote replicas is drained by

@@ -44,10 +44,10 @@ use crate::task::until;
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Replica ID and shard index.
-type ReplicaShard = (ReplicaId, ShardIndex);
+pub(super) type ReplicaShard = (ReplicaId, ShardIndex);
 
 /// A fenced shard replica and the instance ID of the process that serves it.
-type FenceResult<C> = Result<(Instance, Peer<C>), PeerError>;
+pub(super) type FenceResult<C> = Result<(Instance, Peer<C>), PeerError>;
 
 /// Location of a shard replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -206,13 +206,13 @@ impl<C: CoreCalls> DataCore<C> {
             _ => ShardPeers::<C>::new(),
         };
         let mut segments = BTreeMap::new();
-        let mut peers = Vec::new();
+        let mut peers = TrackedPeers::<C>::new();
         for ((index, shard), mut replicas) in fenced {
             let Some(set) = sets.get(&index) else { continue };
             replicas.retain(|(replica, _)| set.contains(*replica));
-            peers.extend(
-                replicas.iter().map(|(replica, peer)| ((index, *replica, shard), Rc::downgrade(peer))),
-            );
+            for (replica, peer) in &replicas {
+                peers.entry((index, *replica)).or_default().push((shard, Rc::downgrade(peer)));
+            }
             let new = || OpenSegment { index, set: set.clone(), shards: Vec::new() };
             segments.entry(index).or_insert_with(new).shards.push((shard, replicas));
         }

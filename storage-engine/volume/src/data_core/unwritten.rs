@@ -53,15 +53,14 @@ impl<C: CoreCalls> DataCore<C> {
         }
         // Detaching a device that has failed since the fence did not see these peers.
         let mut evictions = Vec::new();
-        for (key, peer) in &peers {
-            let Some(peer) = peer.upgrade() else { continue };
-            if peer.local().is_some_and(|local| local.is_stopped()) {
-                let (segment, replica, shard) = *key;
+        for ((segment, replica), peers) in peers {
+            volume.track_peers(segment, replica, peers);
+            let shards = volume.stopped_shards(segment, replica);
+            if !shards.is_empty() {
                 let reason = RemovalReason::Failed("device failed".to_owned());
-                evictions.push(Eviction { segment, replica, shards: vec![shard], reason });
+                evictions.push(Eviction { segment, replica, shards, reason });
             }
         }
         volume.start_evictions(evictions);
-        volume.peers.borrow_mut().extend(peers);
     }
 }

@@ -1,6 +1,7 @@
 //! Starts the resyncs of the out-of-sync replicas of an open volume.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use ashlar_control::Command;
 use ashlar_control::command::{IntegrityChange, Proposer};
@@ -8,9 +9,9 @@ use ashlar_control::ids::{PoolId, ReplicaId};
 use ashlar_control::state::Replica;
 use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_replication::ResyncError;
-use ashlar_store::{SegmentId, ShardIndex};
+use ashlar_store::ShardIndex;
 use ashlar_volume::Platform;
-use ashlar_volume::data_core::{CoreError, ReplicaLocation, ShardRoute};
+use ashlar_volume::data_core::{CoreError, OutOfSyncReplica, ResyncPlan, ShardRoute};
 use futures_util::future::join_all;
 
 use crate::conversions::store_layer;
@@ -23,22 +24,60 @@ use crate::primary::shard_owners::{assign_shards, set_owners};
 use crate::primary::unwritten::UnwrittenSegments;
 use crate::replicas::locator::{Locations, ReplicaLocator};
 
-/// Each owner core's shards of a replica, with their locations.
-type ResyncPlan = BTreeMap<CoreId, Vec<(ShardIndex, ReplicaLocation)>>;
+/// Number of replicas whose resyncs start with one request to their node. The next request queues behind their
+/// reports, which keeps the requests in flight far below what could time out.
+const REPLICAS_PER_CALL: usize = 8;
 
-/// Returns `None` if some shard is unavailable (PROTOCOL R4).
+/// Returns each owner core's part in a resync, or `None` if some shard is unavailable (PROTOCOL R4).
 fn plan(
     route: &ShardRoute,
     locations: &Locations,
     segment: SegmentIndex,
     replica: ReplicaId,
-) -> Option<ResyncPlan> {
-    let mut by_core = ResyncPlan::new();
+) -> Option<BTreeMap<CoreId, ResyncPlan>> {
+    let mut by_core = BTreeMap::new();
     for shard in ShardIndex::all(route.layout.shards()) {
         let location = *locations.shards.get(&(segment, replica, shard))?;
-        by_core.entry(route.owner(segment, shard)?).or_default().push((shard, location));
+        let new = || ResyncPlan { segment, replica, shards: Vec::new() };
+        by_core.entry(route.owner(segment, shard)?).or_insert_with(new).shards.push((shard, location));
     }
     Some(by_core)
+}
+
+/// A replica whose resync has yet to start on some core.
+struct IdleReplica {
+    segment: SegmentIndex,
+    id: ReplicaId,
+    pool: PoolId,
+}
+
+/// Tells the cores about the out-of-sync replicas that are not `avoided`, and returns those that are not resyncing.
+async fn find_idle<E: Environment>(
+    node: &LocalNode<E>,
+    primary: &OpenVolume<E>,
+    unwritten: &UnwrittenSegments<E>,
+    avoided: &BTreeSet<ReplicaId>,
+) -> Result<Vec<IdleReplica>, AgentError> {
+    let mut out_of_sync = Vec::new();
+    let mut idle = Vec::new();
+    for (index, segment) in unwritten.others(primary.spec()) {
+        for (&id, Replica { pool, in_sync, .. }) in &segment.replicas {
+            if in_sync.is_some() || avoided.contains(&id) {
+                continue;
+            }
+            let set = in_sync_set_of(segment);
+            let snapshots = primary.spec().newest_snapshot_on(segment, id).map(store_layer);
+            out_of_sync.push(OutOfSyncReplica { segment: index, replica: id, set, snapshots });
+            idle.push(IdleReplica { segment: index, id, pool: *pool });
+        }
+    }
+    let id = primary.id();
+    let out_of_sync = Arc::new(out_of_sync);
+    let prepared =
+        node.engine().on_all_cores(move |core| async move { core.prepare_resyncs(id, &out_of_sync) });
+    let wanted = BTreeSet::from_iter(prepared.await?.into_iter().flatten());
+    idle.retain(|replica| wanted.contains(&replica.id));
+    Ok(idle)
 }
 
 /// Starts resyncing all available out-of-sync replicas. One replica's failure does not block the others.
@@ -52,42 +91,45 @@ pub(crate) async fn start_resyncs<E: Environment>(
     if node.bug(Bug::AgentSkipsResync) {
         return Ok(());
     }
-    let mut locations = locator.locate_replicas(primary.id(), primary.spec()).await?;
-    unwritten.complete_written(primary.id(), primary.spec(), &mut locations).await?;
+    let id = primary.id();
+    // Locating visits every shard of a node, and this runs again after each commit (PROTOCOL R39).
+    let idle = find_idle(node, primary, unwritten, avoided).await?;
+    let pools = idle.iter().map(|replica| replica.pool).collect();
+    let mut locations = locator.locate_in_pools(id, &pools).await?;
+    unwritten.complete_written(id, primary.spec(), &mut locations).await?;
     let mut route = primary.route().clone();
     if node.bug(Bug::ReassignOwnersInEpoch) {
         let written = unwritten.others(primary.spec());
-        let plans =
-            assign_shards(primary.id(), route.layout, written, &locations, node.platform().core_count());
+        let plans = assign_shards(id, route.layout, written, &locations, node.platform().core_count());
         set_owners(&mut route, &plans);
     }
-    let mut outcome = Ok(());
+    let mut first_error = None;
     let mut newer_pools = BTreeSet::new();
-    for (index, segment) in unwritten.others(primary.spec()) {
-        for (&replica, Replica { pool, in_sync, .. }) in &segment.replicas {
-            if in_sync.is_some() || avoided.contains(&replica) {
-                continue;
+    for replicas in idle.chunks(REPLICAS_PER_CALL) {
+        let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
+        for replica in replicas {
+            for (core, plan) in plan(&route, &locations, replica.segment, replica.id).unwrap_or_default() {
+                by_core.entry(core).or_default().push(plan);
             }
-            let id = SegmentId { volume: primary.id(), index };
-            let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
-            let snapshots = primary.spec().newest_snapshot_on(segment, replica).map(store_layer);
-            let starts = by_core.into_iter().map(|(core, shards)| {
-                let set = in_sync_set_of(segment);
-                node.platform().run_on(core, move |core| async move {
-                    core.start_resync(id, set, replica, snapshots, shards).await
-                })
-            });
-            for started in join_all(starts).await {
-                let started = started?;
-                if let Err(CoreError::Resync(_, ResyncError::SourceRolledBack { .. })) = started {
-                    newer_pools.insert(*pool);
+        }
+        let starts = by_core.into_iter().map(|(core, plans)| {
+            node.platform().run_on(core, move |core| async move { core.start_resyncs(id, plans).await })
+        });
+        for errors in join_all(starts).await {
+            for error in errors? {
+                if let CoreError::Resync(newer, ResyncError::SourceRolledBack { .. }) = &error {
+                    let replica = replicas.iter().find(|replica| replica.id == *newer);
+                    newer_pools.extend(replica.map(|replica| replica.pool));
                 }
-                outcome = outcome.and(started);
+                first_error.get_or_insert(error);
             }
         }
     }
     report_rollback(node, primary, newer_pools).await?;
-    Ok(outcome?)
+    match first_error {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }
 
 /// Stops the volume if any pool has committed writes that the in-sync replicas lack (PROTOCOL R33).

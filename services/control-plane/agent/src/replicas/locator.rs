@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::ShardIndex;
@@ -113,6 +113,17 @@ impl<E: Environment> ReplicaLocator<E> {
         let state = self.node.env().read_local().await?.state;
         let nodes = self.remote_nodes(&state, volume).into_iter().chain([self.node.id()]);
         self.open_on(&state, id, nodes.map(|node| (node, OpenScope::Assigned)).collect()).await
+    }
+
+    /// Opens a volume's replicas on the nodes that have `pools`.
+    pub(crate) async fn locate_in_pools(
+        &self,
+        id: VolumeId,
+        pools: &BTreeSet<PoolId>,
+    ) -> Result<Locations, AgentError> {
+        let state = self.node.env().read_local().await?.state;
+        let nodes = BTreeSet::from_iter(pools.iter().filter_map(|pool| state.node_of(*pool)));
+        self.open_on(&state, id, nodes.into_iter().map(|node| (node, OpenScope::Assigned)).collect()).await
     }
 
     /// Opens replicas, and creates their shards if they are unwritten.
