@@ -15,7 +15,7 @@ use super::runner::{Plan, Reconciler, Timers};
 use super::{flatten, mass_failure};
 use crate::command::Placement;
 use crate::forecast::Relief;
-use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
 use crate::state::{PurgeCause, Replica, Segment, State, TRASH_VOLUMES_MAX, Volume};
 use crate::{ClusterView, Command};
@@ -113,6 +113,7 @@ impl Reconciler for Rebuild {
         for command in &plan.commands {
             log(view.state, command);
         }
+        plan.commands = merge_unwritten(view, plan.commands);
         self.outlook.withheld_bytes = withheld_bytes;
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
     }
@@ -146,6 +147,25 @@ fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) 
     }
 }
 
+/// Puts the commands for the unwritten segments of each volume into one. Every command copies and stores the record of
+/// the whole volume, so one per segment would take quadratic time (PROTOCOL R39).
+fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command> {
+    let mut merged = Vec::new();
+    let mut by_volume = BTreeMap::<VolumeId, Vec<Command>>::new();
+    for command in commands {
+        match command {
+            Command::PlaceReplica { segment, .. } | Command::RemoveReplica { segment, .. }
+                if is_unwritten(view, segment) =>
+            {
+                by_volume.entry(segment.volume).or_default().push(command);
+            }
+            _ => merged.push(command),
+        }
+    }
+    merged.extend(by_volume.into_values().map(|commands| Command::Batch { commands }));
+    merged
+}
+
 fn log(state: &State, command: &Command) {
     match command {
         Command::RemoveReplica { segment, replica, .. } => {
@@ -166,7 +186,7 @@ struct UnwrittenBudget {
 impl UnwrittenBudget {
     /// Uses up one command if `segment` is unwritten and one is left. Returns whether it did.
     fn spend_on(&mut self, view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
-        if self.remaining == 0 || !is_unwritten(view, segment) {
+        if self.remaining == 0 || !is_unwritten(view, segment.id) {
             return false;
         }
         self.remaining -= 1;
@@ -277,7 +297,7 @@ fn plan_placements(
     incomplete.sort_by_cached_key(|segment| {
         (
             segment.volume.is_trashed(),
-            is_unwritten(view, segment),
+            is_unwritten(view, segment.id),
             segment.all.in_sync().count(),
             segment.only_replaces_slow(),
             segment.id,
@@ -367,13 +387,13 @@ fn plan_flattens(view: ClusterView<'_>, stranded: BTreeSet<VolumeId>, plan: &mut
 }
 
 /// Returns whether the primary reports a segment as unwritten.
-fn is_unwritten(view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
-    if let Some(primary) = segment.volume.primary
+fn is_unwritten(view: ClusterView<'_>, segment: SegmentId) -> bool {
+    if let Some(primary) = view.state.volumes.get(&segment.volume).and_then(|volume| volume.primary)
         && let Some(node_report) = view.report(primary.node)
-        && let Some(report) = node_report.volumes.get(&segment.id.volume)
+        && let Some(report) = node_report.volumes.get(&segment.volume)
     {
-        let position = report.unwritten.partition_point(|range| range.end <= segment.id.index);
-        return report.unwritten.get(position).is_some_and(|range| range.start <= segment.id.index);
+        let position = report.unwritten.partition_point(|range| range.end <= segment.index);
+        return report.unwritten.get(position).is_some_and(|range| range.start <= segment.index);
     }
     false
 }
