@@ -193,6 +193,7 @@ scripts! {
     cores::forwarded_write_outlives_primary: ONE_LANE,
     // Enough lanes to hold the shards of all segments, should they be created.
     unwritten::cost_is_independent_of_size: Setup { cores: Some(2), lanes: Some(8), ..SPARSE },
+    unwritten::unchanged_segments_cost_no_writes: Setup { cores: Some(2), lanes: Some(2), ..SPARSE },
     unwritten::first_write_without_quorum: SPARSE,
     unwritten::first_write_with_unreachable_replica: SPARSE,
     unwritten::first_write_races_takeover: SPARSE,

@@ -1,4 +1,4 @@
-//! Segments that open on their first write (PROTOCOL R21).
+//! Segments that open on their first write, and the cost of those that have not changed (PROTOCOL R21, R39).
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use ashlar_control::state::Pool;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;
+use ashlar_store::EXTENT_BLOCKS;
 
 use crate::faults::change_addresses;
 use crate::harness::Harness;
@@ -56,6 +57,15 @@ async fn fail_over_and_resync(h: &Harness) {
     h.wait("the resync", || h.volume().segments.iter().all(|segment| segment.in_sync().count() == 3)).await;
 }
 
+async fn enlarge_pools(h: &Harness) {
+    h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
+    for (&pool, record) in &h.cluster.state().pools {
+        let Pool { node, name, class, is_volatile, .. } = record.clone();
+        let capacity_bytes = LARGE_CAPACITY_BYTES;
+        h.operator.propose(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile }).await;
+    }
+}
+
 /// Opening, failover, resync and deletion cost no more with 200 segments than failover and resync do with 3.
 pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     let volume = h.volume_id();
@@ -68,12 +78,7 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
         // The margin covers lease renewals and elections, which depend on the timing.
         h.ensure(large.iter().zip(small).all(|(large, small)| *large <= 3 * small), &text).await;
     };
-    h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
-    for (&pool, record) in &h.cluster.state().pools {
-        let Pool { node, name, class, is_volatile, .. } = record.clone();
-        let capacity_bytes = LARGE_CAPACITY_BYTES;
-        h.operator.propose(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile }).await;
-    }
+    enlarge_pools(h).await;
     let opening = cost(h, async {
         let epoch = h.volume().primary_epoch;
         let update = VolumeUpdate { bytes: Some(200 * h.volume().segment_bytes), ..VolumeUpdate::default() };
@@ -93,8 +98,11 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
             h.wait("the new replica count", is_done).await;
         }
     };
+    let revision = h.cluster.state().revision.0;
     let is_rebuilt = timeout(&h.cluster.world, REBUILD_TIME_MAX, rebuild).await.is_some();
     h.ensure(is_rebuilt, "unwritten segments were rebuilt no faster than written ones").await;
+    let commands = h.cluster.state().revision.0 - revision;
+    h.ensure(commands < 50, &format!("rebuilding unwritten segments took {commands} commands (R39)")).await;
     let deletion = cost(h, async {
         h.cluster.history(volume).may_be_deleted = true;
         h.execute(Request::DeleteVolume { volume }).await;
@@ -102,6 +110,51 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     })
     .await;
     check("deletion", deletion).await;
+}
+
+/// Kills a node, writes one block without it, and resyncs it.
+async fn miss_one_write(h: &Harness, node: usize) {
+    let all_have = |count| h.volume().segments.iter().all(|segment| segment.in_sync().count() == count);
+    // Covers the commit watermarks.
+    h.sleep_ms(3_000).await;
+    h.kill(node);
+    h.wait("the removal of all replicas", || all_have(2)).await;
+    h.write(h.primary().await, 0).await;
+    h.start(node);
+    h.wait("the resync", || all_have(3)).await;
+}
+
+/// Segments that have shards, but do not change, add neither commands nor journal writes to the failure and the return
+/// of a primary or a secondary.
+pub(super) async fn unchanged_segments_cost_no_writes(h: &Harness) {
+    const SEGMENTS: u64 = 40;
+    let fail_both_roles = async || {
+        for role in 0..2 {
+            miss_one_write(h, h.roles::<2>().await[role]).await;
+        }
+    };
+    let [_, small_writes, small_commands] = cost(h, fail_both_roles()).await;
+    enlarge_pools(h).await;
+    let epoch = h.volume().primary_epoch;
+    let update = VolumeUpdate { bytes: Some(SEGMENTS * h.volume().segment_bytes), ..VolumeUpdate::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    h.wait("the reopening", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
+    for segment in 1..SEGMENTS {
+        // The drives are too small to keep an extent of each segment.
+        let block = first_block(h, segment);
+        let path = h.path(h.primary().await);
+        h.ensure(path.write(block..block + 1, h.value()).await.is_ok(), "a write failed").await;
+        let extent = block..block + u64::from(EXTENT_BLOCKS);
+        h.ensure(path.write(extent, Value::Zero).await.is_ok(), "a deallocation failed").await;
+    }
+    let [_, writes, commands] = cost(h, fail_both_roles()).await;
+    let text = format!(
+        "{SEGMENTS} segments took {writes} journal writes and {commands} commands; the baseline is {small_writes} and \
+         {small_commands} (R39)"
+    );
+    h.cluster.simulation.note(&text);
+    h.ensure(writes <= 2 * small_writes && commands <= 2 * small_commands, &text).await;
+    h.delete_volume().await;
 }
 
 /// The first write to a segment needs no command.

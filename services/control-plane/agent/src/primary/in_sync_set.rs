@@ -3,31 +3,50 @@
 //! A removal is proposed immediately, unless this node's own links are to blame (CONTROL C53). An addition is proposed
 //! once every core with shards of the segment has resynced them against the same instance and on the basis of the same
 //! in-sync set.
+//!
+//! Each commit copies and stores the record of the whole volume, so one commit per segment would take quadratic time.
+//! Changes that are pending together therefore share a command (R39). Removals and additions have separate queues,
+//! because host writes wait for a removal.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
-use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, InSyncChange};
+use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange};
 use ashlar_control::ids::{self, Instance, ReplicaId, VolumeId};
-use ashlar_control::state::Segment;
+use ashlar_control::state::{SEGMENTS_MAX, Segment, Volume};
 use ashlar_io::{Bug, CoreId, MembershipEpoch, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::{InSyncSet, MembershipError, RemovalReason};
 use ashlar_store::ShardIndex;
 use ashlar_volume::data_core::{MemberChange, MembershipRequest, ShardRoute};
 use ashlar_volume::task::CancelSignal;
+use futures_util::future::join3;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
+use uuid::Uuid;
 
 use crate::environment::{ControlError, Environment};
-use crate::error::AgentError;
 use crate::monitors::blocked_links::BlockedLinks;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::{check_incarnation, save_records};
 
-/// Maximum number of queued requests, and of concurrent proposals, per volume.
-const REQUESTS_MAX: usize = 256;
+/// Maximum number of queued requests, and of those that are being examined, per volume.
+const REQUESTS_MAX: usize = ITEMS_MAX;
+
+/// Maximum number of changes in each queue: enough for two replicas of every segment of the largest volume.
+const QUEUED_CHANGES_MAX: usize = 2 * SEGMENTS_MAX as usize;
+
+/// Maximum number of concurrent commands with removals, so that one that times out does not hold up the next.
+const REMOVAL_COMMANDS_MAX: usize = 4;
+
+/// How long a command with additions waits for one more. The resyncs of unchanged segments end closer together.
+const ADDITION_GAP: Duration = Duration::from_millis(100);
+
+/// How long it waits in total.
+const ADDITION_DELAY_MAX: Duration = Duration::from_secs(2);
 
 type ChangeResult = Result<InSyncSet, MembershipError>;
 type Reply = oneshot::Sender<ChangeResult>;
@@ -103,12 +122,54 @@ impl Ballots {
 
     /// Rejects the votes that are based on a set older than `set`.
     fn invalidate(&mut self, segment: SegmentIndex, set: &InSyncSet) {
-        let outdated =
-            self.0.extract_if(.., |(index, _), ballot| *index == segment && ballot.basis.epoch < set.epoch);
+        let keys = (segment, ReplicaId(Uuid::nil()))..=(segment, ReplicaId(Uuid::max()));
+        let outdated = self.0.extract_if(keys, |_, ballot| ballot.basis.epoch < set.epoch);
         respond(
             outdated.flat_map(|(_, ballot)| ballot.votes.into_values()),
             &Err(MembershipError::Stale(set.clone())),
         );
+    }
+}
+
+/// A change that is ready to be proposed, and the requests that wait for it.
+struct Proposal {
+    change: InSyncChange,
+    replies: Vec<Reply>,
+}
+
+/// Takes the proposals for one command out of `pending`: the first of each segment, merged with those that equal it.
+/// The state machine would give a second change of a segment the rejection of the first.
+fn take_batch(pending: &mut Vec<Proposal>) -> Vec<Proposal> {
+    let mut batch = BTreeMap::<u32, Proposal>::new();
+    for proposal in std::mem::take(pending) {
+        // All requesters may have given up while it was queued.
+        if proposal.replies.iter().all(Reply::is_closed) {
+            continue;
+        }
+        let index = proposal.change.segment.index;
+        match batch.get_mut(&index) {
+            Some(first) if first.change == proposal.change => first.replies.extend(proposal.replies),
+            Some(_) => pending.push(proposal),
+            None => {
+                batch.insert(index, proposal);
+            }
+        }
+    }
+    batch.into_values().collect()
+}
+
+/// Returns the result of a change that was committed or rejected. `volume` is the record afterward.
+fn result_of(change: &InSyncChange, rejection: Option<Rejection>, volume: &Volume) -> ChangeResult {
+    let segment = volume.segments.get(change.segment.index as usize);
+    let set = in_sync_set_of(segment.ok_or_else(|| unavailable("segment not found"))?);
+    match rejection {
+        None => Ok(set),
+        Some(Rejection::StaleEpoch { .. }) => Err(MembershipError::Stale(set)),
+        Some(Rejection::LastInSyncReplica) => Err(MembershipError::LastMember(change.replica)),
+        // The replica has been removed from the segment.
+        Some(Rejection::NotFound(_)) => Err(MembershipError::NotResynced(change.replica)),
+        Some(Rejection::NotPrimary(_)) => Err(MembershipError::NotPrimary { epoch: volume.primary_epoch }),
+        Some(other) => Err(unavailable(other)),
     }
 }
 
@@ -133,6 +194,8 @@ impl ProposerHandle {
         let closed = Rc::<CancelSignal>::default();
         let route = Rc::new(RefCell::new(route));
         let handle = Self { requests, route: Rc::clone(&route), closed: Rc::clone(&closed) };
+        let (removals, queued_removals) = mpsc::channel(QUEUED_CHANGES_MAX);
+        let (additions, queued_additions) = mpsc::channel(QUEUED_CHANGES_MAX);
         let proposer = Proposer {
             node: Rc::clone(node),
             blocked_links: Rc::clone(blocked_links),
@@ -140,10 +203,17 @@ impl ProposerHandle {
             epoch,
             route,
             ballots: RefCell::default(),
+            removals,
+            additions,
         };
         node.spawn(async move {
             let requests = stream::poll_fn(|context| receiver.poll_recv(context));
-            closed.run(requests.for_each_concurrent(REQUESTS_MAX, |request| proposer.handle(request))).await;
+            let work = join3(
+                requests.for_each_concurrent(REQUESTS_MAX, |request| proposer.handle(request)),
+                proposer.propose_removals(queued_removals),
+                proposer.propose_additions(queued_additions),
+            );
+            closed.run(work).await;
         });
         handle
     }
@@ -170,9 +240,12 @@ struct Proposer<E: Environment> {
     epoch: PrimaryEpoch,
     route: Rc<RefCell<ShardRoute>>,
     ballots: RefCell<Ballots>,
+    removals: mpsc::Sender<Proposal>,
+    additions: mpsc::Sender<Proposal>,
 }
 
 impl<E: Environment> Proposer<E> {
+    /// Queues the change that a request asks for, once it may be proposed.
     async fn handle(
         &self,
         MembershipRequest { segment, expected_epoch, replica, change, reply }: MembershipRequest,
@@ -201,32 +274,86 @@ impl<E: Environment> Proposer<E> {
         if matches!(change, MemberChange::Remove(RemovalReason::Failed(_))) {
             self.blocked_links.wait_while_to_blame(proposal.segment, replica).await;
         }
-        let result = self.propose(proposal).await;
-        tracing::debug!(volume = %self.volume, %segment, %replica, ?change, ?result, "proposed in-sync set change");
-        if let Ok(set) | Err(MembershipError::Stale(set)) = &result {
-            self.ballots.borrow_mut().invalidate(segment, set);
-            let id = self.volume;
-            let set = set.clone();
-            let broadcast = self.node.engine().on_all_cores(move |core| async move {
-                if let Some(volume) = core.volume(id) {
-                    volume.apply_set(segment, set);
-                }
-            });
-            // Fails only at shutdown.
-            let _ = broadcast.await;
-        }
-        respond(replies, &result);
+        tracing::debug!(volume = %self.volume, %segment, %replica, ?change, "proposing in-sync set change");
+        let queue = if joins.is_some() { &self.additions } else { &self.removals };
+        // The receivers live as long as this task.
+        let _ = queue.send(Proposal { change: proposal, replies }).await;
     }
 
-    async fn propose(&self, change: InSyncChange) -> ChangeResult {
-        let index = SegmentIndex(change.segment.index);
-        let replica = change.replica;
+    async fn propose_removals(&self, mut queue: mpsc::Receiver<Proposal>) {
+        let batches = stream::poll_fn(|context| queue.poll_recv(context)).ready_chunks(ITEMS_MAX);
+        batches.for_each_concurrent(REMOVAL_COMMANDS_MAX, |pending| self.propose_all(pending)).await;
+    }
+
+    async fn propose_additions(&self, mut queue: mpsc::Receiver<Proposal>) {
+        let batch_max = ITEMS_MAX.min(self.route.borrow().layout.segments() as usize);
+        while let Some(first) = queue.recv().await {
+            let mut pending = vec![first];
+            let gather = async {
+                while pending.len() < batch_max
+                    && let Some(Some(next)) = self.node.timeout(ADDITION_GAP, queue.recv()).await
+                {
+                    pending.push(next);
+                }
+            };
+            self.node.timeout(ADDITION_DELAY_MAX, gather).await;
+            self.propose_all(pending).await;
+        }
+    }
+
+    /// Proposes at most [`ITEMS_MAX`] changes, and answers their requests.
+    async fn propose_all(&self, mut pending: Vec<Proposal>) {
+        loop {
+            let batch = take_batch(&mut pending);
+            if batch.is_empty() {
+                return;
+            }
+            let changes = Vec::from_iter(batch.iter().map(|proposal| proposal.change));
+            let results = self.commit(&changes).await.unwrap_or_else(|error| vec![Err(error); changes.len()]);
+            self.broadcast_sets(&changes, &results).await;
+            for (proposal, result) in batch.into_iter().zip(&results) {
+                respond(proposal.replies, result);
+            }
+        }
+    }
+
+    /// Gives all cores the in-sync sets that `results` reveal.
+    async fn broadcast_sets(&self, changes: &[InSyncChange], results: &[ChangeResult]) {
+        let mut sets = Vec::new();
+        for (change, result) in changes.iter().zip(results) {
+            let segment = SegmentIndex(change.segment.index);
+            tracing::debug!(volume = %self.volume, %segment, ?result, "proposed in-sync set change");
+            if let Ok(set) | Err(MembershipError::Stale(set)) = result {
+                self.ballots.borrow_mut().invalidate(segment, set);
+                sets.push((segment, set.clone()));
+            }
+        }
+        if sets.is_empty() {
+            return;
+        }
+        let id = self.volume;
+        let sets = Arc::new(sets);
+        let broadcast = self.node.engine().on_all_cores(move |core| async move {
+            let Some(volume) = core.volume(id) else { return };
+            for (segment, set) in sets.iter() {
+                volume.apply_set(*segment, set.clone());
+            }
+        });
+        // Fails only at shutdown.
+        let _ = broadcast.await;
+    }
+
+    /// Returns the result of each change, or an error that applies to all.
+    async fn commit(&self, changes: &[InSyncChange]) -> Result<Vec<ChangeResult>, MembershipError> {
         let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
-        let command = Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: vec![change] };
-        let rejection = match self.node.commit(command).await {
-            Ok(()) => None,
-            Err(AgentError::Rejected(rejection)) => Some(rejection),
-            Err(error) => return Err(unavailable(error)),
+        let command =
+            Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: changes.to_vec() };
+        let rejections: Vec<_> = match self.node.env().propose(command).await.map_err(unavailable)? {
+            Ok(Outcome::Items(items)) if items.len() == changes.len() => {
+                items.into_iter().map(Result::err).collect()
+            }
+            Ok(_) => return Err(unavailable("the control plane did not answer each change")),
+            Err(rejection) => vec![Some(rejection); changes.len()],
         };
         let versioned = self.node.env().read().await.map_err(unavailable)?;
         let Some(volume) = versioned.state.volumes.get(&self.volume) else {
@@ -236,36 +363,25 @@ impl<E: Environment> Proposer<E> {
             // The volume was deleted.
             return Err(MembershipError::NotPrimary { epoch: self.epoch.next() });
         };
-        let segment =
-            volume.segments.get(index.position()).ok_or_else(|| unavailable("segment not found"))?;
-        let set = in_sync_set_of(segment);
-        // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
+        // Persist the new sets before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
         save_records(&self.node, &versioned, [self.volume]).await.map_err(unavailable)?;
-        // A restore between the commit and the read has undone the change.
+        // A restore between the commit and the read has undone the changes.
         check_incarnation(&self.node, identity.incarnation).map_err(unavailable)?;
         // The read may already show a successor's sets, which this primary must not adopt.
         if volume.primary_epoch > self.epoch {
             return Err(MembershipError::NotPrimary { epoch: volume.primary_epoch });
         }
-        match rejection {
-            None => Ok(set),
-            Some(Rejection::StaleEpoch { .. }) => Err(MembershipError::Stale(set)),
-            Some(Rejection::LastInSyncReplica) => Err(MembershipError::LastMember(replica)),
-            // The replica has been removed from the segment.
-            Some(Rejection::NotFound(_)) => Err(MembershipError::NotResynced(replica)),
-            Some(Rejection::NotPrimary(_)) => {
-                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
-            }
-            Some(other) => Err(unavailable(other)),
-        }
+        Ok(changes
+            .iter()
+            .zip(rejections)
+            .map(|(change, rejection)| result_of(change, rejection, volume))
+            .collect())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use uuid::Uuid;
-
     use super::*;
 
     /// Casts one of two required votes. Returns whether it completed the ballot, and the voter's end of the reply.
