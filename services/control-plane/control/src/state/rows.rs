@@ -144,6 +144,8 @@ impl State {
         changes.take("condition", &mut self.conditions)?;
         changes.take("event", &mut self.events)?;
         changes.take("request", &mut self.requests.results)?;
+        // Taking the changes has copied volumes. Each query would compare all their segments with the index's copy.
+        self.update_index();
         Ok(changes)
     }
 
