@@ -10,14 +10,14 @@ use futures_util::future::join_all;
 
 use crate::data_core::Deletion;
 use crate::error::EngineError;
-use crate::ids::LaneAddress;
+use crate::ids::{LaneAddress, LaneId};
 use crate::lanes::free_on_device;
-use crate::placement::{Clones, LinkedReplica, Placement, PlacementMap};
+use crate::placement::{Clones, LinkedReplica, Placement, PlacementMap, ShardCounts};
 use crate::platform::Platform;
 use crate::state::{MetadataStore, ReplicaState};
 
-/// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
-pub type ShardCores = BTreeMap<(SegmentIndex, ReplicaId, ShardIndex), CoreId>;
+/// For each replica on a node, the core that runs the lane of each shard, or `None` if the shard is unavailable.
+pub type ShardCores = BTreeMap<(SegmentIndex, ReplicaId), Vec<Option<CoreId>>>;
 
 /// A node's available replicas of a volume.
 #[derive(Debug, Clone, Default)]
@@ -34,12 +34,41 @@ pub struct Assignment {
     pub layout: Layout,
     /// The local replicas of each segment.
     pub segments: Vec<Vec<(ReplicaId, PoolId)>>,
+    /// The segments to open and list, or `None` for all. The replicas of the others are only recorded.
+    pub selection: Option<BTreeSet<SegmentIndex>>,
     /// The nearest ancestor of each segment that has any.
     pub parents: BTreeMap<SegmentIndex, VolumeId>,
     /// The clones of each local replica that has any.
     pub clones: BTreeMap<ReplicaId, Clones>,
     /// Devices that must not receive new replicas.
     pub excluded_devices: BTreeSet<DeviceId>,
+}
+
+/// Returns the lane of each available shard of a segment's `replicas`, and places the shards that have none.
+fn place_segment(
+    map: &mut PlacementMap,
+    segment: SegmentId,
+    shards: u32,
+    replicas: &[LinkedReplica],
+    counts: &mut ShardCounts,
+) -> Result<BTreeMap<ReplicaId, Vec<(ShardIndex, LaneId)>>, EngineError> {
+    let mut placed = BTreeMap::<_, Vec<_>>::new();
+    // Most replicas need no decision for any shard, and a large volume has thousands (PROTOCOL R39).
+    for replica in replicas.iter().filter(|replica| replica.ancestors.is_empty()) {
+        if let Some(lanes) = map.complete_replica(segment, replica.record.pool, shards) {
+            placed.insert(replica.record.id, ShardIndex::all(shards).zip(lanes).collect());
+        }
+    }
+    if placed.len() == replicas.len() {
+        return Ok(placed);
+    }
+    placed.clear();
+    for index in ShardIndex::all(shards) {
+        for (replica, lane) in map.place(ShardId { segment, index }, replicas, counts)? {
+            placed.entry(replica).or_default().push((index, lane));
+        }
+    }
+    Ok(placed)
 }
 
 /// Places, opens and frees the replicas that are stored on this node.
@@ -64,7 +93,8 @@ impl<P: Platform> Replicas<P> {
         volume: VolumeId,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
-        let Assignment { layout, segments, mut parents, mut clones, excluded_devices } = assignment;
+        let Assignment { layout, segments, selection, mut parents, mut clones, excluded_devices } =
+            assignment;
         if self.platform.bug(Bug::PlaceCloneInAnyLane) {
             parents.clear();
         }
@@ -84,15 +114,15 @@ impl<P: Platform> Replicas<P> {
             state.record_links(volume, &segments, &parents, &attached);
             state.record_replicas(volume, &segments, &usable)
         });
-        let (used, empty): (Vec<_>, Vec<_>) =
-            (0..).map(SegmentIndex).zip(stored.await?).partition(|&(index, ref replicas)| {
-                index == SegmentIndex::FIRST
-                    || replicas
-                        .iter()
-                        .any(|replica| replica.parent.is_some() || clones.contains_key(&replica.id))
-                    || map.has_segment(SegmentId { volume, index })
-                    || self.platform.bug(Bug::OpenAllSegments)
-            });
+        let is_selected =
+            |index: &SegmentIndex| selection.as_ref().is_none_or(|selection| selection.contains(index));
+        let selected = (0..).map(SegmentIndex).zip(stored.await?).filter(|(index, _)| is_selected(index));
+        let (used, empty): (Vec<_>, Vec<_>) = selected.partition(|&(index, ref replicas)| {
+            index == SegmentIndex::FIRST
+                || replicas.iter().any(|replica| replica.parent.is_some() || clones.contains_key(&replica.id))
+                || map.has_segment(SegmentId { volume, index })
+                || self.platform.bug(Bug::OpenAllSegments)
+        });
         // A missing device may hold shards (PROTOCOL R4).
         let is_complete = |replica: &&ReplicaState| {
             !replica.devices.is_empty() && replica.devices.iter().all(|device| map.is_usable(device))
@@ -146,12 +176,14 @@ impl<P: Platform> Replicas<P> {
                 clones: clones.remove(&record.id).unwrap_or_default(),
                 record,
             }));
-            for shard in ShardIndex::all(layout.shards()).map(|index| ShardId { segment, index }) {
-                for (replica, lane) in map.place(shard, &replicas, &mut counts)? {
+            for (replica, lanes) in place_segment(map, segment, layout.shards(), &replicas, &mut counts)? {
+                let mut shard_cores = vec![None; layout.shards() as usize];
+                for (index, lane) in lanes {
                     let Some(LaneAddress { core, .. }) = map.address_of(lane) else { continue };
-                    cores.insert((index, replica, shard.index), core);
-                    by_core.entry(core).or_default().push((replica, shard, lane));
+                    shard_cores[index.position()] = Some(core);
+                    by_core.entry(core).or_default().push((replica, ShardId { segment, index }, lane));
                 }
+                cores.insert((index, replica), shard_cores);
             }
         }
         let opening = by_core.into_iter().map(|(core, shards)| {

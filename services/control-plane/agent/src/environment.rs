@@ -176,6 +176,8 @@ pub trait Environment: 'static {
 pub enum OpenScope {
     /// All that are assigned to the node. Unwritten ones are only listed.
     Assigned,
+    /// Like `Assigned`, but only those of these segments.
+    Segments(BTreeSet<SegmentIndex>),
     /// These, given with their segment indices, even if they are unwritten. Needs no control plane.
     Listed(BTreeMap<ReplicaId, SegmentIndex>),
 }

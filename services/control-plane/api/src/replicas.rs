@@ -10,7 +10,7 @@ use ashlar_proto::control::v1::{
     CallAgentRequest, CallAgentResponse, ConfirmRevokedRequest, ConfirmRevokedResponse,
     DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeLoadRequest, DescribeLoadResponse,
     DescribeRequest, DescribeResponse, MeasureReplicasRequest, MeasureReplicasResponse, OpenReplicasRequest,
-    OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
+    OpenReplicasResponse, ReplicaShards, ReportHostPathsRequest, ReportHostPathsResponse,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
@@ -58,17 +58,23 @@ impl ReplicaService for Api {
         let replicas = replicas.collect::<Result<_, _>>();
         let replicas =
             replicas.map_err(|_| Reason::InvalidField.status("invalid replicas: expected UUIDs"))?;
-        let scope = if listed.is_empty() { OpenScope::Assigned } else { OpenScope::Listed(replicas) };
+        let segments = &request.get_ref().segments;
+        let scope = if !listed.is_empty() {
+            OpenScope::Listed(replicas)
+        } else if segments.is_empty() {
+            OpenScope::Assigned
+        } else {
+            OpenScope::Segments(segments.iter().copied().map(SegmentIndex).collect())
+        };
         let opened = self.agent.open_replicas(volume, scope).await;
         let opened = opened.map_err(|error| Reason::NotReady.status(error.to_string()))?;
-        let shards = opened.shards.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
+        let replicas = opened.shards.into_iter().map(|((segment, replica), cores)| ReplicaShards {
             segment: segment.0,
             replica: replica.to_string(),
-            shard: shard.0,
-            core: core.0.into(),
+            cores: cores.into_iter().map(|core| core.map_or(-1, |core| core.0.into())).collect(),
         });
         Ok(Response::new(OpenReplicasResponse {
-            shards: shards.collect(),
+            replicas: replicas.collect(),
             unwritten_replicas: opened.unwritten.iter().map(ToString::to_string).collect(),
             instance: self.agent.local().instance.0.to_string(),
             node: self.agent.local().node.0.to_string(),

@@ -105,6 +105,8 @@ pub(crate) struct PlacementMap {
     /// The lanes that store each shard, at most one per pool.
     lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
     counts: ShardCounts,
+    /// The part of `counts` that each volume has.
+    counts_by_volume: BTreeMap<VolumeId, ShardCounts>,
     /// The copies that are not live (PROTOCOL V4).
     remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
     /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
@@ -244,12 +246,13 @@ impl PlacementMap {
             return;
         }
         let placements = self.placements(shards_of(volume));
-        for &(shard, lane) in &placements {
-            self.forget(shard, lane);
-        }
+        let old_quotas = Vec::from_iter(placements.iter().map(|(shard, _)| self.quota(*shard)));
         self.layouts.insert(volume, layout);
-        for (shard, lane) in placements {
-            self.record(shard, lane);
+        for ((shard, lane), old_quota) in placements.into_iter().zip(old_quotas) {
+            let quota = self.quota(shard);
+            if let Some(space) = self.lane_space(lane) {
+                space.quota = space.quota - old_quota + quota;
+            }
         }
     }
 
@@ -313,11 +316,23 @@ impl PlacementMap {
 
     /// Counts the shards of one volume.
     pub(crate) fn volume_counts(&self, volume: VolumeId) -> ShardCounts {
-        let mut counts = ShardCounts::default();
-        for lane in self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes) {
-            counts.add(*lane);
-        }
-        counts
+        self.counts_by_volume.get(&volume).cloned().unwrap_or_default()
+    }
+
+    /// Returns the lanes of a replica's `shards` shards in order, if all are on attached devices.
+    pub(crate) fn complete_replica(
+        &self,
+        segment: SegmentId,
+        pool: PoolId,
+        shards: u32,
+    ) -> Option<Vec<LaneId>> {
+        let range =
+            ShardId { segment, index: ShardIndex::FIRST }..ShardId { segment, index: ShardIndex(shards) };
+        let is_in_pool =
+            |lane: &&LaneId| self.devices.get(&lane.device).is_some_and(|device| device.pool == pool);
+        let found = self.lanes.range(range).filter_map(|(_, lanes)| lanes.iter().find(is_in_pool));
+        let lanes = Vec::from_iter(found.copied());
+        (lanes.len() == shards as usize).then_some(lanes)
     }
 
     /// Returns the usable devices by pool.
@@ -425,6 +440,7 @@ impl PlacementMap {
         );
         if self.lanes.entry(shard).or_default().insert(lane) {
             self.counts.add(lane);
+            self.counts_by_volume.entry(shard.segment.volume).or_default().add(lane);
             let quota = self.quota(shard);
             if let Some(space) = self.lane_space(lane) {
                 space.quota += quota;
@@ -463,6 +479,12 @@ impl PlacementMap {
             self.lanes.remove(&shard);
         }
         self.counts.remove(lane);
+        let volume = shard.segment.volume;
+        let counts = self.counts_by_volume.get_mut(&volume).expect("a volume with a shard has counts");
+        counts.remove(lane);
+        if counts.0.is_empty() {
+            self.counts_by_volume.remove(&volume);
+        }
         let quota = self.quota(shard);
         if let Some(space) = self.lane_space(lane) {
             debug_assert!(space.quota >= quota, "the quota of {lane:?} includes that of {shard}");

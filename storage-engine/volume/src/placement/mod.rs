@@ -14,6 +14,6 @@ mod usage;
 
 pub use lock::Placement;
 pub use map::Clones;
-pub(crate) use map::{DeviceCapacity, LinkedReplica, PlacementMap, Remnant};
+pub(crate) use map::{DeviceCapacity, LinkedReplica, PlacementMap, Remnant, ShardCounts};
 pub use shared_space::{SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
 pub(crate) use usage::{SizesVersion, measure_space, shard_sizes, sizes_version};

@@ -167,7 +167,7 @@ impl Environment for SimEnvironment {
         scope: OpenScope,
     ) -> Option<RemoteReplicas> {
         let address: SocketAddr = address.parse().ok()?;
-        let is_listing = matches!(scope, OpenScope::Assigned);
+        let is_listing = matches!(scope, OpenScope::Assigned | OpenScope::Segments(_));
         let handler = async move |process: Rc<Process>| {
             let agent = process.agent.get()?;
             let local = agent.local();

@@ -66,7 +66,8 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
         let in_pool =
             segment.replicas.iter().filter(|(_, replica)| replica.pool == pool && replica.in_sync.is_some());
         for (&replica, _) in in_pool {
-            let is_missing = |shard: &ShardIndex| !stored.contains_key(&(index, replica, *shard));
+            let cores = stored.get(&(index, replica)).map_or(&[][..], Vec::as_slice);
+            let is_missing = |shard: &ShardIndex| cores.get(shard.position()).is_none_or(Option::is_none);
             let shards: Vec<ShardIndex> = ShardIndex::all(volume.shards).filter(is_missing).collect();
             if !shards.is_empty() {
                 let reason = RemovalReason::Failed("a device is missing on the replica's node".to_owned());
@@ -82,8 +83,7 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
 fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
     for (index, segment) in (0..).map(SegmentIndex).zip(&volume.segments) {
         let may_be_complete = |id: ReplicaId, pool: PoolId| {
-            let is_located = |shard| locations.shards.contains_key(&(index, id, shard));
-            if ShardIndex::all(volume.shards).all(is_located) || locations.unwritten.contains_key(&id) {
+            if locations.shard_count(index, id) == volume.shards || locations.unwritten.contains_key(&id) {
                 return true;
             }
             // A node that is up but has not responded may have the shards.
@@ -115,7 +115,7 @@ pub(super) async fn plan_resignation<E: Environment>(
 ) -> Result<Resignation, AgentError> {
     let state = node.env().read_local().await?.state;
     if state.is_blocked_by_missing_device(volume) {
-        let located = locator.locate_replicas(id, volume).await;
+        let located = locator.locate_replicas(id, volume, &OpenScope::Assigned).await;
         let is_blocked = located.is_ok_and(|locations| lacks_shards(&state, volume, &locations));
         let cause = if is_blocked { PrimaryChangeCause::DeviceMissing } else { PrimaryChangeCause::Failed };
         return Ok(Resignation::Now(cause));
@@ -197,11 +197,10 @@ mod tests {
         let state = State::new(Uuid::nil());
         let volume = volume(segments);
         let mut locations = Locations::default();
-        for shard in ShardIndex::all(volume.shards) {
+        for _ in 0..volume.shards {
             assert!(lacks_shards(&state, &volume, &locations));
-            locations
-                .shards
-                .insert((SegmentIndex::FIRST, ReplicaId(id), shard), ReplicaLocation::Local(CoreId::FIRST));
+            let shards = locations.shards.entry((SegmentIndex::FIRST, ReplicaId(id))).or_default();
+            shards.push(Some(ReplicaLocation::Local(CoreId::FIRST)));
         }
         assert!(!lacks_shards(&state, &volume, &locations));
     }
@@ -306,8 +305,10 @@ mod tests {
             });
         }
         let volume = volume(segments);
-        let stored =
-            ShardCores::from([((SegmentIndex::FIRST, ReplicaId(id(10)), ShardIndex(1)), CoreId::FIRST)]);
+        let stored = ShardCores::from([(
+            (SegmentIndex::FIRST, ReplicaId(id(10))),
+            vec![None, Some(CoreId::FIRST), None],
+        )]);
         let evictions = incomplete_replicas(&volume, PoolId(id(1)), &stored);
         let evictions: Vec<_> = evictions
             .iter()

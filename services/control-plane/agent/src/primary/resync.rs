@@ -15,7 +15,7 @@ use ashlar_volume::data_core::{CoreError, OutOfSyncReplica, ResyncPlan, ShardRou
 use futures_util::future::join_all;
 
 use crate::conversions::store_layer;
-use crate::environment::Environment;
+use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::primary::in_sync_set::in_sync_set_of;
@@ -37,7 +37,7 @@ fn plan(
 ) -> Option<BTreeMap<CoreId, ResyncPlan>> {
     let mut by_core = BTreeMap::new();
     for shard in ShardIndex::all(route.layout.shards()) {
-        let location = *locations.shards.get(&(segment, replica, shard))?;
+        let location = locations.shard(segment, replica, shard)?;
         let new = || ResyncPlan { segment, replica, shards: Vec::new() };
         by_core.entry(route.owner(segment, shard)?).or_insert_with(new).shards.push((shard, location));
     }
@@ -92,10 +92,11 @@ pub(crate) async fn start_resyncs<E: Environment>(
         return Ok(());
     }
     let id = primary.id();
-    // Locating visits every shard of a node, and this runs again after each commit (PROTOCOL R39).
+    // This runs again after each commit, so it must not locate all shards (PROTOCOL R39).
     let idle = find_idle(node, primary, unwritten, avoided).await?;
     let pools = idle.iter().map(|replica| replica.pool).collect();
-    let mut locations = locator.locate_in_pools(id, &pools).await?;
+    let scope = OpenScope::Segments(idle.iter().map(|replica| replica.segment).collect());
+    let mut locations = locator.locate_in_pools(id, &pools, &scope).await?;
     unwritten.complete_written(id, primary.spec(), &mut locations).await?;
     let mut route = primary.route().clone();
     if node.bug(Bug::ReassignOwnersInEpoch) {

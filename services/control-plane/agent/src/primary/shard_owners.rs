@@ -27,7 +27,7 @@ pub(crate) fn assign_shards<'a>(
     let first = CoreId((id.0.as_u128() % u128::from(cores)) as u16);
     for (index, segment) in segments {
         for shard in ShardIndex::all(layout.shards()) {
-            let locate = |id: ReplicaId| Some((id, *locations.shards.get(&(index, id, shard))?));
+            let locate = |id: ReplicaId| Some((id, locations.shard(index, id, shard)?));
             let local = segment.replicas.keys().filter_map(|id| match locate(*id)? {
                 (_, ReplicaLocation::Local(core)) => Some(core),
                 (_, ReplicaLocation::Remote(_)) => None,

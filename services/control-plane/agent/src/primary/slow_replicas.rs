@@ -24,7 +24,7 @@ use ashlar_volume::data_core::{MemberChange, MembershipRequest};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
-use crate::environment::Environment;
+use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::primary::open_volume::OpenVolume;
@@ -220,7 +220,7 @@ pub(super) async fn drop_replicas<E: Environment>(
         suspended.await?;
     }
     if !in_sync.is_empty() {
-        let located = locator.locate_replicas(primary.id(), volume).await?;
+        let located = locator.locate_replicas(primary.id(), volume, &OpenScope::Assigned).await?;
         in_sync.retain(|(index, segment, ..)| {
             slow.good(state, segment).any(|good| located.shard_count(*index, good) == volume.shards)
         });

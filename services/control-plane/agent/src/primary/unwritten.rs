@@ -78,7 +78,7 @@ impl<E: Environment> UnwrittenSegments<E> {
             first_write_sender,
             first_writes,
         };
-        let mut locations = unwritten.locate_fenced(id, volume).await?;
+        let mut locations = unwritten.locate_fenced(id, volume, &OpenScope::Assigned).await?;
         let segments = (0..).map(SegmentIndex).zip(&volume.segments).skip(1).filter(|(index, segment)| {
             segment.parent().is_none()
                 && segment.in_sync().any(|id| locations.unwritten.contains_key(&id))
@@ -187,8 +187,13 @@ impl<E: Environment> UnwrittenSegments<E> {
 
     /// Locates a volume's replicas. Unwritten ones are included only if their node listed them after it was fenced,
     /// because the previous primary can write until then.
-    async fn locate_fenced(&mut self, id: VolumeId, volume: &Volume) -> Result<Locations, AgentError> {
-        let first = self.locator.locate_replicas(id, volume).await?;
+    async fn locate_fenced(
+        &mut self,
+        id: VolumeId,
+        volume: &Volume,
+        scope: &OpenScope,
+    ) -> Result<Locations, AgentError> {
+        let first = self.locator.locate_replicas(id, volume, scope).await?;
         let epoch = volume.primary_epoch;
         let unfenced =
             Vec::from_iter(first.nodes.values().filter(|node| !self.fenced.contains(&node.instance)));
@@ -217,7 +222,7 @@ impl<E: Environment> UnwrittenSegments<E> {
                 .map(|(node, _)| *node)
                 .collect()
         };
-        let scopes = fenced_nodes(&first).into_iter().map(|node| (node, OpenScope::Assigned)).collect();
+        let scopes = fenced_nodes(&first).into_iter().map(|node| (node, scope.clone())).collect();
         let mut second = self.locator.open_on(&self.node.env().read_local().await?.state, id, scopes).await?;
         let nodes = fenced_nodes(&second);
         second.unwritten.retain(|_, node| nodes.contains(node));
@@ -291,7 +296,8 @@ impl<E: Environment> UnwrittenSegments<E> {
         if self.open_wanted(primary, state).await.is_ok() && !self.may_be_outdated(state) {
             return Ok(Convergence::Converged);
         }
-        let locations = self.locate_fenced(primary.id(), primary.spec()).await?;
+        let scope = OpenScope::Segments(self.segments.keys().copied().collect());
+        let locations = self.locate_fenced(primary.id(), primary.spec(), &scope).await?;
         // A returning replica may have a write that was never acknowledged, so it needs a regular resync.
         let used = self.segments.iter().filter(|(index, segment)| has_shards(&locations, **index, segment));
         self.wanted.extend(used.map(|(index, _)| *index));

@@ -88,7 +88,11 @@ impl<E: Environment> LocalReplicas<E> {
 
     /// Implements [`crate::Agent::open_replicas`].
     pub(crate) async fn open(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
-        let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
+        let replicas = match scope {
+            OpenScope::Assigned => return self.open_assigned(id, None).await,
+            OpenScope::Segments(selection) => return self.open_assigned(id, Some(selection)).await,
+            OpenScope::Listed(replicas) => replicas,
+        };
         // During a control plane recovery, only the volume's task has its description.
         let current = match self.node.env().read_local().await {
             Ok(versioned) => versioned.state.volumes.get(&id).map(layout),
@@ -100,7 +104,11 @@ impl<E: Environment> LocalReplicas<E> {
         Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
     }
 
-    async fn open_assigned(&self, id: VolumeId) -> Result<OpenedReplicas, AgentError> {
+    async fn open_assigned(
+        &self,
+        id: VolumeId,
+        selection: Option<BTreeSet<SegmentIndex>>,
+    ) -> Result<OpenedReplicas, AgentError> {
         // Lock before reading the assignment, so that garbage collection cannot miss this open.
         let _barrier = self.open_barrier.read().await;
         let mut versioned = self.node.env().read_local().await?;
@@ -113,7 +121,7 @@ impl<E: Environment> LocalReplicas<E> {
         let state = versioned.state;
         let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
         enter_cluster(&self.node, state.cluster).await?;
-        let assignment = self.assignment(&state, id, volume)?;
+        let assignment = Assignment { selection, ..self.assignment(&state, id, volume)? };
         Ok(self.node.engine().replicas().open_replicas(id, assignment).await?)
     }
 
@@ -137,6 +145,7 @@ impl<E: Environment> LocalReplicas<E> {
         Ok(Assignment {
             layout: layout(volume)?,
             segments: segments.collect(),
+            selection: None,
             parents: parents.collect(),
             clones: clones_by_replica(state, id),
             excluded_devices: excluded_devices(&self.node, state)?,

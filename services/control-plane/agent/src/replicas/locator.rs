@@ -43,8 +43,8 @@ pub(crate) struct UnwrittenReplica {
 /// The available shard replicas of a volume.
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
-    /// Keyed by (segment, replica, shard).
-    pub(crate) shards: BTreeMap<(SegmentIndex, ReplicaId, ShardIndex), ReplicaLocation>,
+    /// For each replica, the location of each shard that is available.
+    pub(crate) shards: BTreeMap<(SegmentIndex, ReplicaId), Vec<Option<ReplicaLocation>>>,
     /// The node of each unwritten replica (PROTOCOL R21).
     pub(crate) unwritten: BTreeMap<ReplicaId, NodeId>,
     pub(crate) nodes: BTreeMap<NodeId, Responder>,
@@ -53,8 +53,16 @@ pub(crate) struct Locations {
 impl Locations {
     /// Returns the number of available shards of a replica.
     pub(crate) fn shard_count(&self, segment: SegmentIndex, replica: ReplicaId) -> u32 {
-        self.shards.range((segment, replica, ShardIndex::FIRST)..=(segment, replica, ShardIndex::MAX)).count()
-            as u32
+        self.shards.get(&(segment, replica)).map_or(0, |shards| shards.iter().flatten().count() as u32)
+    }
+
+    pub(crate) fn shard(
+        &self,
+        segment: SegmentIndex,
+        replica: ReplicaId,
+        shard: ShardIndex,
+    ) -> Option<ReplicaLocation> {
+        *self.shards.get(&(segment, replica))?.get(shard.position())?
     }
 }
 
@@ -109,10 +117,11 @@ impl<E: Environment> ReplicaLocator<E> {
         &self,
         id: VolumeId,
         volume: &Volume,
+        scope: &OpenScope,
     ) -> Result<Locations, AgentError> {
         let state = self.node.env().read_local().await?.state;
         let nodes = self.remote_nodes(&state, volume).into_iter().chain([self.node.id()]);
-        self.open_on(&state, id, nodes.map(|node| (node, OpenScope::Assigned)).collect()).await
+        self.open_on(&state, id, nodes.map(|node| (node, scope.clone())).collect()).await
     }
 
     /// Opens a volume's replicas on the nodes that have `pools`.
@@ -120,10 +129,11 @@ impl<E: Environment> ReplicaLocator<E> {
         &self,
         id: VolumeId,
         pools: &BTreeSet<PoolId>,
+        scope: &OpenScope,
     ) -> Result<Locations, AgentError> {
         let state = self.node.env().read_local().await?.state;
         let nodes = BTreeSet::from_iter(pools.iter().filter_map(|pool| state.node_of(*pool)));
-        self.open_on(&state, id, nodes.into_iter().map(|node| (node, OpenScope::Assigned)).collect()).await
+        self.open_on(&state, id, nodes.into_iter().map(|node| (node, scope.clone())).collect()).await
     }
 
     /// Opens replicas, and creates their shards if they are unwritten.
@@ -164,7 +174,9 @@ impl<E: Environment> ReplicaLocator<E> {
                 Some(address) => ReplicaLocation::Remote(CoreAddress { address, core }),
                 None => ReplicaLocation::Local(core),
             };
-            locations.shards.extend(shards.into_iter().map(|(key, core)| (key, location(core))));
+            for (key, cores) in shards {
+                locations.shards.insert(key, cores.into_iter().map(|core| core.map(location)).collect());
+            }
             locations.unwritten.extend(unwritten.into_iter().map(|replica| (replica, node)));
             locations.nodes.insert(node, responder);
         }

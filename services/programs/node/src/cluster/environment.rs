@@ -23,11 +23,10 @@ use ashlar_control_server::ControlPlane;
 use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
-use ashlar_proto::control::v1::{CallAgentRequest, OpenReplicasRequest, ShardLocation};
+use ashlar_proto::control::v1::{CallAgentRequest, OpenReplicasRequest, ReplicaShards};
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoreId;
 use ashlar_replication::ReplicaId;
-use ashlar_store::ShardIndex;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::OpenedReplicas;
 use parking_lot::Mutex;
@@ -38,7 +37,7 @@ use super::security::DiscoveryKeys;
 use crate::ballast;
 use crate::platform::NodePlatform;
 
-/// Size limit of an `OpenReplicas` response: 50 bytes for each shard of four replicas of the largest volume.
+/// Size limit of an `OpenReplicas` response: 2 KiB for each segment of four replicas of the largest volume.
 const LOCATIONS_BYTES_MAX: usize = 128 << 20;
 
 /// Minimum time between two versions of the cluster state. Small compared with the duration of a takeover.
@@ -119,8 +118,16 @@ impl Environment for NodeEnvironment {
     ) -> Option<RemoteReplicas> {
         let resolved = self.resolve(address).await?;
         let mut request = OpenReplicasRequest { volume: volume.to_string(), ..Default::default() };
-        if let OpenScope::Listed(replicas) = scope {
-            request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment.0)));
+        match scope {
+            OpenScope::Assigned => {}
+            OpenScope::Segments(segments) => {
+                request.segments.extend(segments.iter().map(|segment| segment.0))
+            }
+            OpenScope::Listed(replicas) => {
+                request
+                    .replicas
+                    .extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment.0)));
+            }
         }
         // A node that does not respond is left out of the in-sync set, so the call must survive a change of network.
         let response = self.plane.call_peer(address, |channel| {
@@ -130,14 +137,14 @@ impl Environment for NodeEnvironment {
             async move { client.open_replicas(request).await }
         });
         let response = response.await?.ok()?.into_inner();
-        let decode = |ShardLocation { segment, replica, shard, core }| {
+        let decode = |ReplicaShards { segment, replica, cores }| {
             let replica = ReplicaId(replica.parse().ok()?);
-            let core = CoreId(core.try_into().ok()?);
-            Some(((SegmentIndex(segment), replica, ShardIndex(shard)), core))
+            let cores = cores.into_iter().map(|core| u16::try_from(core).ok().map(CoreId));
+            Some(((SegmentIndex(segment), replica), cores.collect()))
         };
         let unwritten =
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();
-        let shards = response.shards.into_iter().filter_map(decode).collect();
+        let shards = response.replicas.into_iter().filter_map(decode).collect();
         Some(RemoteReplicas {
             address: resolved,
             node: NodeId(response.node.parse().ok()?),
