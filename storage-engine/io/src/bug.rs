@@ -487,6 +487,10 @@ bugs! {
     RetainPartialGroupAsWhole = "B19",
     /// The record of lost blocks is cleared when the primary changes.
     ForgetLostBlocks = "C43",
+    /// Lost blocks are accepted although an out-of-sync replica may have them.
+    AcceptBeforeResync = "R38",
+    /// A recovery gives up replicas that nobody has declared lost.
+    RecoverWithoutDeclaration = "R38",
     /// A requested scrub of a clone omits what it inherits.
     ScrubWithoutAncestors = "C43",
     /// A primary's report is used regardless of its age.

@@ -213,7 +213,10 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
         assert_eq!(read(&volume).await, None);
         assert_eq!(volume.lost_ranges(), [LOST]);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK + 1), 3);
-        assert_eq!(volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, None).await, Ok(1));
+        assert_eq!(
+            volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, &mirror.members(), None).await,
+            Ok(1)
+        );
         assert_eq!(read(&volume).await, Some(1));
         assert_eq!(volume.lost_ranges(), []);
         mirror.agreed_byte(ExtentIndex(0), BLOCK + 1) == 3
@@ -392,8 +395,25 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
         scrub(&volume).await;
         assert_eq!(volume.lost_ranges(), [LOST]);
         assert_eq!(read(&volume).await, None);
-        assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
+        assert_eq!(volume.accept(LOST, &mirror.members(), Some(replica(1))).await, Ok(1));
         assert_eq!(read(&volume).await, Some(1));
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK), 1);
+    });
+}
+
+#[test]
+fn block_is_not_accepted_while_its_good_replica_fails() {
+    run(async |world| {
+        let mirror = Mirror::new(&world, 2);
+        let volume = mirror.open().await;
+        let in_sync = mirror.members();
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 1).await;
+        mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
+        mirror.peers[1].set_behavior(Behavior::Stopped);
+        volume.accept(LOST, &in_sync, None).await.expect_err("the replica may have the block");
+        world.sleep(Duration::from_secs(1)).await;
+        mirror.peers[1].set_behavior(Behavior::Healthy);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Some(1));
     });
 }

@@ -485,11 +485,17 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// block is preferred to an older intact one. A block that cannot be read at all becomes zeroes.
     ///
     /// # Errors
-    /// Fails like a write, or if `from` is not in sync.
-    pub async fn accept(&self, range: LostRange, from: Option<ReplicaId>) -> Result<u64, VolumeError> {
+    /// Fails like a write, or if `from` is not in sync. Also fails, before it changes a block, if one of the replicas
+    /// that the caller takes to be `in_sync` cannot be read, or another one is resyncing (PROTOCOL R38).
+    pub async fn accept(
+        &self,
+        range: LostRange,
+        in_sync: &[ReplicaId],
+        from: Option<ReplicaId>,
+    ) -> Result<u64, VolumeError> {
         let mut accepted = 0;
         for (shard, piece) in self.local_pieces(range) {
-            accepted += shard.0.accept(range.layer, piece.extent, piece.range.blocks, from).await?;
+            accepted += shard.0.accept(range.layer, piece.extent, piece.range.blocks, in_sync, from).await?;
         }
         Ok(accepted)
     }

@@ -22,6 +22,9 @@
 //! that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
 //! returning copy is current. A clone's copy of an inherited version is no better than its ancestor's in the same pool.
 //!
+//! While an acceptance is pending, the versions in its ranges may change, but only those of which no replica has an
+//! intact copy, except on hardware that was declared lost. The model thus notices if it destroys one (PROTOCOL R38).
+//!
 //! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises
 //! that only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
 
@@ -65,6 +68,8 @@ struct Members {
     in_sync: BTreeSet<ReplicaId>,
     out_of_sync: BTreeSet<ReplicaId>,
     blank: BTreeSet<ReplicaId>,
+    /// The out-of-sync replicas whose node or drives the operator has declared lost.
+    given_up: BTreeSet<ReplicaId>,
     parent: Option<VolumeId>,
 }
 
@@ -88,6 +93,8 @@ struct Versions {
     copies: BTreeMap<(u64, Value), Copies>,
     /// The blocks that have had a copy which was not intact.
     marked: BTreeSet<u64>,
+    /// The blocks of the pending acceptance.
+    accepting: Vec<Range<u64>>,
     /// The versions whose loss the operator has accepted. They may read as anything.
     accepted: BTreeSet<(u64, Value)>,
     /// When each block was last seen to be unrecoverable.
@@ -206,6 +213,51 @@ impl Versions {
             }
             self.spread_to_out_of_sync(block, &model.possible(block));
         }
+        self.accept(model);
+    }
+
+    /// Lets the pending acceptance change the versions that have no intact copy.
+    fn accept(&mut self, model: &Model) {
+        let blocks = self.accepting.iter().flat_map(|blocks| self.marked.range(blocks.clone()));
+        for block in Vec::from_iter(blocks.copied()) {
+            let each = self.values(block).into_iter().map(|value| vec![value]);
+            for values in each.chain([model.possible(block)]) {
+                if !self.is_recoverable(block, &values, |_| true) && !self.may_be_repaired(block, &values) {
+                    self.accepted.extend(values.into_iter().map(|value| (block, value)));
+                }
+            }
+        }
+    }
+
+    /// Returns whether an out-of-sync replica that may return has intact copies of `values`.
+    fn may_be_repaired(&self, block: u64, values: &[Value]) -> bool {
+        let members = self.members(block);
+        let is_intact = |id, value: &Value| {
+            self.copies.get(&(block, *value)).and_then(|copies| copies.get(id)) == Some(&Intact)
+        };
+        members
+            .out_of_sync
+            .difference(&members.given_up)
+            .any(|id| values.iter().all(|value| is_intact(id, value)))
+    }
+
+    /// Records the pending acceptance and the replicas that it need not wait for. Returns whether there is one.
+    fn observe_acceptance(&mut self, state: &State, volume: &Volume) -> bool {
+        let ranges = volume.integrity.acceptance.iter().flat_map(|acceptance| &acceptance.ranges);
+        self.accepting = ranges.map(|range| range.start..range.end).collect();
+        if self.accepting.is_empty() {
+            return false;
+        }
+        let is_lost = |pool| {
+            let mut devices = state.devices.values().filter(|device| device.pool == pool);
+            state.node_of(pool).is_none_or(|node| state.nodes[&node].is_lost)
+                || devices.all(|device| device.is_lost)
+        };
+        for members in &mut self.segments {
+            members.given_up =
+                members.out_of_sync.iter().copied().filter(|id| is_lost(members.pools[id])).collect();
+        }
+        true
     }
 
     /// Worsens the out-of-sync replicas' copies of `values`, if a resync has no source for them.
@@ -362,6 +414,9 @@ impl Oracle {
         let mut has_changed = false;
         for (id, volume) in &state.volumes {
             has_changed |= self.observe_volume(*id, volume, &histories[id].model);
+            if let Some(versions) = self.volumes.get_mut(id) {
+                has_changed |= versions.observe_acceptance(state, volume);
+            }
         }
         if has_changed {
             self.spread(histories);
@@ -380,6 +435,7 @@ impl Oracle {
             segments: Vec::new(),
             copies: BTreeMap::new(),
             marked: BTreeSet::new(),
+            accepting: Vec::new(),
             accepted: BTreeSet::new(),
             last_lost: BTreeMap::new(),
         });
@@ -626,20 +682,6 @@ impl Oracle {
                 versions.mark(block, value, pool, Unverifiable);
             }
         }
-    }
-
-    /// Records that the operator accepts a block as it is. Its recoverable versions must not change.
-    pub(crate) fn accept(&mut self, volume: VolumeId, blocks: Range<u64>, histories: &Histories) {
-        let Some(versions) = self.volumes.get_mut(&volume) else { return };
-        for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
-            let each = versions.values(block).into_iter().map(|value| vec![value]);
-            for values in each.chain([histories[&volume].model.possible(block)]) {
-                if !versions.is_recoverable(block, &values, |_| true) {
-                    versions.accepted.extend(values.into_iter().map(|value| (block, value)));
-                }
-            }
-        }
-        self.spread(histories);
     }
 }
 

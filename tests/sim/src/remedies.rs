@@ -4,24 +4,28 @@
 //! |---|---|
 //! | `VolumeDataLost` | once all replicas are back, overwrite or accept the blocks, and scrub to find more |
 //! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
-//! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
+//! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command, once they are declared lost |
 //! | `RecoveryPending`, for the pools of a removed node | mark them as lost |
 //! | `NodeFlapping`, with a hold that has grown beyond the time for convergence | release the node |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
 //! end by itself. `operator` replaces and removes the dead hardware.
+//!
+//! In half of the random runs, an impatient operator also tries the destructive remedies at any time, but declares
+//! nothing lost. The cluster must refuse whatever would destroy an intact copy (PROTOCOL R38).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::health::{Condition, Kind, Object, Severity};
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
-use ashlar_control::operator::Request;
+use ashlar_control::ids::{IdGenerator, NodeId, PoolId, VolumeId};
+use ashlar_control::operator::{Request, plan};
 use ashlar_control::state::{Replica, Segment, State, Volume};
+use ashlar_control::{ClusterView, Command, Entry, apply};
+use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
 use uuid::Uuid;
@@ -44,7 +48,49 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rounds of scrubs and remedies: one to find the losses, one to confirm the result, and spares for takeovers.
 const ROUNDS_MAX: usize = 5;
 
+/// Maximum interval between the attempts of the impatient operator.
+const IMPATIENCE_MS: u64 = 2_000;
+
 impl Operator {
+    /// Keeps trying the destructive remedies, whether or not a condition offers them.
+    pub(crate) async fn act_impatiently(&self, mut random: Random) {
+        loop {
+            self.cluster.world.sleep(Duration::from_millis(random.between(1, IMPATIENCE_MS))).await;
+            let state = self.cluster.state();
+            for (&id, volume) in &state.volumes {
+                if !volume.integrity.lost.is_empty() {
+                    self.cluster.simulation.cover("impatient requests to accept lost blocks");
+                    self.accept_lost_blocks(id).await;
+                }
+            }
+            if let Some(problem) = self.view(find_premature_recovery).await {
+                self.cluster.simulation.fail(problem);
+            }
+        }
+    }
+
+    /// Declares the unreachable nodes and the missing drives lost that have in-sync replicas of a volume.
+    pub(crate) async fn declare_absent_lost(&self, volume: VolumeId) {
+        let state = self.cluster.state();
+        let segments = state.volumes.get(&volume).into_iter().flat_map(|volume| &volume.segments);
+        let members =
+            segments.flat_map(|segment| segment.replicas.values()).filter(|item| item.in_sync.is_some());
+        for pool in BTreeSet::from_iter(members.map(|replica| replica.pool)) {
+            if let Some(node) = state.node_of(pool)
+                && state.is_down(node)
+                && !state.nodes[&node].is_lost
+                && !state.awaits_report(node)
+            {
+                self.propose(Command::MarkNodeLost { node }).await;
+            }
+            for (&device, known) in &state.devices {
+                if known.pool == pool && known.is_missing && !known.is_lost {
+                    self.propose(Command::MarkDeviceLost { device }).await;
+                }
+            }
+        }
+    }
+
     /// Returns the leader's conditions of a volume.
     fn conditions_of(&self, id: VolumeId) -> Vec<Condition> {
         let mut found =
@@ -136,12 +182,18 @@ impl Operator {
     /// Runs the command that a condition suggests, if the volume is configured to wait forever for dead replicas. It
     /// may cost unflushed writes only.
     async fn end_unlimited_wait(&self, state: &State, volume: VolumeId) {
+        if self.cluster.settings.replica_wait.get().is_some() {
+            return;
+        }
+        if self.conditions_of(volume).iter().any(|condition| condition.cause.contains("waiting indefinitely"))
+        {
+            self.declare_absent_lost(volume).await;
+        }
         let source = self.conditions_of(volume).into_iter().find_map(|condition| {
             let (_, arguments) = condition.remedy.split_once(" --from ")?;
             state.find_node(arguments.split(' ').next()?)
         });
         if let Some(from) = source
-            && self.cluster.settings.replica_wait.get().is_none()
             && self.execute(&Request::RecoverVolume { volume, from }).await
         {
             self.cluster.simulation.cover("waits for dead replicas ended by the operator");
@@ -169,6 +221,7 @@ impl Operator {
             history.cache_losses += 1;
             oracle.abandon_latest_data(volume, &mut history.model);
         }
+        self.declare_absent_lost(volume).await;
         if self.execute(&Request::RecoverVolume { volume, from }).await {
             self.cluster.simulation.cover("volumes recovered from stale replicas");
         }
@@ -200,14 +253,42 @@ impl Operator {
         }
         for lost in lost {
             self.note(format!("accept {:?} of {}", lost.range, lost.owner));
-            let blocks = lost.range.start..lost.range.end;
-            self.cluster.with_oracle(|oracle, histories| oracle.accept(lost.owner, blocks, histories));
         }
         let change = IntegrityChange::AcceptLost { volume, blocks: 0..u64::MAX, sources: BTreeSet::new() };
         if self.propose(Command::ChangeIntegrity { change }).await {
             self.cluster.simulation.cover("acceptances of lost blocks");
         }
     }
+}
+
+/// Tries to recover each volume from each node, on a copy of the state. Describes an attempt that gives up an in-sync
+/// replica although neither its node nor any of its drives was declared lost.
+fn find_premature_recovery(view: ClusterView<'_>) -> Option<String> {
+    let state = view.state;
+    let is_declared = |pool: PoolId| {
+        state.node_of(pool).is_none_or(|node| state.nodes[&node].is_lost)
+            || state.devices.values().any(|device| device.pool == pool && device.is_lost)
+    };
+    // After a rollback, either choice gives up writes.
+    for (&volume, before) in
+        state.volumes.iter().filter(|(_, volume)| volume.integrity.newer_pools.is_empty())
+    {
+        for &from in state.nodes.keys() {
+            let request = Request::RecoverVolume { volume, from };
+            let Ok(command) = plan(view, &request, &mut IdGenerator::new(0)) else { continue };
+            let mut next = state.clone();
+            // A refusal leaves the copy as it is.
+            let _ = apply(&mut next, &Entry { now_ms: view.now_ms, request: None, command });
+            let Some(after) = next.volumes.get(&volume) else { continue };
+            for (old, new) in before.segments.iter().zip(&after.segments) {
+                let mut given_up = old.in_sync().filter(|id| new.in_sync().all(|kept| kept != *id));
+                if let Some(id) = given_up.find(|id| !is_declared(old.replicas[id].pool)) {
+                    return Some(format!("{request:?} gives up replica {id}, which may return (R38)"));
+                }
+            }
+        }
+    }
+    None
 }
 
 /// Returns the replicas of a segment that a recovery accepts.

@@ -9,7 +9,7 @@ use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::ScrubSettings;
 use ashlar_volume::task::until;
-use futures_util::future::join;
+use futures_util::future::{FutureExt as _, OptionFuture, join};
 
 use crate::drive::Drive;
 use crate::fault_classes::{FaultClass, FaultSelection};
@@ -166,6 +166,8 @@ impl Run {
             Profile::Network => 1_000,
             _ => *random.pick(&[100, 300, 5_000]),
         };
+        let operator = Rc::clone(&self.harness.operator);
+        let impatience = random.coin().then(|| operator.act_impatiently(random.fork()));
         let faults = async {
             if let Some(network) = self.network.clone() {
                 return self.disturb_network(&network).await;
@@ -174,7 +176,9 @@ impl Run {
             self.disturb().await;
             self.strike_last_writes().await
         };
-        until(host::run_workload(&cluster, interval_ms, random), faults).await.unwrap_or(Ok(()))?;
+        let background =
+            join(host::run_workload(&cluster, interval_ms, random), OptionFuture::from(impatience));
+        until(background.map(drop), faults).await.unwrap_or(Ok(()))?;
         self.harness.repair(&mut self.random).await?;
         if !cluster.hosts.borrow().is_empty() {
             multipath::heal(&cluster);

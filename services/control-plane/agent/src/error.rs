@@ -166,8 +166,8 @@ pub enum RebuildBlocker {
     /// The device holds an in-sync replica of a volume that can be recovered from another replica.
     #[error(
         "device holds an in-sync replica of volume {volume}, which may have writes that its other replicas lack; \
-         reattach the device, repeat the command once the volume is available, or give up those writes with `ashlar \
-         volume recover {volume} --from {node} --accept-data-loss`"
+         reattach the device, or run `ashlar device remove` once the volume is available; if it does not become \
+         available, `ashlar volume show {volume}` says how to continue with the replica on node {node}"
     )]
     NewestReplica {
         /// The volume's name.

@@ -266,6 +266,8 @@ pub enum Command {
         /// The replicas to move off the device, or `None` to cancel the drain.
         replicas: Option<BTreeSet<ReplicaId>>,
     },
+    /// Declares a missing device permanently lost, so that remedies stop waiting for it (PROTOCOL R38).
+    MarkDeviceLost { device: DeviceId },
     /// Removes a device from its pool.
     RemoveDevice { device: DeviceId },
     /// Atomically marks replicas as blank after a permanent device loss destroyed part of their data (PROTOCOL R4).
@@ -593,7 +595,7 @@ pub enum Command {
         /// Whether the choice overrides hosts that have no path to the node.
         paths: PathPolicy,
     },
-    /// Marks a node as permanently lost, so that recovery stops waiting for its report.
+    /// Declares a node permanently lost, so that neither a recovery nor a remedy waits for it (PROTOCOL R10, R38).
     MarkNodeLost { node: NodeId },
     /// Clears the tombstones of replicas whose space a node has freed.
     ClearTombstones {
@@ -619,6 +621,7 @@ impl Command {
             | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }
+            | Self::MarkDeviceLost { .. }
             | Self::RemoveDevice { .. }
             | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }

@@ -61,7 +61,7 @@ pub enum MembershipError {
     HoldsReplicas {
         /// The node's name.
         name: String,
-        /// The name of one volume with an in-sync replica on the node.
+        /// The name of one volume that needs its replica on the node.
         volume: String,
         /// Number of further such volumes.
         others: usize,
@@ -127,12 +127,14 @@ pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<
 /// Checks that the removal of a node's member may start.
 ///
 /// # Errors
-/// Fails if the node is reachable and holds in-sync replicas.
+/// Fails if the node is reachable, and holds replicas that are in sync or may repair lost blocks (PROTOCOL R38).
 pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), MembershipError> {
     let state = view.state;
     let is_on_node = |volume: &Volume| {
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
+        let mut sources = volume.integrity.lost.iter().flat_map(|range| state.repair_sources(volume, *range));
         replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
+            || sources.any(|pool| state.node_of(pool) == Some(node))
     };
     if !view.is_live(node) {
         return Ok(());

@@ -19,7 +19,8 @@
 //! becomes readable again. It also heals when a host overwrites it, or from a returning replica that provably has
 //! missed no update of it.
 //!
-//! Only an operator can *accept* a lost block, which gives the remaining bytes a new checksum on all replicas.
+//! Only an operator can *accept* a lost block, which gives the remaining bytes a new checksum on all replicas. That
+//! happens only after every replica that could have the block has been read (R38).
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -32,7 +33,7 @@ use super::error::ShardError;
 use super::evidence::{BlockState, StoredBlock, is_filled_with};
 use super::state::ShardState;
 use crate::history::DeltaExtent;
-use crate::member::Member;
+use crate::member::{Member, Role};
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
@@ -160,27 +161,38 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Ok(self.write_of(run, |block| mark(own.block(block), source(block))))
     }
 
+    fn has_resyncing_member(&self) -> bool {
+        self.members.current().iter().any(|member| matches!(member.role(), Role::Returning | Role::Attached))
+    }
+
     /// Makes the lost blocks among `blocks` readable as they are on `from`, or else on the replica that most likely has
-    /// the newest data. Returns their number.
+    /// the newest data. Returns their number. Fails if one of the replicas `in_sync` cannot be read, or another one is
+    /// resyncing, because that replica may have the data.
     pub(crate) async fn accept(
         self: &Rc<Self>,
         layer: Layer,
         index: ExtentIndex,
         blocks: Blocks,
+        in_sync: &[ReplicaId],
         from: Option<ReplicaId>,
     ) -> Result<u64, ShardError> {
         let mut accepted = 0;
         for chunk in chunks(blocks, max_read_blocks::<W>()) {
             let lock = self.lock(index, chunk, LockMode::Exclusive).await;
             let Some(extent) = self.in_layer(layer, index) else { break };
-            let (mut lock, lost) = match self.read_and_repair(lock, extent, chunk, None).await {
+            let (mut lock, mut lost) = match self.read_and_repair(lock, extent, chunk, None).await {
                 (_, Ok(_)) => continue,
                 (lock, Err(ShardError::Unrecovered { blocks, .. })) => (lock, blocks),
                 (_, Err(error)) => return Err(error),
             };
-            let mut sources = self.members.readers(None);
-            sources.retain(|member| from.is_none_or(|from| from == member.replica));
-            let sources = self.inspect_all(sources, &lock, extent, chunk).await;
+            let mut sources = self.inspect_all(self.members.readers(None), &lock, extent, chunk).await;
+            let was_read = |id: &ReplicaId| sources.iter().any(|source| source.member.replica == *id);
+            if !in_sync.iter().all(was_read) || self.has_resyncing_member() {
+                return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
+            }
+            // The first read may have lacked a replica that has answered now.
+            lost.retain(|block| self.is_lost(&sources, extent, *block));
+            sources.retain(|source| from.is_none_or(|from| from == source.member.replica));
             let Some(first) = sources.first() else {
                 return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
             };

@@ -199,6 +199,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         (lock, Err(self.unrecovered(extent.index, lost)))
     }
 
+    /// Returns whether none of `replicas` provably has the content of a block.
+    pub(super) fn is_lost(&self, replicas: &[Inspection<P>], extent: DeltaExtent, block: u32) -> bool {
+        self.recover_block(replicas, extent, block, &mut [0; BLOCK_BYTES]) == BlockOutcome::Lost
+    }
+
     /// Determines the content of one block from what all `replicas` have, and copies it to `bytes`.
     fn recover_block(
         &self,

@@ -157,7 +157,7 @@ fn accepted_blocks_take_no_space_and_end_the_damage() {
         fixture.lose_table_page(0, 0);
         let open = fixture.open(&[0]).await;
         let range = LostRange { layer: Layer::BASE, first_block: 0, blocks: 16 * 1024 };
-        assert_eq!(open.volume.accept(range, None).await, Ok(16 * 1024));
+        assert_eq!(open.volume.accept(range, &[replica(0)], None).await, Ok(16 * 1024));
         assert_eq!(contents(&open).await, [Some(0), Some(2), Some(3), Some(4)]);
         assert_eq!(damaged_shards(&open), 0);
         assert_eq!(open.peers[0].2.extent_count(), 1);

@@ -10,7 +10,7 @@ use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, Sn
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentIndex, Layer};
 
-use crate::snapshots::cluster::{AMPLE, Setup, WINDOW, run, volume_id};
+use crate::snapshots::cluster::{AMPLE, Setup, WINDOW, replica, run, volume_id};
 use crate::snapshots::node::{Node, blocks};
 use crate::snapshots::rules::with_snapshot;
 
@@ -45,7 +45,7 @@ fn blocks_inherit_again_when_a_map_that_was_lost_after_the_takeover_is_accepted(
         assert!(node.read(0, 0).await.is_err(), "the takeover has read the map");
         node.volume(0).scrub(Default::default(), 1_u64 << 40).await;
         for range in node.volume(0).lost_ranges() {
-            node.volume(0).accept(range, None).await?;
+            node.volume(0).accept(range, &[0, 1].map(replica), None).await?;
         }
         assert_eq!(node.read(0, 0).await?, [[1; 2]; WINDOW]);
         Ok(())

@@ -13,6 +13,7 @@ use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::ScrubSettings;
 
+use super::resync::is_addition;
 use super::setup::{MIRROR, Setup};
 use crate::harness::Harness;
 use crate::health;
@@ -123,6 +124,85 @@ pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     drive.device.overwrite(address, intact);
     h.switch_over(if h.primary().await == first { second } else { first }).await;
     h.wait("the condition to clear", || loss_reported_by(h, observer).is_none()).await;
+}
+
+/// Loses a block on the primary while the other replica, which has it intact, is down. Returns the two nodes.
+async fn lose_block_during_outage(h: &Harness, block: u64) -> [usize; 2] {
+    let [primary, absent] = h.roles().await;
+    let value = h.write_block(block).await;
+    h.settle().await;
+    h.make_stale(absent).await;
+    let drive = h.drive(primary, 0);
+    drive.device.corrupt(drive.locate(block, value));
+    ensure_scrub_finds(h, 1).await;
+    h.wait("the record of the loss", || lost_blocks(h) == [block]).await;
+    h.wait("the node to be down", || h.cluster.state().is_down(h.node_id(absent))).await;
+    [primary, absent]
+}
+
+fn acceptance(h: &Harness) -> IntegrityChange {
+    IntegrityChange::AcceptLost { volume: h.volume_id(), blocks: 0..u64::MAX, sources: BTreeSet::new() }
+}
+
+fn is_acceptance_offered(h: &Harness) -> bool {
+    let conditions = h.cluster.leader().and_then(|leader| health::conditions(&leader)).unwrap_or_default();
+    conditions.iter().any(|condition| condition.remedy.contains("accept-lost-blocks"))
+}
+
+async fn ensure_acceptance_is_refused(h: &Harness) {
+    h.ensure(!is_acceptance_offered(h), "an acceptance is offered before the resync (R38)").await;
+    let is_accepted = h.operator.propose(Command::ChangeIntegrity { change: acceptance(h) }).await;
+    h.ensure(!is_accepted, "an acceptance was permitted before the resync (R38)").await;
+}
+
+async fn mark_lost(h: &Harness, node: usize) {
+    let is_marked = h.operator.propose(Command::MarkNodeLost { node: h.node_id(node) }).await;
+    h.ensure(is_marked, "failed to declare a node lost").await;
+}
+
+/// Lost blocks cannot be accepted while a replica is down or resyncing, and that replica repairs them.
+pub(super) async fn acceptance_waits_for_absent_replica(h: &Harness) {
+    let block = u64::from(EXTENT_BLOCKS);
+    let [primary, absent] = lose_block_during_outage(h, block).await;
+    ensure_acceptance_is_refused(h).await;
+    h.delay(is_addition);
+    h.start(absent);
+    h.wait("the node to be up", || !h.cluster.state().is_down(h.node_id(absent))).await;
+    ensure_acceptance_is_refused(h).await;
+    h.settle().await;
+    h.read(primary, block).await;
+}
+
+/// A node that was declared lost shows up after the acceptance has committed, and before a primary carries it out.
+pub(super) async fn acceptance_ends_when_lost_node_returns(h: &Harness) {
+    let block = u64::from(EXTENT_BLOCKS);
+    let [primary, absent] = lose_block_during_outage(h, block).await;
+    mark_lost(h, absent).await;
+    h.kill(primary);
+    h.retry("accept the block", async || {
+        h.operator.propose(Command::ChangeIntegrity { change: acceptance(h) }).await.then_some(())
+    })
+    .await;
+    h.start(absent);
+    h.wait("the node to be up", || !h.cluster.state().is_down(h.node_id(absent))).await;
+    h.kill(absent);
+    h.start(primary);
+    h.wait("the end of the acceptance", || h.volume().integrity.acceptance.is_none()).await;
+    h.ensure(lost_blocks(h) == [block], "a block was accepted that a replica has intact (R38)").await;
+    h.settle().await;
+    h.read(h.primary().await, block).await;
+}
+
+/// Once the other replica is declared lost, the acceptance is offered and works.
+pub(super) async fn acceptance_follows_declared_loss(h: &Harness) {
+    let block = u64::from(EXTENT_BLOCKS);
+    let [primary, absent] = lose_block_during_outage(h, block).await;
+    mark_lost(h, absent).await;
+    h.wait("the offer", || is_acceptance_offered(h)).await;
+    request(h, acceptance(h)).await;
+    h.wait("the acceptance", || lost_blocks(h).is_empty()).await;
+    // The model does not know the accepted contents.
+    h.write(primary, block).await;
 }
 
 /// A clone inherits a lost block, possibly from a deleted volume. Both commands on the clone reach it.

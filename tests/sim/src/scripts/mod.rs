@@ -211,6 +211,9 @@ scripts! {
     import::drive_is_added_before_pool_is_released: DURABLE_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
     integrity::lost_blocks_outlive_primaries: DURABLE_PAIR,
+    integrity::acceptance_waits_for_absent_replica: DURABLE_PAIR,
+    integrity::acceptance_ends_when_lost_node_returns: Setup { nodes: FIVE_NODES.nodes, ..DURABLE_PAIR },
+    integrity::acceptance_follows_declared_loss: DURABLE_PAIR,
     integrity::scrub_sends_no_data: DURABLE_PAIR,
     integrity::clone_inherits_lost_block: Setup { cache: Cache::Durable, ..FAMILY },
     integrity::scrub_resumes_on_new_primary:

@@ -193,6 +193,10 @@ pub(super) async fn operator_ends_unlimited_wait(h: &Harness) {
         h.ensure_unavailable("an unlimited wait has ended (R31)").await;
     }
     wait_for_explanation(h, "indefinitely", dead).await;
+    let is_offered = || explanation(h).is_some_and(|found| found.remedy.contains("volume recover"));
+    h.ensure(!is_offered(), "a recovery is offered although the drive may return (R38)").await;
+    h.operator.declare_absent_lost(h.volume_id()).await;
+    h.wait("the offer of a recovery", is_offered).await;
     let remedy = explanation(h).expect("the wait is explained").remedy;
     let from =
         (0..3).find(|node| remedy.contains(&format!("--from n{node} "))).expect("the remedy names a node");

@@ -200,8 +200,11 @@ pub(super) async fn forced_promotion(h: &Harness) {
     h.kill(last);
     h.start(stale);
     h.ensure_unavailable("a stale replica is served without consent (R15)").await;
+    let request = Request::RecoverVolume { volume, from };
+    h.ensure(!h.operator.execute(&request).await, "a node that may return was given up (R38)").await;
     *h.cluster.history(volume) = before;
-    h.execute(Request::RecoverVolume { volume, from }).await;
+    h.operator.declare_absent_lost(volume).await;
+    h.execute(request).await;
     h.read(h.primary().await, 0).await;
 }
 

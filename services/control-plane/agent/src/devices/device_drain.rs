@@ -153,11 +153,33 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Implements [`crate::Agent::remove_device`].
     pub(crate) async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
+        self.declare_lost(device).await?;
         let result = self.remove_or_drain(device).await;
         if matches!(result, Err(AgentError::Plan(_))) && self.make_room_in_pool(device).await? {
             return self.remove_or_drain(device).await;
         }
         result
+    }
+
+    /// Records that an operator does not expect a missing device back. That permits the remedies which its removal may
+    /// have to wait for (PROTOCOL R38).
+    async fn declare_lost(&self, device: DeviceId) -> Result<(), AgentError> {
+        if self.node.engine().devices().is_attached(device) {
+            return Ok(());
+        }
+        let state = match self.node.env().read().await {
+            Err(ControlError::NotInCluster) => return Ok(()),
+            versioned => versioned?.state,
+        };
+        let is_local = |pool| state.node_of(pool) == Some(self.node.id());
+        if state
+            .devices
+            .get(&device)
+            .is_some_and(|known| known.is_missing && !known.is_lost && is_local(known.pool))
+        {
+            self.node.commit(Command::MarkDeviceLost { device }).await?;
+        }
+        Ok(())
     }
 
     /// Purges the trash if that lets the rest of a pool take the data of a device (CONTROL C64). Returns whether it

@@ -10,11 +10,11 @@
 //! The cores remove a block from their list when it is overwritten, repaired or accepted.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ashlar_control::command::IntegrityChange;
-use ashlar_control::ids::Layer;
+use ashlar_control::ids::{Layer, PoolId, ReplicaId};
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
 use ashlar_io::SegmentIndex;
 use ashlar_replication::{LostRange as ExtentRange, VolumeError};
@@ -74,6 +74,24 @@ fn split(
     }))
 }
 
+/// Converts a range of the data cores to the form of the record.
+fn recorded(range: ExtentRange) -> LostRange {
+    LostRange {
+        layer: Layer(range.layer.0),
+        start: range.first_block,
+        end: range.first_block + u64::from(range.blocks),
+        lost_blocks: range.blocks.into(),
+    }
+}
+
+/// The arguments of [`ashlar_replication::Volume::accept`].
+#[derive(Clone)]
+struct AcceptedPart {
+    range: ExtentRange,
+    in_sync: Vec<ReplicaId>,
+    source: Option<ReplicaId>,
+}
+
 fn batches<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
     std::iter::from_fn(move || {
         let batch = Vec::from_iter(items.by_ref().take(EXTENTS_PER_CALL));
@@ -120,12 +138,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         // Taken first, because a range that is verified meanwhile may be missing from the list.
         let kept = self.unverified.ranges();
         let cores = self.session.on_shards(async |shards| shards.lost_ranges()).await?;
-        let listed = cores.into_iter().flatten().map(|range| LostRange {
-            layer: Layer(range.layer.0),
-            start: range.first_block,
-            end: range.first_block + u64::from(range.blocks),
-            lost_blocks: range.blocks.into(),
-        });
+        let listed = cores.into_iter().flatten().map(recorded);
         let new = listed.filter(|range| !kept.iter().any(|outer| outer.contains(range)));
         let ranges = new.chain(kept.iter().copied()).collect();
         let ranges = merge_lost_ranges(ranges);
@@ -140,27 +153,39 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         Ok(())
     }
 
+    /// Returns the parts for which the conditions of a request still hold. The others stay lost: a replica that may
+    /// repair them has appeared (PROTOCOL R38), or their source has left the in-sync set.
+    async fn select_acceptable(
+        &self,
+        parts: Vec<(SegmentIndex, ExtentRange)>,
+        sources: &BTreeSet<PoolId>,
+    ) -> Result<Vec<AcceptedPart>, AgentError> {
+        let state = self.session.node().env().read().await?.state;
+        let volume = state.volumes.get(&self.session.id()).ok_or(AgentError::VolumeNotFound)?;
+        let mut acceptable = Vec::new();
+        for (index, range) in parts {
+            let Some(segment) = volume.segments.get(index.position()) else { continue };
+            let mut members = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
+            let source = members.find(|(_, replica)| sources.contains(&replica.pool)).map(|(id, _)| *id);
+            let has_source = source.is_some() || sources.is_empty();
+            if has_source && state.repair_sources(volume, recorded(range)).is_empty() {
+                acceptable.push(AcceptedPart { range, in_sync: segment.in_sync().collect(), source });
+            }
+        }
+        Ok(acceptable)
+    }
+
     /// Carries out a request. A repetition, for example by the next primary, finds fewer lost blocks and does no harm.
     async fn accept(&self, acceptance: &Acceptance) -> Result<(), AgentError> {
         let Acceptance { id, ranges, sources } = acceptance;
         let mut blocks = 0;
         for &range in ranges {
-            let volume = self.session.history().committed();
-            let parts = split(&volume, range)?.filter_map(|(index, part)| {
-                if sources.is_empty() {
-                    return Some((part, None));
-                }
-                // If the source has left the in-sync set since the request, the blocks stay lost.
-                let mut replicas = volume.segments.get(index.position())?.replicas.iter();
-                let (source, _) =
-                    replicas.find(|(_, item)| item.in_sync.is_some() && sources.contains(&item.pool))?;
-                Some((part, Some(*source)))
-            });
-            for batch in batches(parts) {
+            for batch in batches(split(&self.session.history().committed(), range)?) {
+                let parts = self.select_acceptable(batch, sources).await?;
                 let accepted = self.session.on_shards(async move |shards| {
                     let mut blocks = 0;
-                    for (part, source) in batch {
-                        blocks += shards.accept(part, source).await?;
+                    for AcceptedPart { range, in_sync, source } in parts {
+                        blocks += shards.accept(range, &in_sync, source).await?;
                     }
                     Ok(blocks)
                 });

@@ -307,6 +307,7 @@ mod tests {
             scheduling: SchedulingState::Ready,
             is_down: false,
             is_given_up: false,
+            is_lost: false,
             is_stopping: false,
             maintenance: None,
             impairment: None,

@@ -35,7 +35,13 @@ fn roster_of(state: &State) -> State {
     for (id, node) in &state.nodes {
         roster.nodes.insert(
             *id,
-            Node { is_down: false, is_given_up: false, dropouts: Default::default(), ..node.clone() },
+            Node {
+                is_down: false,
+                is_given_up: false,
+                is_lost: false,
+                dropouts: Default::default(),
+                ..node.clone()
+            },
         );
     }
     for (id, pool) in &state.pools {

@@ -42,7 +42,7 @@ pub(super) fn report_volumes(
     Ok(())
 }
 
-/// Marks a node as permanently lost, so that adoption proceeds without its report.
+/// Marks a node as permanently lost, so that adoption proceeds without its report, and remedies without its data.
 pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection> {
     let involves_node = |adoption: &Adoption| {
         adoption.primary() == Some(node)
@@ -53,14 +53,20 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
     if !state.nodes.contains_key(&node) && !is_involved {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
-    if !state.awaits_report(node) {
+    let awaits_report = state.awaits_report(node);
+    if !awaits_report && !state.is_down(node) {
         return Err(Rejection::Invalid(format!(
-            "recovery is not waiting for node {}",
+            "node {} is up; stop it first, or wait until `ashlar node list` shows it as unreachable",
             state.node_name(node)
         )));
     }
-    set_report_status(state, node, ReportStatus::Lost);
-    state.recompute_provisioned();
+    if let Some(known) = state.nodes.get_mut(&node) {
+        known.is_lost = true;
+    }
+    if awaits_report {
+        set_report_status(state, node, ReportStatus::Lost);
+        state.recompute_provisioned();
+    }
     Ok(())
 }
 

@@ -20,7 +20,8 @@ use super::{Rejection, alterations, family, population, reverts, snapshots};
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, Volume, VolumeChange};
 
-enum Recovery {
+#[derive(PartialEq, Eq)]
+pub(crate) enum Recovery {
     Unneeded,
     StopWaiting,
     UseStaleReplica,
@@ -50,7 +51,11 @@ struct DiscardedReplica {
     bytes: u64,
 }
 
-fn select_recovery(state: &State, segment: &Segment, is_usable: impl Fn(&Replica) -> bool) -> Recovery {
+pub(crate) fn select_recovery(
+    state: &State,
+    segment: &Segment,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Recovery {
     let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
     let usable = members().filter(|replica| is_usable(replica));
     match usable.filter_map(|replica| state.standing(segment, replica)).max() {

@@ -34,10 +34,20 @@ pub(super) fn set(
         _ => None,
     };
     let is_slow = before.is_some_and(|device| device.is_slow);
+    let is_lost = is_missing && before.is_some_and(|device| device.is_lost);
     let draining = before.and_then(|device| device.draining.clone());
     state.devices.insert(
         id,
-        Device { pool, path: path.to_owned(), is_missing, is_slow, is_volatile, capacity_bytes, draining },
+        Device {
+            pool,
+            path: path.to_owned(),
+            is_missing,
+            is_lost,
+            is_slow,
+            is_volatile,
+            capacity_bytes,
+            draining,
+        },
     );
     for change in [change, growth, cache_change].into_iter().flatten() {
         state.record_device_event(id, change);
@@ -59,10 +69,19 @@ pub(super) fn drain(
     let is_draining = replicas.is_some();
     let was_draining = device.draining.is_some();
     device.draining = replicas;
+    // Canceling a removal also withdraws the declaration.
+    device.is_lost &= is_draining;
     if is_draining != was_draining {
         let change = if is_draining { DeviceChange::Draining } else { DeviceChange::RemovalCanceled };
         state.record_device_event(id, change);
     }
+    Ok(())
+}
+
+/// Has no effect if the device has returned since the request.
+pub(super) fn mark_lost(state: &mut State, id: DeviceId) -> Result<(), Rejection> {
+    let device = state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?;
+    device.is_lost = device.is_missing;
     Ok(())
 }
 

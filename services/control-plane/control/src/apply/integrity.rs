@@ -135,14 +135,23 @@ fn accept(
 ) -> Result<(), Rejection> {
     let volume = existing(state, id)?;
     let mut by_owner = BTreeMap::<VolumeId, Vec<LostRange>>::new();
+    let mut awaited = BTreeSet::new();
     for lost in state.lost_data(id, volume) {
         let Some(range) = lost.range.clip(blocks) else { continue };
         check_sources(state, lost.owner, range, sources)?;
+        awaited.extend(state.repair_sources(existing(state, lost.owner)?, range));
         by_owner.entry(lost.owner).or_default().push(range);
     }
     if by_owner.is_empty() {
         let name = volume.display_name(id);
         return Err(Rejection::NotFound(format!("lost blocks in the requested range of volume {name}")));
+    }
+    if !awaited.is_empty() {
+        return Err(Rejection::InUse(format!(
+            "a replica of volume {} is out of sync, and may still repair the blocks; {}",
+            volume.display_name(id),
+            state.describe_wait(&awaited, |node| !state.is_down(node))
+        )));
     }
     for (&owner, ranges) in &by_owner {
         let start = ranges.iter().map(|range| range.bytes().start).min().unwrap_or(0);
@@ -173,12 +182,8 @@ fn check_sources(
 ) -> Result<(), Rejection> {
     let volume = existing(state, id)?;
     let bytes = range.bytes();
-    let segment_bytes = volume.segment_bytes.max(1);
-    let indexes = bytes.start / segment_bytes..bytes.end.div_ceil(segment_bytes);
-    let mut segments = (0..).zip(&volume.segments).filter(|(index, _)| indexes.contains(index));
-    if sources.is_empty()
-        || segments.all(|(_, segment)| sources.iter().any(|pool| segment.is_in_sync_in(*pool)))
-    {
+    let mut segments = volume.segments_in(range);
+    if sources.is_empty() || segments.all(|segment| sources.iter().any(|pool| segment.is_in_sync_in(*pool))) {
         return Ok(());
     }
     let pools = Vec::from_iter(sources.iter().map(|pool| state.pool_name(*pool))).join(", ");
@@ -196,7 +201,7 @@ mod tests {
     use crate::Command;
     use crate::command::Proposer;
     use crate::fixture::{apply_ok, cluster, id};
-    use crate::ids::{Instance, Layer, NodeId, ReplicaId};
+    use crate::ids::{DeviceId, Instance, Layer, NodeId, ReplicaId};
     use crate::state::{Integrity, Primary};
 
     const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -241,6 +246,43 @@ mod tests {
         let finish = |id| IntegrityChange::FinishAcceptance { proposer, id, blocks: 1 };
         assert!(run(&mut state, finish(first.id)).acceptance.is_some());
         assert!(run(&mut state, finish(second.id)).acceptance.is_none());
+    }
+
+    #[test]
+    fn acceptance_is_refused_until_an_absent_replica_is_declared_lost() {
+        let mut state = cluster(1);
+        let proposer = promote(&mut state);
+        run(&mut state, IntegrityChange::RecordLost { proposer, ranges: vec![range(2, 6)] });
+        let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
+        let replica = segment.and_then(|segment| segment.replicas.get_mut(&ReplicaId(id(12))));
+        replica.expect("replica exists").in_sync = None;
+        let node = NodeId(id(2));
+        let device = DeviceId(id(2));
+        let set_missing = |is_missing| Command::SetDevice {
+            device,
+            pool: PoolId(id(2)),
+            path: "/x".to_owned(),
+            is_missing,
+            is_volatile: false,
+            capacity_bytes: 0,
+        };
+        let steps = [
+            (set_missing(false), Some("wait for the resync in pool n2/p2")),
+            (Command::SetNodeDown { node, is_down: true }, Some("`ashlar node mark-lost n2`")),
+            (Command::RebuildNode { node }, Some("`ashlar node mark-lost n2`")),
+            (Command::MarkNodeLost { node }, None),
+            (Command::SetNodeDown { node, is_down: false }, Some("wait for the resync")),
+            (set_missing(true), Some("`ashlar device remove")),
+            (Command::MarkDeviceLost { device }, None),
+            (set_missing(false), Some("wait for the resync")),
+        ];
+        for (command, advice) in steps {
+            apply_ok(&mut state, command.clone());
+            let refusal =
+                accept(&mut state, VOLUME, &(0..9), &BTreeSet::new()).err().map(|error| error.to_string());
+            assert_eq!(refusal.is_some(), advice.is_some(), "{command:?}: {refusal:?}");
+            assert!(refusal.iter().zip(advice).all(|(text, advice)| text.contains(advice)), "{refusal:?}");
+        }
     }
 
     #[test]

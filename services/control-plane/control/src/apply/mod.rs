@@ -13,7 +13,7 @@ mod batches;
 pub(crate) mod clones;
 mod conditions;
 mod credentials;
-mod data_loss;
+pub(crate) mod data_loss;
 mod devices;
 mod dropouts;
 mod encryption;
@@ -169,6 +169,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             devices::set(state, *device, *pool, path, *is_missing, *is_volatile, *capacity_bytes)?;
         }
         Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
+        Command::MarkDeviceLost { device } => devices::mark_lost(state, *device)?,
         Command::RemoveDevice { device } => devices::remove(state, *device)?,
         Command::InvalidateReplicas { replicas } => devices::invalidate_replicas(state, replicas)?,
         Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,

@@ -69,6 +69,7 @@ pub(super) fn register(
             maintenance,
             is_down,
             is_given_up: false,
+            is_lost: false,
             is_stopping,
             impairment,
             dropouts,
@@ -189,6 +190,7 @@ pub(super) fn set_maintenance(
 pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(), Rejection> {
     let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
     node.is_given_up &= is_down;
+    node.is_lost &= is_down;
     if std::mem::replace(&mut node.is_down, is_down) != is_down {
         state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
         paths::update_homes(state);

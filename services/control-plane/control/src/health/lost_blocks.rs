@@ -28,7 +28,7 @@ pub(super) fn check(
         return Some(Kind::VolumeDataLost.on(
             Object::Volume(id),
             "some blocks have no valid data on any in-sync replica, so reads of them fail",
-            "bring back any absent replica, or overwrite the blocks; they are listed once the primary has \
+            "bring back any absent replica; the blocks and further remedies are listed once the primary has \
              reached the control plane leader",
         ));
     }
@@ -60,7 +60,8 @@ fn describe(state: &State, id: VolumeId, lost: &LostData<'_>) -> String {
     }
 }
 
-/// Lists the remedies that apply, starting with the one that loses nothing.
+/// Lists the remedies that apply. While a replica may still repair the blocks, even overwriting them is none, because
+/// that can destroy the proof that its other blocks are current (PROTOCOL R38).
 fn remedy(
     state: &State,
     id: VolumeId,
@@ -68,20 +69,20 @@ fn remedy(
     lost: &[LostData<'_>],
     damaged: &BTreeSet<PoolId>,
 ) -> String {
+    let sources =
+        |lost: &LostData<'_>| Some(state.repair_sources(state.volumes.get(&lost.owner)?, lost.range));
+    let awaited = BTreeSet::from_iter(lost.iter().filter_map(sources).flatten());
+    if !awaited.is_empty() {
+        let wait = state.describe_wait(&awaited, |node| !state.is_down(node));
+        return format!("a replica that is out of sync may still repair the blocks: {wait}");
+    }
     let owners = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner));
     let segments =
         owners.iter().filter_map(|owner| state.volumes.get(owner)).flat_map(|owner| &owner.segments);
-    let replicas = segments.flat_map(|segment| segment.replicas.values());
-    let undamaged =
-        replicas.clone().find(|replica| replica.in_sync.is_some() && !damaged.contains(&replica.pool));
-    let absent = replicas.filter(|replica| replica.in_sync.is_none() && !replica.is_blank);
-    let pools = BTreeSet::from_iter(absent.map(|replica| replica.pool));
+    let mut replicas = segments.flat_map(|segment| segment.replicas.values());
+    let undamaged = replicas.find(|replica| replica.in_sync.is_some() && !damaged.contains(&replica.pool));
     let name = volume.display_name(id);
     let mut steps = Vec::new();
-    if !pools.is_empty() {
-        let pools = Vec::from_iter(pools.into_iter().map(|pool| state.pool_name(pool))).join(", ");
-        steps.push(format!("bring back the replica in {pools}, which may have valid data"));
-    }
     if !volume.is_hidden() {
         steps.push("overwrite the blocks, for example from a backup".to_owned());
     }

@@ -38,6 +38,9 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             } else {
                 format!("unreachable at {addresses}")
             };
+            if node.is_lost {
+                cause += ", and marked as lost";
+            }
             let pending = outlook.into_iter().flat_map(|outlook| &outlook.pending);
             let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
             if let Some(start) = local.map(|(_, start)| start).min() {

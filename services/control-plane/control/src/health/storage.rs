@@ -47,7 +47,9 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         if (device.is_missing || failure.is_some()) && !awaits_resources(view, *id, device) {
             let kind = if is_detached(device, report) { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let add = add_device(view.state, device.pool);
-            let mut remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
+            let mut remedy = format!(
+                "reattach the device or, if it is permanently lost, {add} and run `ashlar device remove {id}`"
+            );
             let mut in_pool = view
                 .state
                 .devices

@@ -353,6 +353,21 @@ fn failing_and_stalled_io_is_not_healthy() {
 }
 
 #[test]
+fn recovery_is_offered_only_once_the_node_is_declared_lost() {
+    let mut seen = healthy();
+    let remedy = |seen: &Observation| find(seen, Kind::VolumeUnavailable).remedy;
+    seen.live_nodes = nodes([2, 3]);
+    assert!(!remedy(&seen).contains("lost"), "a failover suffices: {}", remedy(&seen));
+    let stale =
+        volume(&mut seen).segments.get_mut(0).and_then(|all| all.replicas.get_mut(&ReplicaId(id(12))));
+    stale.expect("replica exists").in_sync = None;
+    assert!(remedy(&seen).contains("`ashlar node mark-lost n1`"), "{}", remedy(&seen));
+    assert!(!remedy(&seen).contains("volume recover"), "{}", remedy(&seen));
+    seen.state.nodes.get_mut(&NodeId(id(1))).expect("node exists").is_lost = true;
+    assert!(remedy(&seen).contains("`ashlar volume recover v1 --from n2 "), "{}", remedy(&seen));
+}
+
+#[test]
 fn lost_blocks_are_named_until_the_record_is_cleared() {
     let mut seen = healthy();
     let ranges = (0..6).map(|index| (crate::ids::Layer(0), index * 4, index * 4 + 2, 2).into());
@@ -372,7 +387,8 @@ fn lost_blocks_are_named_until_the_record_is_cleared() {
     }
     volume(&mut seen).primary = None;
     expect(&seen, VolumeHealth::Unavailable, &["VolumeUnavailable", cause]);
-    assert!(seen.conditions()[1].remedy.starts_with("bring back the replica in n2/p2"));
+    let remedy = find(&seen, Kind::VolumeDataLost).remedy;
+    assert!(remedy.contains("wait for the resync in pool n2/p2") && !remedy.contains("accept"), "{remedy}");
 }
 
 #[test]

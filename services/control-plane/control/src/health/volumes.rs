@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use super::condition::Diagnosis;
 use super::storage::awaits_resources;
 use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
+use crate::operator::recover::{self, Assessment};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
@@ -271,16 +271,15 @@ impl<'a> VolumeCheck<'a> {
             faults.clear();
         }
         let remedy = if self.has_leader {
-            "restore these nodes, their devices and their links; if a node is lost, move its devices with \
-             `ashlar device import`, or see `ashlar volume recover --help`"
+            self.outage_remedy()
         } else {
-            "restore the quorum first, as described for NoLeader"
+            "restore the quorum first, as described for NoLeader".to_owned()
         };
-        let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
+        let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, &remedy);
         if !self.has_leader {
             condition.cause += "; failover is blocked because the control plane has no leader";
-        } else if let Some(Diagnosis { cause: wait, remedy }) = self.replica_wait() {
-            return Condition { cause: format!("{}; {wait}", condition.cause), remedy, ..condition };
+        } else if let Some(wait) = self.replica_wait() {
+            return Condition { cause: format!("{}; {wait}", condition.cause), ..condition };
         }
         let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
         if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
@@ -290,15 +289,35 @@ impl<'a> VolumeCheck<'a> {
         condition
     }
 
-    /// Describes the wait for absent replicas and how to end it, if nothing else blocks the volume (PROTOCOL R31).
-    fn replica_wait(&self) -> Option<Diagnosis> {
+    /// Offers a recovery only if waiting cannot help (PROTOCOL R38).
+    fn outage_remedy(&self) -> String {
+        let state = self.view.state;
+        match recover::assess(self.view, self.id, self.volume, None) {
+            Assessment::Unneeded => {
+                "wait for the failover; if it keeps failing, restore these nodes, their devices and their links".to_owned()
+            }
+            Assessment::Premature(wait) => wait,
+            Assessment::Permitted { source: Some(source) } => format!(
+                "give up the writes that only the lost replicas had with `ashlar volume recover {} --from {} \
+                 --accept-data-loss`",
+                state.volume_name(self.id),
+                state.node_name(source)
+            ),
+            Assessment::Permitted { source: None } => {
+                "bring back a node or device that has another replica, or restore the volume from a backup".to_owned()
+            }
+        }
+    }
+
+    /// Describes the wait for absent replicas, if nothing else blocks the volume (PROTOCOL R31).
+    fn replica_wait(&self) -> Option<String> {
         let state = self.view.state;
         let now_ms = self.view.now_ms;
         let faulty =
             BTreeSet::from_iter(self.volume.pools().into_iter().filter(|pool| self.fault(*pool).is_some()));
         let is_failing = faulty.is_empty() && state.is_takeover_failing(self.id);
         let mut awaited = BTreeSet::new();
-        let mut source = None;
+        let mut is_waiting = false;
         let mut longest = RemainingWait::Seconds(0);
         for segment in &self.volume.segments {
             let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
@@ -308,8 +327,8 @@ impl<'a> VolumeCheck<'a> {
             if best > Standing::Waiting || (absent.is_empty() && !is_failing) {
                 continue;
             }
-            let pools = || present.iter().filter_map(|replica| state.pools.get(&replica.pool));
-            let records = pools().filter_map(|pool| {
+            let pools = present.iter().filter_map(|replica| state.pools.get(&replica.pool));
+            let records = pools.filter_map(|pool| {
                 let instance = state.nodes.get(&pool.node)?.instance;
                 pool.cache.as_ref().filter(|cache| cache.report.instance == instance)
             });
@@ -318,28 +337,24 @@ impl<'a> VolumeCheck<'a> {
             });
             longest = longest.max(waits.min()?);
             awaited.extend(absent.iter().map(|replica| state.pool_name(replica.pool)));
-            source = source.or(pools().map(|pool| pool.node).next());
+            is_waiting = true;
         }
-        let volume = state.volume_name(self.id);
-        let source = state.node_name(source?);
+        if !is_waiting {
+            return None;
+        }
         let awaited = if awaited.is_empty() {
             "all in-sync replicas".to_owned()
         } else {
             format!("the replicas in {}", Vec::from_iter(awaited).join(" and "))
         };
-        let (duration, alternative) = match longest {
-            RemainingWait::Unlimited => ("indefinitely".to_owned(), ""),
-            RemainingWait::Seconds(seconds) => (format!("up to {seconds} s more"), ", wait"),
+        let duration = match longest {
+            RemainingWait::Unlimited => "indefinitely".to_owned(),
+            RemainingWait::Seconds(seconds) => format!("up to {seconds} s more"),
         };
-        let cause = format!(
+        Some(format!(
             "waiting {duration} (`cluster.replica_wait_s`) for {awaited}, which may have unflushed writes that were \
              lost elsewhere in the outage"
-        );
-        let remedy = format!(
-            "restore these nodes, their devices and their links{alternative}, or give up the unflushed writes with \
-             `ashlar volume recover {volume} --from {source} --accept-data-loss`"
-        );
-        Some(Diagnosis { cause, remedy })
+        ))
     }
 
     fn io(&self, symptoms: &VolumeSymptoms, found: &mut Vec<Condition>) {
@@ -397,7 +412,7 @@ impl<'a> VolumeCheck<'a> {
         let faults: Faults = affected.flat_map(in_sync_pools).filter_map(|pool| self.fault(pool)).collect();
         let summary =
             "a part of the volume has no complete in-sync replica, so requests for its data can fail";
-        let remedy = "reattach the device; if it is lost, see `ashlar volume recover --help`";
+        let remedy = "reattach the device; if it is permanently lost, run `ashlar device remove` for it";
         (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
     }
 

@@ -6,7 +6,7 @@ mod clone;
 mod create;
 mod error;
 mod fit;
-mod recover;
+pub(crate) mod recover;
 mod resize;
 mod update;
 
@@ -55,7 +55,7 @@ pub enum Request {
         /// Whether hosts may lose their last usable path.
         paths: PathPolicy,
     },
-    /// Recovers a volume, accepting the loss of newer data on unreachable nodes and failed devices.
+    /// Recovers a volume, accepting the loss of newer data on the nodes and devices that were declared lost.
     RecoverVolume {
         volume: VolumeId,
         /// The node whose replicas become authoritative.
@@ -111,7 +111,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             Command::Batch { commands: update::commands(view, volume, find(volume)?, update, ids)? }
         }
         Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
-        Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from),
+        Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from)?,
         // A volume awaiting adoption has no primary to clear.
         Request::DeleteVolume { volume } if state.adoptions.contains_key(&volume) => {
             Command::DeleteVolume { volume }

@@ -1,48 +1,122 @@
-//! Determines the nodes and pools that an operator's recovery of a volume gives up (PROTOCOL R32).
+//! Decides whether an operator may recover a volume, and which nodes and pools that gives up (PROTOCOL R32, R38).
+//!
+//! The request and the health conditions both use [`assess`], so a recovery is offered only if it is permitted.
 
 use std::collections::BTreeSet;
 
-use crate::ids::{NodeId, PoolId, VolumeId};
-use crate::state::Volume;
-use crate::{ClusterView, Command};
+use ashlar_io::Bug;
 
-pub(super) fn plan(view: ClusterView<'_>, id: VolumeId, volume: &Volume, from: NodeId) -> Command {
+use crate::apply::data_loss::{Recovery, select_recovery};
+use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::state::{Replica, Segment, Volume};
+use crate::{ClusterView, Command, Rejection};
+
+/// What a recovery could do for a volume.
+pub(crate) enum Assessment {
+    /// The replicas that are available have the latest data.
+    Unneeded,
+    /// It would give up in-sync replicas that may still return. The text says what to do about them first.
+    Premature(String),
+    /// Everything that it gives up has been declared lost.
+    Permitted {
+        /// A node that has a replica of each affected segment, if there is one.
+        source: Option<NodeId>,
+    },
+}
+
+/// Assesses a recovery from node `from`, or from any node.
+pub(crate) fn assess(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: Option<NodeId>,
+) -> Assessment {
+    let state = view.state;
+    let failed = failed_pools(view, id, volume, from);
+    let is_usable = |replica: &Replica| view.is_pool_live(replica.pool) && !failed.contains(&replica.pool);
+    // After a rollback, both sides have writes that the other lacks, so waiting helps neither (PROTOCOL R33).
+    let is_affected = |segment: &&Segment| {
+        !segment.replicas.values().any(|replica| volume.integrity.is_newer(replica))
+            && select_recovery(state, segment, is_usable) != Recovery::Unneeded
+    };
+    let affected = Vec::from_iter(volume.segments.iter().filter(is_affected));
+    if affected.is_empty() && volume.integrity.newer_pools.is_empty() {
+        return Assessment::Unneeded;
+    }
+    let replicas = affected.iter().flat_map(|segment| segment.replicas.values());
+    let given_up = replicas.filter(|replica| replica.in_sync.is_some() && !is_usable(replica));
+    let mut awaited = BTreeSet::from_iter(given_up.map(|replica| replica.pool));
+    awaited.retain(|pool| !is_declared_lost(view, *pool));
+    if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
+        return Assessment::Premature(state.describe_wait(&awaited, |node| view.is_live(node)));
+    }
+    let has_replica = |node: NodeId, segment: &Segment| {
+        let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
+        local.any(|replica| is_usable(replica) && (replica.in_sync.is_some() || !replica.is_blank))
+    };
+    let mut nodes = view.live_nodes.iter().copied();
+    Assessment::Permitted {
+        source: nodes.find(|node| affected.iter().all(|segment| has_replica(*node, segment))),
+    }
+}
+
+/// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
+fn is_declared_lost(view: ClusterView<'_>, pool: PoolId) -> bool {
+    match view.state.node_of(pool) {
+        Some(node) if !view.is_live(node) => view.state.is_marked_lost(node),
+        _ => view.state.devices_in(pool).all(|(_, device)| device.is_lost || !device.is_missing),
+    }
+}
+
+pub(super) fn plan(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: NodeId,
+) -> Result<Command, Rejection> {
+    match assess(view, id, volume, Some(from)) {
+        Assessment::Unneeded => Err(Rejection::InUse(format!(
+            "the latest data is still available on reachable nodes; if the volume stays unavailable, `ashlar volume \
+             show {}` says why",
+            volume.display_name(id)
+        ))),
+        Assessment::Premature(wait) => Err(Rejection::InUse(format!(
+            "a replica that may still return has the latest data of volume {}; {wait}",
+            volume.display_name(id)
+        ))),
+        Assessment::Permitted { .. } => Ok(Command::AcceptDataLoss {
+            volume: id,
+            epoch: volume.primary_epoch,
+            from,
+            lost: view.down_nodes(),
+            failed_pools: failed_pools(view, id, volume, Some(from)),
+        }),
+    }
+}
+
+/// Returns the pools whose missing devices keep a volume from being served.
+fn failed_pools(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: Option<NodeId>,
+) -> BTreeSet<PoolId> {
+    let state = view.state;
     let report = volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&id));
     let is_served = report.is_some_and(|report| {
         report.open_epoch == Some(volume.primary_epoch) && !report.symptoms.is_suspended
     });
-    let failed_pools = if is_served { BTreeSet::new() } else { failed_pools(view, id, volume, from) };
-    Command::AcceptDataLoss {
-        volume: id,
-        epoch: volume.primary_epoch,
-        from,
-        lost: view.down_nodes(),
-        failed_pools,
+    if is_served {
+        return BTreeSet::new();
     }
-}
-
-/// Returns the pools on running nodes that keep a volume from being served.
-fn failed_pools(view: ClusterView<'_>, id: VolumeId, volume: &Volume, from: NodeId) -> BTreeSet<PoolId> {
-    let state = view.state;
     let mut failed = volume.pools();
-    let is_chosen = |pool: &PoolId| state.node_of(*pool) == Some(from);
-    let devices = |pool: PoolId| state.devices.values().filter(move |device| device.pool == pool);
-    let is_degraded = |pool: &PoolId| devices(*pool).any(|device| device.is_missing);
+    let is_chosen = |pool: &PoolId| from.is_some() && state.node_of(*pool) == from;
+    let is_degraded = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| device.is_missing);
+    let has_device = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| !device.is_missing);
     // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
     // that node has found shards to be missing and has another replica.
-    let is_vouched_for = !volume.blocked_nodes.contains(&from)
+    let is_vouched_for = from.is_none_or(|from| !volume.blocked_nodes.contains(&from))
         || failed.iter().filter(|pool| is_chosen(pool)).all(is_degraded);
-    failed.retain(|pool| {
-        is_degraded(pool)
-            && !(is_chosen(pool) && is_vouched_for && devices(*pool).any(|device| !device.is_missing))
-    });
-    let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-    let members: BTreeSet<PoolId> =
-        replicas.filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool).collect();
-    let has_known_cause = members.iter().any(|pool| failed.contains(pool) || !view.is_pool_live(*pool));
-    if !has_known_cause && state.is_takeover_failing(id) {
-        // A replica is damaged, or cut off from the other nodes.
-        failed.extend(members.into_iter().filter(|pool| !is_chosen(pool)));
-    }
+    failed.retain(|pool| is_degraded(pool) && !(is_chosen(pool) && is_vouched_for && has_device(pool)));
     failed
 }

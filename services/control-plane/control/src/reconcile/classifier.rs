@@ -366,15 +366,14 @@ impl<'a> Classifier<'a> {
     }
 
     /// Returns whether an absent replica may have the only valid copy of a block that the in-sync replicas have lost.
-    /// It then stays beside its replacement, unless an operator has given up its node or device (CONTROL C11).
+    /// It then stays beside its replacement, unless its node or device is declared lost. A drain does not
+    /// declare that (CONTROL C11, PROTOCOL R38).
     pub(super) fn may_have_lost_blocks(&self, segment: &ClassifiedSegment<'_>, id: ReplicaId) -> bool {
         let volume = segment.volume;
         let index = u64::from(segment.id.index);
         let blocks = volume.segment_bytes / BLOCK_BYTES;
         let is_absent = |replica: &Replica| {
-            replica.in_sync.is_none()
-                && !replica.is_blank
-                && !self.draining.contains(self.view.state, id, replica)
+            !replica.is_blank && self.view.state.may_return(replica) && !self.on_missing_devices.contains(&id)
         };
         let segment_blocks = index * blocks..(index + 1) * blocks;
         let has_lost_blocks = volume.integrity.lost.iter().any(|range| range.clip(&segment_blocks).is_some());

@@ -37,6 +37,7 @@ fn cluster(nodes: &[(&str, u64)]) -> State {
                 scheduling: SchedulingState::Ready,
                 is_down: false,
                 is_given_up: false,
+                is_lost: false,
                 is_stopping: false,
                 maintenance: None,
                 impairment: None,

@@ -1,10 +1,12 @@
-//! The views of volumes that lost blocks affect.
+//! The views of volumes that lost blocks affect, and the replicas that may still have the data (PROTOCOL R38).
 
 use std::collections::BTreeSet;
 
+use ashlar_io::Bug;
+
 use super::integrity::LostRange;
-use super::{Integrity, Replica, Snapshot, State, Volume};
-use crate::ids::{Layer, VolumeId};
+use super::{Device, Integrity, Replica, Segment, Snapshot, State, Volume};
+use crate::ids::{DeviceId, Layer, NodeId, PoolId, VolumeId};
 
 /// A lost range that affects a volume, with the volume that holds the blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,10 +36,75 @@ impl State {
         found
     }
 
+    /// Returns the pools of the replicas that may yet repair the lost blocks of `volume` in `range`. The blocks must
+    /// not be accepted while there are any. Even a blank replica counts, because it may have kept or copied them.
+    pub fn repair_sources(&self, volume: &Volume, range: LostRange) -> BTreeSet<PoolId> {
+        if self.has_bug(Bug::AcceptBeforeResync) {
+            return BTreeSet::new();
+        }
+        let replicas = volume.segments_in(range).flat_map(|segment| segment.replicas.values());
+        replicas.filter(|replica| self.may_return(replica)).map(|replica| replica.pool).collect()
+    }
+
+    /// Returns whether a replica is out of sync, and no operator has declared its node or all its devices lost.
+    pub fn may_return(&self, replica: &Replica) -> bool {
+        if replica.in_sync.is_some() {
+            return false;
+        }
+        let mut devices = self.devices_in(replica.pool).peekable();
+        let are_devices_lost = devices.peek().is_some() && devices.all(|(_, device)| device.is_lost);
+        !are_devices_lost && self.node_of(replica.pool).is_some_and(|node| !self.is_marked_lost(node))
+    }
+
+    /// See [`super::Node::is_lost`].
+    pub(crate) fn is_marked_lost(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_lost)
+    }
+
+    pub(crate) fn devices_in(&self, pool: PoolId) -> impl Iterator<Item = (&DeviceId, &Device)> {
+        self.devices.iter().filter(move |(_, device)| device.pool == pool)
+    }
+
+    /// Says how to get the replicas in `pools` back, or else how to declare them lost.
+    pub(crate) fn describe_wait(&self, pools: &BTreeSet<PoolId>, is_up: impl Fn(NodeId) -> bool) -> String {
+        let mut steps = BTreeSet::new();
+        for &pool in pools {
+            let name = self.pool_name(pool);
+            let missing = self.devices_in(pool).filter(|(_, device)| device.is_missing);
+            let down_node = self.node_of(pool).filter(|node| !is_up(*node)).map(|node| self.node_name(node));
+            steps.insert(match (down_node, missing.min_by_key(|(_, device)| device.is_lost)) {
+                (Some(node), _) => format!(
+                    "bring back node {node}, move its devices with `ashlar device import` or, if they are permanently \
+                     lost, run `ashlar node mark-lost {node}`"
+                ),
+                (None, Some((_, device))) if device.is_lost => {
+                    format!("add a device to pool {name}, so that its replica can be rebuilt")
+                }
+                (None, Some((id, device))) => format!(
+                    "reattach device {} of pool {name} or, if it is permanently lost, run `ashlar device remove {id}`",
+                    device.path
+                ),
+                (None, None) => format!("wait for the resync in pool {name}, which `ashlar operation list` shows; if a device there can \
+                     never finish it, disconnect that device and run `ashlar device remove`"),
+            });
+        }
+        Vec::from_iter(steps).join("; ")
+    }
+
     /// Returns the volumes that hold the data of a volume and of its snapshots: itself and its ancestors.
     pub fn data_holders(&self, id: VolumeId) -> BTreeSet<VolumeId> {
         let Some(volume) = self.volumes.get(&id) else { return BTreeSet::new() };
         volume.ancestors().into_iter().map(|ancestor| ancestor.volume).chain([id]).collect()
+    }
+}
+
+impl Volume {
+    /// Returns the segments that `range` touches.
+    pub(crate) fn segments_in(&self, range: LostRange) -> impl Iterator<Item = &Segment> {
+        let bytes = range.bytes();
+        let segment_bytes = self.segment_bytes.max(1);
+        let end = bytes.end.div_ceil(segment_bytes) as usize;
+        self.segments.iter().take(end).skip((bytes.start / segment_bytes) as usize)
     }
 }
 

@@ -58,6 +58,10 @@ pub struct Node {
     /// Ends when the node is up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_given_up: bool,
+    /// An operator has declared that its data will not return, so remedies need not wait for it (PROTOCOL R38). Ends
+    /// when the node is up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
     /// The current instance has begun a graceful shutdown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stopping: bool,
@@ -128,6 +132,10 @@ pub struct Device {
     pub path: String,
     /// The device is absent or has failed.
     pub is_missing: bool,
+    /// An operator has asked to remove it while it was missing, so remedies need not wait for it (PROTOCOL R38). Ends
+    /// when the device returns.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
     /// The device is much slower than the others of its class.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_slow: bool,

@@ -6,7 +6,7 @@ use super::*;
 use crate::command::PrimaryChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
-use crate::operator::{self, Request};
+use crate::operator::{self, PlanError, Request};
 use crate::state::{
     CacheReport, CacheUse, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange,
     WaitStage,
@@ -113,19 +113,22 @@ fn damaged_member_is_not_awaited_once_it_has_restarted() {
 }
 
 #[test]
-fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
+fn recovery_gives_up_a_node_only_once_it_is_declared_lost() {
     let mut state = after_outage();
-    let live = nodes([1, 2, 3]);
-    let recover = |state: &mut State| {
+    let node = NodeId(id(2));
+    let recover = |state: &mut State, live| -> Result<Outcome, PlanError> {
         let request = Request::RecoverVolume { volume: VOLUME, from: NodeId(id(1)) };
-        let command =
-            operator::plan(view(state, &live), &request, &mut IdGenerator::new(1)).expect("plan recovery");
-        apply(state, &Entry { now_ms: 0, request: None, command })
+        let command = operator::plan(view(state, &live), &request, &mut IdGenerator::new(1))?;
+        Ok(apply(state, &Entry { now_ms: 0, request: None, command })?)
     };
-    assert!(matches!(recover(&mut state), Err(Rejection::InUse(_))));
     let key = FailureKey { volume: Some(VOLUME), node: Some(NodeId(id(1))), task: VOLUME_TASK.to_owned() };
     apply_ok(&mut state, Command::SetFailure { key, message: Some("unreachable".to_owned()) });
-    assert_eq!(recover(&mut state), Ok(Outcome::Done));
+    recover(&mut state, nodes([1, 2, 3])).expect_err("a failing takeover does not make a running node lost");
+    apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
+    let refusal = recover(&mut state, nodes([1, 3])).expect_err("the node may return");
+    assert!(refusal.to_string().contains("`ashlar node mark-lost n2`"), "{refusal}");
+    apply_ok(&mut state, Command::MarkNodeLost { node });
+    assert_eq!(recover(&mut state, nodes([1, 3])), Ok(Outcome::Done));
     let segment = &state.volumes[&VOLUME].segments[0];
     assert!(segment.in_sync().eq([ReplicaId(id(11))]), "{segment:?}");
     assert_eq!(segment.replicas.len(), 2, "{segment:?}");
@@ -151,6 +154,9 @@ fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
     }
     volume.blocked_nodes.insert(node);
     let request = Request::RecoverVolume { volume: VOLUME, from: node };
+    operator::plan(view(&state, &live), &request, &mut IdGenerator::new(1))
+        .expect_err("the device may return");
+    apply_ok(&mut state, Command::MarkDeviceLost { device: DeviceId(id(21)) });
     let command =
         operator::plan(view(&state, &live), &request, &mut IdGenerator::new(1)).expect("plan recovery");
     assert_eq!(apply(&mut state, &Entry { now_ms: 0, request: None, command }), Ok(Outcome::Done));

@@ -41,7 +41,7 @@ pub(crate) enum NodeCommand {
     Release(NamedArgs),
     /// Rebuild the replicas of a node that is down now, even if that fills the other nodes
     Rebuild(NamedArgs),
-    /// Declare a node permanently lost, so that control plane recovery stops waiting for it
+    /// Declare an unreachable node permanently lost, so that recoveries stop waiting for it
     MarkLost(MarkLostArgs),
     /// Delete the record of a node that has left the control plane. See also `ashlar cluster remove`
     Remove(NamedArgs),

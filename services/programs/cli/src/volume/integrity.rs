@@ -113,7 +113,7 @@ pub(super) fn accept(args: &AcceptArgs) -> Outcome {
     let action = format!("accepting the lost blocks of volume {name}");
     if !accept_data_loss {
         let reason = "reads of them would succeed and may return wrong data, also in snapshots and clones that \
-                      share them, and an absent replica could no longer repair them";
+                      share them";
         return Err(Failure::usage(action, reason).hint("use --accept-data-loss to confirm"));
     }
     let request = AcceptLostBlocksRequest {

@@ -402,9 +402,8 @@ pub(super) fn recover(args: &RecoverArgs) -> Outcome {
     let RecoverArgs { name, from, accept_data_loss, node } = args;
     let action = format!("recovering volume {name} from node {from}");
     if !accept_data_loss {
-        return Err(Failure::usage(action, "recent writes would be lost").hint(
-            "use --accept-data-loss if the nodes listed by `ashlar volume show` are permanently lost",
-        ));
+        return Err(Failure::usage(action, "recent writes would be lost")
+            .hint("follow the remedy in `ashlar volume show`, and use --accept-data-loss to confirm"));
     }
     let request = RecoverVolumeRequest {
         name: format!("volumes/{name}"),

@@ -11,8 +11,8 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CreateVolumeRequest, DrainNodeRequest, GetVolumeRequest, MoveVolumeRequest, Node, RecoverVolumeRequest,
-    UpdateVolumeRequest, Volume, VolumeHealth,
+    CreateVolumeRequest, DrainNodeRequest, GetVolumeRequest, MarkNodeLostRequest, MoveVolumeRequest, Node,
+    RecoverVolumeRequest, UpdateVolumeRequest, Volume, VolumeHealth,
 };
 use ashlar_reactor::IoBuf;
 use prost_types::FieldMask;
@@ -306,6 +306,16 @@ fn recovery_from_a_stale_replica_requires_accepting_data_loss() {
         is_unreachable,
     );
     assert_eq!(recover(older, false).expect_err("data loss was not accepted").code(), Code::InvalidArgument);
+    let refusal = recover(older, true).expect_err("the node with the newest data may return");
+    assert!(refusal.message().contains("ashlar node mark-lost"), "{refusal}");
+    let mark_lost = || {
+        let request =
+            MarkNodeLostRequest { name: format!("nodes/{}", ["a", "b", "c"][newest]), replaced: false };
+        api(&members[third].dir, async |channel| {
+            NodeServiceClient::new(channel).mark_node_lost(request).await.map(drop)
+        })
+    };
+    eventually("the node is declared lost", mark_lost, Result::is_ok);
     assert_eq!(recover(third, true).expect_err("the node has no replica").code(), Code::InvalidArgument);
     recover(older, true).expect("recover from the stale replica");
     let rejection = recover(older, true).expect_err("the volume is already recovered");

@@ -219,6 +219,9 @@ fn absent_replica_stays_until_lost_blocks_are_gone() {
     for _ in 0..2 {
         assert_eq!(run_pass(&mut state), [1, 2, 3].into());
     }
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    assert_eq!(run_pass(&mut state), [1, 2, 3].into(), "a drained node may return");
+    assert!(crate::membership::check_removal(view(&state, &nodes([1, 2, 3])), NodeId(id(2))).is_err());
     set_lost(&mut state, Vec::new());
     assert_eq!(run_pass(&mut state), [1, 3].into());
 }

@@ -376,7 +376,11 @@ fn data_loss_deletes_only_missed_snapshots_and_spares_clones() {
         model.set_in_sync(SegmentId { volume, index: 0 }, PoolId(id(2)), false).expect("evict replica");
     }
     model.snapshot(volume);
-    model.live_nodes.remove(&NodeId(id(1)));
+    let node = NodeId(id(1));
+    model.live_nodes.remove(&node);
+    for command in [Command::SetNodeDown { node, is_down: true }, Command::MarkNodeLost { node }] {
+        model.apply(command).expect("declare the node lost");
+    }
     let recover =
         |model: &mut Model, volume| model.execute(&Request::RecoverVolume { volume, from: NodeId(id(2)) });
     assert!(matches!(refusal(recover(&mut model, volume)), SnapshotError::ReplicaHasClone { .. }));
