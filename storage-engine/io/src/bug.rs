@@ -97,6 +97,8 @@ bugs! {
     SkipControlWrite = "S34",
     /// Recovery can still accept the old contents of a block after its new ones have become unrecoverable.
     StrandBeforeLanded = "S34",
+    /// A journal block that cannot be written is acknowledged before any other block repeats it.
+    SkipUnwritableJournalBlock = "S34",
     /// The node does not record which shards have left a read-only device.
     ForgetDeferredSteps = "S35",
     /// FUA does not flush a volatile cache.

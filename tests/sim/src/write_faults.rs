@@ -7,13 +7,12 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_sim::Random;
 use ashlar_sim::disk::Refusal;
-use ashlar_sim::fault_matrix::Zone;
 
 use crate::cluster::{Cluster, Machine};
 use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
 use crate::host;
-use crate::inventory::{DATA, Structure};
+use crate::inventory::DATA;
 
 /// Interval at which the oracle learns of refused writes. Shorter than it takes to reopen a drive.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
@@ -48,7 +47,7 @@ pub(crate) async fn inject(cluster: &Rc<Cluster>, mut random: Random) {
     }
 }
 
-/// Makes a few recently written blocks unwritable. What is then written to them counts as corrupt on this drive.
+/// Makes a few recent data blocks or upcoming journal blocks unwritable. Data written to them counts as corrupt.
 async fn refuse_blocks(
     cluster: &Rc<Cluster>,
     machine: &Rc<Machine>,
@@ -58,7 +57,13 @@ async fn refuse_blocks(
 ) {
     let inventory = drive.inventory.borrow().clone();
     let mut candidates = inventory.stored(&drive.device);
-    candidates.retain(|at| [DATA, Structure::Zone(Zone::Journal)].contains(&inventory.get(*at).structure));
+    candidates.retain(|at| inventory.get(*at).structure == DATA);
+    // The oracle would not know that damage to the block after an unwritable one hits the last copy of its records.
+    if !cluster.settings.faults.has(FaultClass::Metadata) && random.coin() {
+        let lane = random.below(drive.layout.lanes().into()) as u32;
+        let newest = inventory.newest_written(lane).sequence;
+        candidates = Vec::from_iter((1..16).map(|ahead| drive.layout.journal_block(lane, newest + ahead)));
+    }
     let count = *random.pick(&[1, 4, 12]);
     let picks = (0..count).filter_map(|_| candidates.get(random.index(candidates.len().min(64))).copied());
     drive.device.set_unwritable(picks);

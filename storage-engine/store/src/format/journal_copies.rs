@@ -27,6 +27,13 @@ struct RawCopy {
     landed: U64,
 }
 
+/// Returns whether the last of consecutive blocks, whose records have these sizes, repeats all the others.
+pub fn repeats_all(record_bytes: &[usize]) -> bool {
+    let copies = record_bytes.len().saturating_sub(1);
+    let bytes = record_bytes.iter().sum::<usize>() + copies * COPY_HEADER_BYTES;
+    copies <= COPIES_MAX && bytes <= 2 * RECORD_BYTES + COPY_HEADER_BYTES
+}
+
 /// Decodes the copies in the block `sequence`, newest first. Stops at the first one that is malformed. The predecessor
 /// CRC and the acked-through of a copy are zero.
 pub(super) fn decode<'a>(

@@ -93,11 +93,21 @@ impl Writability {
     }
 }
 
+/// The outcome of a write to a device that takes writes.
+#[must_use]
+pub(super) enum Written {
+    Complete,
+    /// Some of the blocks are unwritable. The caller must do without them, or call [`Medium::give_up`].
+    Incomplete(DiskError),
+}
+
 /// One lane's write access to its device.
 pub(super) struct Medium<W: World> {
     world: W,
     disk: W::Disk,
     device: Arc<Writability>,
+    /// The address of a block whose contents do not matter.
+    scratch: u64,
     /// The addresses of the blocks that could not be written since the lane was opened.
     bad: RefCell<BTreeSet<u64>>,
 }
@@ -107,8 +117,8 @@ fn addresses(first: u64, data: &[u8]) -> Range<u64> {
 }
 
 impl<W: World> Medium<W> {
-    pub(super) fn new(world: W, disk: W::Disk, device: Arc<Writability>) -> Rc<Self> {
-        Rc::new(Self { world, disk, device, bad: RefCell::default() })
+    pub(super) fn new(world: W, disk: W::Disk, device: Arc<Writability>, scratch: u64) -> Rc<Self> {
+        Rc::new(Self { world, disk, device, scratch, bad: RefCell::default() })
     }
 
     pub(super) fn is_read_only(&self) -> bool {
@@ -121,12 +131,22 @@ impl<W: World> Medium<W> {
     }
 
     /// Writes metadata, with retries. A read-only lane drops it.
-    pub(super) async fn write(&self, address: u64, data: &DataOf<W>) -> Result<(), DiskError> {
+    ///
+    /// # Errors
+    /// Fails if the device as a whole refuses writes.
+    pub(super) async fn write(&self, address: u64, data: &DataOf<W>) -> Result<Written, DiskError> {
         if self.is_read_only() {
-            return Ok(());
+            return Ok(Written::Complete);
         }
-        let written = retry::write(&self.world, &self.disk, address, data).await;
-        written.inspect_err(|_| self.device.record_refusal(addresses(address, data)))
+        let Err(error) = self.disk.write(address, data.clone()).await else { return Ok(Written::Complete) };
+        let control = async || self.rewrite_scratch().await;
+        let unwritable = Box::pin(self.write_around(address, data, error.clone(), control)).await?;
+        Ok(if unwritable.is_empty() { Written::Complete } else { Written::Incomplete(error) })
+    }
+
+    /// Makes the node open the device read-only, because the lane cannot continue without these blocks.
+    pub(super) fn give_up(&self, blocks: Range<u64>) {
+        self.device.record_refusal(blocks);
     }
 
     /// Like [`Medium::write`], for both copies of metadata. Returns the copy that has failed, if the other is left.
@@ -136,12 +156,11 @@ impl<W: World> Medium<W> {
         copies: [u64; COPIES],
         data: &DataOf<W>,
     ) -> Result<Option<BadCopy>, DiskError> {
-        if self.is_read_only() {
-            return Ok(None);
-        }
-        let write = async |address| retry::write(&self.world, &self.disk, address, data).await;
-        let written = writer.write(copies, write).await;
-        written.inspect_err(|_| self.device.record_refusal(addresses(copies[0], data)))
+        let write = async |address| match self.write(address, data).await? {
+            Written::Complete => Ok(()),
+            Written::Incomplete(error) => Err(error),
+        };
+        writer.write(copies, write).await.inspect_err(|error| self.give_up(addresses(error.block, data)))
     }
 
     /// Continues a write whose first attempt has failed with `error`. Returns the addresses of the blocks that are
@@ -211,6 +230,11 @@ impl<W: World> Medium<W> {
             written.is_err().then_some(address)
         });
         join_all(writes).await.into_iter().flatten().collect()
+    }
+
+    /// Performs a control write for a caller that has no block to spare.
+    pub(super) async fn rewrite_scratch(&self) -> Result<(), DiskError> {
+        self.rewrite(self.scratch).await
     }
 
     /// Performs a control write, which leaves the block as it is. Nothing else may be writing to it.

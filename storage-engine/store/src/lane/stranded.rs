@@ -89,7 +89,7 @@ impl<W: World> StrandedBlocks<W> {
         let LaneDevice { world, site, medium, .. } = &*self.device;
         let control = async || {
             let reserved = self.tables.borrow_mut().reserve_last_free();
-            let Some(extent) = reserved else { return medium.rewrite(site.layout.scratch_block()).await };
+            let Some(extent) = reserved else { return medium.rewrite_scratch().await };
             let block = (world.random() % u64::from(EXTENT_BLOCKS)) as u32;
             let written = medium.rewrite(site.layout.extent_block(extent, block)).await;
             self.tables.borrow_mut().release_from_log(extent);

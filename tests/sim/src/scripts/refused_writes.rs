@@ -98,6 +98,27 @@ pub(super) async fn unwritable_block_is_read_from_mirror(h: &Harness) {
     fill(h).await;
 }
 
+/// The only replica's journal goes around its ring, in which every seventh block is unwritable, as is a copy of the
+/// superblock.
+pub(super) async fn unwritable_metadata_costs_nothing(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let journal = drive.layout.journal(0).range();
+    let superblock = *h.random().pick(&drive.layout.superblocks());
+    drive.device.corrupt(superblock);
+    drive.device.set_unwritable(journal.skip(h.random().index(7)).step_by(7).chain([superblock]));
+    for _ in 0..4 {
+        for _ in 0..10 {
+            fill(h).await;
+        }
+        h.burst(100).await;
+        h.crash(0);
+        h.settle().await;
+        h.verify().await;
+    }
+    drive.device.set_unwritable([]);
+    h.kill(0);
+}
+
 /// The only replica is read across restarts, and then moves to a new drive with its snapshot and clone.
 pub(super) async fn read_only_drive_is_replaced(h: &Harness) {
     let parent = h.volume_id();

@@ -33,7 +33,7 @@ fn device_report(
     if status.unwritable_blocks > 0 {
         let blocks = status.unwritable_blocks;
         warnings.push(format!(
-            "{blocks} blocks cannot be written, and it keeps their data only until it is closed"
+            "{blocks} blocks cannot be written, and any data that belongs there is only in memory"
         ));
     }
     let report = DeviceReport {

@@ -10,6 +10,7 @@ use super::state::InFlightBlock;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
 use crate::format::{JournalAnchor, JournalHeader};
+use crate::lane::medium::Written;
 use crate::lane::types::{DataOf, LaneLocation};
 
 /// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
@@ -31,8 +32,8 @@ const COLLECT_WRITES: u32 = 20;
 const COLLECT_TIME: Duration = Duration::from_micros(200);
 
 /// A block that is ready to be written.
-struct SealedBlock<D> {
-    sequence: u64,
+pub(super) struct SealedBlock<D> {
+    pub(super) sequence: u64,
     data: D,
     /// Whether to write it with Force Unit Access.
     wants_fua: bool,
@@ -54,28 +55,42 @@ impl<W: World> Journal<W> {
         self.world.spawn(async move {
             journal.collect_writes().await;
             journal.write_scheduled.set(false);
-            let Some(SealedBlock { sequence, data, wants_fua }) = journal.seal() else { return };
-            // The next block may be due as well.
-            journal.schedule_write();
-            let address = journal.site.layout.journal_block(journal.site.lane, sequence);
-            if let Some((anchor, anchor_address)) = journal.anchor_for(sequence)
-                && let Err(error) = journal.write_anchor(anchor, anchor_address).await
-            {
-                journal.stop(&format!("failed to write journal anchor: {error}"));
+            if !journal.should_write() {
                 return;
             }
+            let block = journal.seal();
+            // The next block may be due as well.
+            journal.schedule_write();
             let started = journal.world.now();
-            // A failed write is retried without Force Unit Access, so that its waiters flush.
-            let is_fua = wants_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
-            let written = match is_fua {
-                true => Ok(()),
-                false => journal.medium.write(address, &data).await,
-            };
-            match written {
-                Ok(()) => journal.block_written(sequence, is_fua, journal.world.now().since(started)),
+            match journal.write_block(&block).await {
+                Ok((Written::Complete, is_fua)) => {
+                    journal.record_latency(journal.world.now().since(started));
+                    journal.block_written(block.sequence, is_fua);
+                }
+                Ok((Written::Incomplete(error), _)) => Box::pin(journal.bridge(block.sequence, error)).await,
                 Err(error) => journal.stop(&format!("failed to write journal: {error}")),
             }
         });
+    }
+
+    /// Writes a block, after its anchor if it has one. Also returns whether the write has used Force Unit Access.
+    #[inline]
+    pub(super) async fn write_block(
+        &self,
+        block: &SealedBlock<DataOf<W>>,
+    ) -> Result<(Written, bool), DiskError> {
+        if let Some((anchor, address)) = self.anchor_for(block.sequence) {
+            let mut buffer = self.world.spare_buffer(1);
+            anchor.encode(&mut buffer, self.site.device, address);
+            // Without it, recovery still searches beyond the newest block that it finds.
+            _ = self.medium.write(address, &buffer.freeze()).await?;
+        }
+        let address = self.site.layout.journal_block(self.site.lane, block.sequence);
+        // A failed write is retried without Force Unit Access, so that its waiters flush.
+        if block.wants_fua && self.disk.write_fua(address, block.data.clone()).await.is_ok() {
+            return Ok((Written::Complete, true));
+        }
+        Ok((self.medium.write(address, &block.data).await?, false))
     }
 
     /// Returns the anchor to write with a block, and its address. The block waits for it, so that the journal cannot
@@ -88,12 +103,6 @@ impl<W: World> Journal<W> {
         }
         let address = JournalAnchor::address(&self.site.layout, self.site.lane)?;
         Some((JournalAnchor { sequence, incarnation: state.incarnation }, address))
-    }
-
-    async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
-        let mut buffer = self.world.spare_buffer(1);
-        anchor.encode(&mut buffer, self.site.device, address);
-        self.medium.write(address, &buffer.freeze()).await
     }
 
     /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A
@@ -121,7 +130,7 @@ impl<W: World> Journal<W> {
         }
         let done = block.state.parallel_writes_done.get();
         let writing = block.state.parallel_writes.get() - done;
-        if state.in_flight.len() >= BLOCKS_IN_FLIGHT {
+        if state.in_flight.len() >= BLOCKS_IN_FLIGHT || state.is_bridging {
             return false;
         }
         let is_full = state.queue.len() > 1;
@@ -135,17 +144,14 @@ impl<W: World> Journal<W> {
         state.in_flight.is_empty() || RECORD_BYTES - block.builder.remaining() >= self.early_bytes
     }
 
-    /// Seals the oldest pending block if a write is still due.
-    fn seal(&self) -> Option<SealedBlock<DataOf<W>>> {
-        if !self.should_write() {
-            return None;
-        }
+    /// Seals the oldest pending block.
+    pub(super) fn seal(&self) -> SealedBlock<DataOf<W>> {
         let mut state = self.state.borrow_mut();
         if state.queue.len() == 1 {
             self.append_marks(&mut state);
         }
         self.update_watermarks(&mut state);
-        let block = state.queue.pop_front()?;
+        let block = state.queue.pop_front().expect("a block is pending");
         let sequence = state.next_sequence;
         assert!(sequence - state.tail < self.blocks, "the head never overwrites the tail");
         debug_assert_eq!(
@@ -160,7 +166,11 @@ impl<W: World> Journal<W> {
             && !sequence.is_multiple_of(ANCHOR_INTERVAL)
             && sequence != state.incarnation_start;
         // On a volatile device a block is durable once it was flushed (S5, S6).
-        let durable = if self.volatile { state.flushed } else { state.written };
+        let durable = match (state.is_bridging, self.volatile) {
+            (true, _) => sequence,
+            (false, true) => state.flushed,
+            (false, false) => state.written,
+        };
         let landed = state.landed;
         let header = JournalHeader {
             sequence,
@@ -175,9 +185,12 @@ impl<W: World> Journal<W> {
         let changes_shards = block.builder.changes_shards();
         state.needs_successor = changes_shards;
         state.first_records.push_back(block.state.first_record);
+        let record_bytes = RECORD_BYTES - block.builder.remaining();
         state.in_flight.push_back(InFlightBlock {
             state: block.state,
             written: false,
+            is_unwritable: false,
+            record_bytes,
             is_fua: false,
             landed,
             changes_shards,
@@ -186,21 +199,27 @@ impl<W: World> Journal<W> {
         let (buffer, crc) =
             block.builder.seal_with_copies(&header, &mut state.recent, layout, *device, *lane);
         state.previous_crc = crc;
-        debug_assert!(state.in_flight.len() <= BLOCKS_IN_FLIGHT, "journal writes are bounded");
+        debug_assert!(
+            state.in_flight.len() <= BLOCKS_IN_FLIGHT || state.is_bridging,
+            "journal writes are bounded"
+        );
         drop(state);
         self.blocks_written.set(self.blocks_written.get() + 1);
         if self.is_checkpoint_due() {
             self.checkpoint_due.notify_one();
         }
-        Some(SealedBlock { sequence, data: buffer.freeze(), wants_fua })
+        SealedBlock { sequence, data: buffer.freeze(), wants_fua }
     }
 
-    /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
-    fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool, latency: Duration) {
+    fn record_latency(&self, latency: Duration) {
         self.min_latency.update(|min| min.min(latency));
         self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
         self.saturated
             .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
+    }
+
+    /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
+    pub(super) fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool) {
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
         let sent = state.in_flight.get_mut(index).expect("a block is in flight until it is written");

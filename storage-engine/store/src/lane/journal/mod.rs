@@ -13,6 +13,7 @@
 //! Access, the block is written with that instead. It then counts as flushed, provided that all earlier blocks are
 //! (S6).
 
+mod bridge;
 mod commit;
 pub(super) mod progress;
 mod state;
@@ -151,6 +152,7 @@ impl<W: World> Journal<W> {
             first_records: VecDeque::new(),
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
+            is_bridging: false,
             written: resume.sequence,
             flushed: resume.sequence,
             fua_from: resume.sequence,

@@ -18,6 +18,9 @@ pub(super) struct PendingBlock<B> {
 pub(super) struct InFlightBlock {
     pub(super) state: Rc<BlockState>,
     pub(super) written: bool,
+    /// Set if its place cannot be written (S34).
+    pub(super) is_unwritable: bool,
+    pub(super) record_bytes: usize,
     pub(super) is_fua: bool,
     /// Landed watermark in the block's header.
     pub(super) landed: u64,
@@ -41,6 +44,8 @@ pub(super) struct JournalState<B> {
     /// Full blocks, oldest first, followed by the block being filled.
     pub(super) queue: VecDeque<PendingBlock<B>>,
     pub(super) in_flight: VecDeque<InFlightBlock>,
+    /// Whether a task is getting past unwritable blocks, during which no other one seals a block.
+    pub(super) is_bridging: bool,
     /// All blocks below are written.
     pub(super) written: u64,
     /// With a volatile cache: all blocks below are flushed (S5, S6).

@@ -60,7 +60,12 @@ impl<W: World> Lane<W> {
         let resume = resume_point(&world, &root, &replay, &end);
         // What was read had to fit the device's present size. From here on, it can grow (PROTOCOL S31).
         let site = LaneLocation { layout: site.layout.largest(), ..site };
-        let medium = Medium::new(world.clone(), disk.clone(), Arc::clone(&slabs.writability));
+        let medium = Medium::new(
+            world.clone(),
+            disk.clone(),
+            Arc::clone(&slabs.writability),
+            site.layout.scratch_block(),
+        );
         let journal = Journal::new(
             world.clone(),
             disk.clone(),

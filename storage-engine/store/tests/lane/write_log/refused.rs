@@ -7,7 +7,7 @@ use ashlar_io::World;
 use ashlar_sim::disk::Refusal;
 use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, SlabMap};
 
-use super::setup::{OLD, Part, Setup, run_all};
+use super::setup::{Crcs, Drive, OLD, Part, Setup, run_all, run_seed};
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE, Fixture, extent, filled, run};
 
@@ -90,6 +90,52 @@ fn unwritable_block_of_the_log_loses_nothing() {
         setup.fixture.lose_power();
         setup.reopen().await;
         assert_eq!(setup.read(5).await, Ok(NEW));
+    });
+}
+
+#[test]
+fn unwritable_journal_blocks_lose_nothing() {
+    run_all(async |mut setup: Setup| {
+        for (value, offsets) in (NEW..).zip([&[1][..], &[1, 2, 3], &[1, 3], &[2, 5, 6]]) {
+            setup.wait_until_idle().await;
+            setup
+                .fixture
+                .zero(&setup.lane, setup.shard, extent(0), blocks(999, 1))
+                .await
+                .expect("zero block");
+            let newest = setup.take_writes().into_iter().rfind(|write| write.part == Part::Record);
+            let newest = newest.expect("a record was written").address;
+            setup.fixture.device.set_unwritable(offsets.iter().map(|offset| newest + offset));
+            setup.write_concurrently(blocks(0, if offsets.len() > 1 { 64 } else { 1 }), value).await;
+            setup.lane.flush().await.expect("flush lane");
+            setup.fixture.lose_power();
+            setup.reopen().await;
+            assert_eq!(setup.read(0).await, Ok(value), "{offsets:?}");
+            assert!(setup.lane.damage().shards.is_empty(), "{offsets:?}");
+        }
+    });
+}
+
+/// Each block that checkpoints write is unwritable in turn.
+#[test]
+fn unwritable_copy_of_metadata_loses_nothing() {
+    run_seed(1, Drive::Protected, Crcs::Distinct, async |mut setup: Setup| {
+        for _ in 0..2 {
+            setup.write(blocks(0, 1), OLD).await;
+            setup.fixture.checkpoint(&setup.lane).await;
+        }
+        let writes = setup.take_writes().into_iter().filter(|write| write.part == Part::Copy);
+        for (value, write) in (NEW..).zip(writes) {
+            setup.fixture.device.set_unwritable([write.address]);
+            for _ in 0..2 {
+                setup.write(blocks(0, 1), value).await;
+                setup.commit().await;
+                setup.fixture.checkpoint(&setup.lane).await;
+            }
+            setup.fixture.lose_power();
+            setup.reopen().await;
+            assert_eq!(setup.read_from(extent(0), blocks(0, 2)).await, Ok(vec![value, OLD]));
+        }
     });
 }
 
