@@ -129,7 +129,7 @@ impl Harness {
             return Err(alarm);
         }
         self.converge(Duration::ZERO).await?;
-        audit::check(cluster).await.map_err(|error| error.to_string())
+        Box::pin(audit::check(cluster)).await.map_err(|error| error.to_string())
     }
 
     /// Waits until all operations have ended and the cluster has been converged for `stable_time`.

@@ -104,13 +104,13 @@ impl<W: World> Recovery<W> {
     async fn replace_roots(&self) -> Result<(), OpenError> {
         while !self.journal.tail_in_current_incarnation() {
             let before = self.journal.tail();
-            self.checkpointer.checkpoint().await?;
+            Box::pin(self.checkpointer.checkpoint()).await?;
             if self.journal.tail() == before {
                 return Err(OpenError::JournalFull { lane: self.device.site.lane });
             }
         }
         for _ in Slot::BOTH {
-            self.checkpointer.checkpoint().await?;
+            Box::pin(self.checkpointer.checkpoint()).await?;
         }
         Ok(())
     }
