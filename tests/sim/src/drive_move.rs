@@ -42,7 +42,7 @@ impl Operator {
         self.on_agent(machine, async move |agent| agent.import_devices(&paths, options).await).await
     }
 
-    /// Returns whether media faults have hit both copies of the catalogs of all `drives`, and an import is refused for that reason.
+    /// Returns whether media faults have hit both catalog copies of all `drives`, and an import is thus refused.
     async fn have_lost_metadata(&self, machine: &Machine, drives: &[Rc<Drive>]) -> bool {
         let paths = Vec::from_iter(drives.iter().map(|drive| drive.path.clone()));
         let is_refused = self.on_agent(machine, async move |agent| {

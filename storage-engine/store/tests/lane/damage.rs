@@ -99,7 +99,7 @@ impl Fixture {
         Slot::BOTH.into_iter().filter_map(read).max_by_key(|root| root.generation).expect("lane has a root")
     }
 
-    /// Closes the lane and corrupts both copies of the table page with the first allocated extent. Each slab has one extent.
+    /// Closes the lane and corrupts both copies of the first table page. Each slab has one extent.
     pub(super) async fn lose_table_page(&self, lane: Lane<SimWorld>) {
         lane.close().await.expect("close lane");
         for slot in Slot::BOTH {

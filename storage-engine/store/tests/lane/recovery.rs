@@ -163,7 +163,7 @@ fn extent_is_freed_while_writes_wait_for_a_checkpoint() {
         }
         fixture.checkpoint(&lane).await;
         let checkpoints = lane.counters().checkpoints;
-        // The next checkpoint needs all retries for both copies of its only checksum page, which takes over half a second.
+        // The next checkpoint needs all retries for both copies of its checksum page, which takes over half a second.
         fixture.delay_data(6);
         let busy = fixture.clone();
         let busy_lane = lane.clone();
