@@ -425,7 +425,7 @@ impl Peer<SimWorld> for MemoryPeer {
     }
 
     async fn scrub_metadata(&self) -> Result<u64, PeerError> {
-        panic!("{PLAIN_ONLY}")
+        Ok(0)
     }
 
     async fn footprint(&self, _head: Option<Delta>) -> Result<Footprint, PeerError> {
