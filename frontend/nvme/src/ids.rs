@@ -212,6 +212,16 @@ pub fn redact_host_nqn(host_nqn: &str) -> String {
     }
 }
 
+/// The beginnings of the host NQNs that Ashlar generates for attachments. Each ends with the attachment's UUID.
+const ATTACHMENT_PREFIXES: [&str; 2] = ["nqn.2026-01.io.ashlar:host.", "nqn.2026-01.io.ashlar:csi."];
+
+/// Returns the UUID of an attachment, or `None` for any other host NQN.
+pub(crate) fn attachment_id(host: &Nqn) -> Option<HostId> {
+    let rest = ATTACHMENT_PREFIXES.iter().find_map(|prefix| host.as_str().strip_prefix(prefix))?;
+    let (_, id) = rest.rsplit_once('.')?;
+    uuid::Uuid::try_parse(id).ok().map(HostId::from)
+}
+
 fn is_uuid(text: &str) -> bool {
     text.len() == UUID_CHARS
         && text.bytes().enumerate().all(|(i, b)| match i {
@@ -265,6 +275,12 @@ impl From<HostId> for uuid::Uuid {
 }
 
 impl HostId {
+    /// Returns a hash of the identifier and the host's NQN. Hosts choose their identifiers, and may choose the same.
+    #[must_use]
+    pub fn qualified(self, host: &Nqn) -> uuid::Uuid {
+        uuid::Uuid::new_v5(&self.into(), host.as_str().as_bytes())
+    }
+
     /// Returns whether the identifier is all zero, which is invalid over Fabrics (NVMe Base 2.0 §6.3).
     #[must_use]
     pub fn is_zero(&self) -> bool {

@@ -15,16 +15,18 @@ pub const REGISTRANTS_MAX: usize = 128;
 /// Reservation Report shows it those of the registrants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Issuer {
-    /// The host ID of its controller.
+    /// The host ID under which it registers.
     pub id: HostId,
     /// A hash of its NQN, which would itself be enough to gain access to volumes without keys.
     nqn: Uuid,
 }
 
 impl Issuer {
-    /// Identifies the host that has connected with this ID and NQN.
+    /// Identifies the host that has connected with this ID and NQN. An attachment has another host ID after each boot,
+    /// so it registers under its own UUID, and keeps its reservation (NVME N16).
     #[must_use]
     pub fn new(id: HostId, nqn: &Nqn) -> Self {
+        let id = crate::ids::attachment_id(nqn).unwrap_or(id);
         Self { id, nqn: Uuid::new_v5(&Uuid::NAMESPACE_URL, nqn.as_str().as_bytes()) }
     }
 }

@@ -288,3 +288,17 @@ fn registration_is_bound_to_an_nqn_until_it_ends() {
     let (state, _) = state.apply(id, unregister.expect("decode")).expect("unregister");
     assert!(!state.is_impostor(&other));
 }
+
+#[test]
+fn attachment_is_the_same_registrant_after_a_reboot() {
+    let id = "a5b1a1d0-0000-8000-8000-000000000001";
+    for (nqn, is_same) in [
+        (format!("nqn.2026-01.io.ashlar:host.web.0123456789abcdef.{id}"), true),
+        (format!("nqn.2026-01.io.ashlar:csi.worker.{id}"), true),
+        (format!("nqn.2014-08.org.example:host.{id}"), false),
+    ] {
+        let nqn = crate::Nqn::parse(&nqn).expect("parse NQN");
+        let [before, after] = [1, 2].map(|boot| Issuer::new(HostId([boot; 16]), &nqn));
+        assert_eq!(before == after, is_same, "{nqn}");
+    }
+}

@@ -56,11 +56,11 @@ impl<F: OpenBackend> CoreState<F> {
         let missing = || ChangeError::NoNamespace { subsystem: nqn.clone(), nsid };
         let served = self.served(nqn, nsid).ok_or_else(missing)?;
         let has_queue =
-            |host: &HostId| self.queues.borrow().iter().any(|queue| queue.controller.host_id == *host);
+            |host: &HostId| self.queues.borrow().iter().any(|queue| queue.controller.issuer.id == *host);
         served.core.fence().update(reservations, &effects.aborted, has_queue);
         for association in self.associations.borrow().values() {
             let shared = association.controller.shared();
-            if let Some(notification) = effects.notifications.get(&shared.host_id)
+            if let Some(notification) = effects.notifications.get(&shared.issuer.id)
                 && shared.subsystem == *nqn
             {
                 association.controller.notify_reservation(nsid, *notification);

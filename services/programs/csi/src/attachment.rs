@@ -38,7 +38,7 @@ fn sharing_tag(sharing: Sharing) -> u8 {
 pub(crate) struct Attachment {
     /// The CSI node ID.
     pub(crate) node: String,
-    /// Unique per attachment; also used as the NVMe host identifier.
+    /// Unique per attachment; the NVMe Host Identifier of each boot is derived from it.
     id: Uuid,
 }
 

@@ -73,7 +73,7 @@ pub struct HostAttachment {
     pub name: String,
     /// The hash of the host's own NQN.
     owner: String,
-    /// Unique, and also the NVMe host identifier.
+    /// Unique, and the host identifier under which the attachment registers for reservations.
     pub id: Uuid,
 }
 

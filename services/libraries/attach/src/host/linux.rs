@@ -24,6 +24,9 @@ use crate::locks::OperationLocks;
 /// The control device for creating NVMe-oF connections.
 const FABRICS: &str = "/dev/nvme-fabrics";
 
+/// A random UUID that the kernel generates at each boot. All containers see the same one.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
 /// The parent of all NVMe-oF controllers in sysfs.
 const FABRICS_CONTROLLERS: &str = "/sys/devices/virtual/nvme-fabrics/ctl";
 
@@ -69,6 +72,15 @@ pub struct Linux {
     connecting: OperationLocks,
     /// Cached, because the kernel takes long to list its symbols.
     has_authentication_code: OnceLock<bool>,
+}
+
+/// Returns the Host Identifier of an attachment for this boot, by which the cluster tells a host that reconnects from
+/// one that has rebooted (NVME N16). It is derived, because Linux requires the same one on all paths with one host NQN,
+/// even if different processes connect them.
+fn boot_host_id(attachment_id: &str) -> io::Result<Uuid> {
+    let boot =
+        fs::read_to_string(BOOT_ID).map_err(|error| io::Error::other(format!("{BOOT_ID}: {error}")))?;
+    Ok(Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{attachment_id}/{}", boot.trim()).as_bytes()))
 }
 
 /// Runs blocking work that can hang on an unreachable volume. On timeout, its thread is abandoned.
@@ -330,7 +342,8 @@ impl Host for Linux {
     }
 
     async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
-        let ConnectParams { volume, host_nqn: nqn, host_id: id, io_queues, keys, uses_tls } = params;
+        let ConnectParams { volume, host_nqn: nqn, host_id, io_queues, keys, uses_tls } = params;
+        let id = boot_host_id(host_id)?;
         let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{volume}");
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
         let mut options = format!(

@@ -134,7 +134,7 @@ pub struct ConnectParams {
     pub volume: Uuid,
     /// The NQN of the attachment.
     pub host_nqn: String,
-    /// The host identifier of the attachment, a UUID.
+    /// The UUID of the attachment, from which the Host Identifier of each boot is derived.
     pub host_id: String,
     pub io_queues: u32,
     /// The attachment's keys, if it must authenticate.

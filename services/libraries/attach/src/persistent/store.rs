@@ -46,7 +46,7 @@ pub struct Record {
     pub host_nqn: String,
     /// The NQN with which this attachment connects.
     pub nqn: String,
-    /// The NVMe host identifier with which this attachment connects, a UUID.
+    /// The UUID of the attachment, from which the Host Identifier of each boot is derived.
     pub host_id: String,
     pub keys: Option<Keys>,
     pub uses_tls: bool,
