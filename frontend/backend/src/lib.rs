@@ -90,6 +90,15 @@ pub struct BackendInfo {
     pub volatile_cache: bool,
 }
 
+/// The origin of a host's flush.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sender {
+    /// Identifies the host, and is the same on all its connections to all nodes.
+    pub host: u128,
+    /// Numbers the connection's controller within this process, from 1. Later controllers have higher numbers.
+    pub controller: u64,
+}
+
 /// Per-core handle to block storage.
 ///
 /// Any future may be dropped at any await point. As after a power loss, the operation then may or may not have taken
@@ -136,9 +145,14 @@ pub trait Backend: 'static {
         cancel: &CancelToken,
     ) -> impl Future<Output = Result<(), BackendError>>;
 
-    /// Makes all previously acknowledged writes durable, including those from other cores. After a failed flush, no
-    /// later flush covering the same writes may succeed.
+    /// Makes all previously acknowledged writes durable, including those from other cores.
     fn flush(&self) -> impl Future<Output = Result<(), BackendError>>;
+
+    /// Like [`Self::flush`], for a host's explicit request. Must also fail if acknowledged writes may have been lost,
+    /// and that host has not been told yet.
+    fn flush_for(&self, _sender: Sender) -> impl Future<Output = Result<(), BackendError>> {
+        self.flush()
+    }
 
     /// Clears a range of any length, yielding to other tasks periodically if it is long.
     fn clear(

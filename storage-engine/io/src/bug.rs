@@ -171,6 +171,12 @@ bugs! {
     RejoinSilently = "R3",
     /// A restarted replica claims to have kept its write cache even after a power loss.
     TrustLostCache = "R3",
+    /// A replica keeps its standing although its device was reopened.
+    TrustReopenedDevice = "R3",
+    /// A primary that resigns claims to have flushed all writes.
+    ClaimFlushedAtClose = "R36",
+    /// A Flush succeeds although the host has not been told of a possible loss.
+    HideWriteLoss = "R37",
     /// Restarted replicas with volatile write caches wait for all others indefinitely.
     WaitForAllReplicas = "R31",
     /// Restarted replicas that may have lost their write cache do not wait for absent ones.

@@ -33,7 +33,19 @@ ids! {
     VolumeId,
     /// Identifies one replica of one segment.
     ReplicaId,
+    /// Identifies a host by a hash of its NQN and its NVMe Host Identifier.
+    HostIdentity,
 }
+
+impl Instance {
+    /// Replaces the instance of an in-sync replica whose device was reopened, and may have lost its volatile cache. No
+    /// process has this ID, so the replica counts as restarted (PROTOCOL R3).
+    pub const REOPENED: Self = Self(Uuid::from_u128(u128::MAX - 1));
+}
+
+/// Numbers the NVMe controllers of one process from 1, in the order in which hosts have connected them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct ControllerSerial(pub u64);
 
 /// Zero-based index of a data core on its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -27,7 +27,9 @@ pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation, DiskState, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
-pub use ids::{CoreId, DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};
+pub use ids::{
+    ControllerSerial, CoreId, DeviceId, HostIdentity, Instance, NodeId, PoolId, ReplicaId, VolumeId,
+};
 pub use index::{ExtentIndex, SegmentIndex, ShardIndex};
 pub use link::{Dial, Link, LinkError, LinkMode, LinkSecurity, PROGRESS_BYTES, URGENT_SOCKET_PRIORITY};
 

@@ -1,11 +1,12 @@
 //! Creates the parts of the storage engine, connects them and starts their background tasks.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{NodeId, PoolId};
+use ashlar_io::{Instance, NodeId, PoolId};
 
 use crate::admin::{DeviceAdmin, PoolImports, Rebuilds};
 use crate::backup::{Backups, load_state};
@@ -24,6 +25,9 @@ use crate::settings::EngineSettings;
 use crate::state::{KeyValueStore, MetadataStore, State, StateError};
 use crate::status::StatusReporter;
 use crate::task::CancelSignal;
+
+/// Number of graceful stops that are remembered. A node can restart several times before its volumes are taken over.
+const FLUSHED_INSTANCES_MAX: usize = 8;
 
 /// The parts of a node's storage engine. See the [crate documentation](crate) for what each one owns.
 pub struct Engine<P: Platform> {
@@ -113,7 +117,7 @@ impl<P: Platform> Engine<P> {
         let engine = Rc::new(Self {
             prober: Prober::new(platform.clone(), devices.clone()),
             shared_space: SharedSpace::new(platform.clone(), placement.clone()),
-            replicas: Replicas::new(platform.clone(), metadata.clone(), placement.clone()),
+            replicas: Replicas::new(platform.clone(), metadata.clone(), devices.clone(), placement.clone()),
             scrubber: Rc::new(Scrubber::new(platform.clone(), metadata.clone(), settings.scrub.bytes_per_s)),
             gates: Gates::new(platform.clone()),
             transfers: Transfers::new(platform.clone()),
@@ -185,6 +189,32 @@ impl<P: Platform> Engine<P> {
     /// Cancels all background tasks. The data cores are shut down separately.
     pub fn stop(&self) {
         self.stopped.cancel();
+    }
+
+    /// Ends all I/O after [`Self::stop`], flushes the devices, and records that `pools` have every write of `instance`
+    /// (PROTOCOL R3). A pool with a device that fails is left out.
+    ///
+    /// # Errors
+    /// Fails if a data core has stopped, or the node state cannot be written.
+    pub async fn flush_pools(
+        &self,
+        instance: Instance,
+        mut pools: BTreeSet<PoolId>,
+    ) -> Result<(), EngineError> {
+        self.on_all_cores(|core| async move { core.stop_serving().await }).await?;
+        let failed = self.on_all_cores(|core| async move { core.flush_lanes().await }).await?;
+        let update = self.metadata.update(move |state| {
+            for device in failed.iter().flatten().filter_map(|id| state.devices.get(id)) {
+                pools.remove(&device.pool);
+            }
+            state.flushed_by.retain(|pool, _| state.pools.values().any(|known| known == pool));
+            for pool in pools {
+                let instances = state.flushed_by.entry(pool).or_default();
+                instances.push(instance);
+                instances.drain(..instances.len().saturating_sub(FLUSHED_INSTANCES_MAX));
+            }
+        });
+        Ok(update.await?)
     }
 
     pub fn platform(&self) -> &P {

@@ -60,7 +60,7 @@ pub mod task;
 pub use admin::{DeviceAdmin, ImportedPool, OnOtherPool, PoolImports, Rebuilds};
 pub use backup::{BackupCoverage, Backups, DeviceBackup};
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
-pub use devices::{Devices, PROBE_OPERATION_TIMEOUT, Pools, ProbeResult, Prober};
+pub use devices::{Devices, InterruptedReplica, PROBE_OPERATION_TIMEOUT, Pools, ProbeResult, Prober};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use exports::{DataRange, Gates, Transfer, Transfers};

@@ -9,6 +9,7 @@ use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use futures_util::future::join_all;
 
 use crate::data_core::Deletion;
+use crate::devices::Devices;
 use crate::error::EngineError;
 use crate::ids::{LaneAddress, LaneId};
 use crate::lanes::free_on_device;
@@ -75,16 +76,23 @@ fn place_segment(
 pub struct Replicas<P: Platform> {
     platform: P,
     metadata: MetadataStore,
+    devices: Rc<Devices<P>>,
     placement: Rc<Placement>,
 }
 
 impl<P: Platform> Replicas<P> {
-    pub(crate) fn new(platform: P, metadata: MetadataStore, placement: Rc<Placement>) -> Self {
-        Self { platform, metadata, placement }
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        devices: Rc<Devices<P>>,
+        placement: Rc<Placement>,
+    ) -> Self {
+        Self { platform, metadata, devices, placement }
     }
 
     /// Records the local replicas of a volume, and opens those of segment 0 and of the segments that have shards on
-    /// this node, ancestors or clones. Shards on missing devices, or without their ancestors, are omitted.
+    /// this node, ancestors or clones. Shards on missing devices, or without their ancestors, are omitted. So are
+    /// [interrupted replicas](Devices::interrupted_replicas) whose device has returned.
     ///
     /// # Errors
     /// Fails if the node state cannot be written or a shard cannot be opened.
@@ -169,8 +177,9 @@ impl<P: Platform> Replicas<P> {
         map.set_layout(volume, layout);
         let state = self.metadata.state()?;
         let mut counts = map.volume_counts(volume);
-        for (index, replicas) in segments {
+        for (index, mut replicas) in segments {
             let segment = SegmentId { volume, index };
+            replicas.retain(|replica| !self.devices.withholds(segment, replica));
             let replicas = Vec::from_iter(replicas.into_iter().map(|record| LinkedReplica {
                 ancestors: state.ancestors(segment, record.pool).collect(),
                 clones: clones.remove(&record.id).unwrap_or_default(),

@@ -4,17 +4,21 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{SegmentIndex, World};
 use ashlar_sim::Random;
 use ashlar_sim::disk::{self, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
+use ashlar_store::lane::ShardStage;
+use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use futures_util::future::join4;
 
 use crate::cluster::{Cluster, Machine};
+use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
+use crate::history::ResetReplica;
 use crate::media_faults::Media;
-use crate::rpc::{run_in, timeout};
+use crate::rpc::{run_in, timeout, wait_until};
 use crate::{drive_changes, full_pools, host, multipath, write_faults};
 
 /// Time after which the service manager kills a node that is shutting down.
@@ -65,11 +69,59 @@ pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
     let shutdown = run_in(&process.world.clone(), async move {
         process.environment.raft.step_down(&process.world).await;
         agent.stop().await;
+        agent.flush_devices().await;
         for core in process.platform.cores.iter() {
             core.shut_down().await;
         }
     });
     timeout(&cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
+}
+
+/// Resets an attached drive while its node runs: the drive loses its volatile cache and fails I/O, until the node has
+/// detached it.
+pub(crate) async fn reset_drive(cluster: &Cluster, machine: &Machine, drive: &Drive) {
+    let Some(process) = machine.process() else { return };
+    let Some(agent) = process.agent.get() else { return };
+    let is_attached = || agent.engine().devices().is_attached(drive.id);
+    let has_ended = || machine.process().is_none_or(|current| !Rc::ptr_eq(&current, &process));
+    if !is_attached() || !drive.device.is_healthy() {
+        return;
+    }
+    let mut affected = Vec::new();
+    let state = cluster.state();
+    // A drive that was opened without a cache must lose nothing, even if it has one by now (PROTOCOL S30).
+    let uses_cache = agent.engine().devices().can_lose_writes(drive.id);
+    let pool = state.devices.get(&drive.id).map(|device| device.pool);
+    for (&id, volume) in &state.volumes {
+        for (index, segment) in (0..).map(SegmentIndex).zip(&volume.segments) {
+            let is_on_drive = |shard| {
+                let shard = ShardId { segment: SegmentId { volume: id, index }, index: shard };
+                let mut copies = process.platform.cores.iter().flat_map(|core| core.shard_stages(shard));
+                copies.any(|copy| copy == (drive.id, ShardStage::Live))
+            };
+            if let Some((replica_id, replica)) =
+                segment.replicas.iter().find(|(_, replica)| Some(replica.pool) == pool)
+                && uses_cache
+                && ShardIndex::all(volume.shards).any(is_on_drive)
+            {
+                let reset = ResetReplica { in_sync: replica.in_sync, has_returned: false };
+                cluster.history(id).reset_replicas.insert(*replica_id, reset);
+                affected.push((id, *replica_id));
+            }
+        }
+    }
+    cluster.simulation.cover("drives that lost their cache on a running node");
+    drive.device.fail_and_lose_cache();
+    cluster.update_histories();
+    wait_until(&cluster.world, || !is_attached() || has_ended()).await;
+    if !drive.is_broken.get() {
+        drive.device.recover();
+    }
+    for (volume, replica) in affected {
+        if let Some(reset) = cluster.history(volume).reset_replicas.get_mut(&replica) {
+            reset.has_returned = true;
+        }
+    }
 }
 
 /// Cuts the power of all machines while hosts are writing.
@@ -235,6 +287,12 @@ impl Faults {
             16 => {
                 cut_all_power(cluster, random).await;
                 restart_unsteadily(cluster, random).await;
+            }
+            17 if cluster.is_volatile() => {
+                let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+                host::submit(cluster, 12, random);
+                cluster.world.sleep(Duration::from_micros(random.below(5_000))).await;
+                reset_drive(cluster, &machine, &drive).await;
             }
             _ => self.stop_drive(&machine, duration, random).await,
         }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::{Instance, VolumeId};
-use ashlar_control::state::Volume;
+use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
+use ashlar_control::state::{Segment, Volume};
 use ashlar_io::PrimaryEpoch;
 use ashlar_sim::model::{Durability, Model};
 
+use crate::flush_checker::FlushChecker;
 use crate::oracle::Oracle;
 
 /// Blocks used at the start of each extent, unless the run is dense. Kept small so that requests often overlap.
@@ -20,10 +21,21 @@ pub(crate) enum Ending {
     LostCache,
 }
 
+/// A replica with shards on a drive that was reset while its node kept running.
+#[derive(Clone, Copy)]
+pub(crate) struct ResetReplica {
+    /// Its last known membership. It has all writes again once a primary has changed that to a running instance.
+    pub(crate) in_sync: Option<Instance>,
+    /// Whether the drive works again. An earlier change proves nothing.
+    pub(crate) has_returned: bool,
+}
+
 #[derive(Clone)]
 pub(crate) struct History {
     /// Addressed by block number within the volume.
     pub(crate) model: Model,
+    pub(crate) flushes: FlushChecker,
+    pub(crate) reset_replicas: BTreeMap<ReplicaId, ResetReplica>,
     /// Number of times that unflushed writes may have been lost.
     pub(crate) cache_losses: u64,
     /// The highest primary epoch assigned to each instance.
@@ -40,6 +52,8 @@ impl History {
     pub(crate) fn new(durability: Durability) -> Self {
         Self {
             model: Model::new(durability),
+            flushes: FlushChecker::default(),
+            reset_replicas: BTreeMap::new(),
             cache_losses: 0,
             epochs: BTreeMap::new(),
             served_epoch: PrimaryEpoch::ZERO,
@@ -60,23 +74,53 @@ impl History {
         if let Some(primary) = volume.primary {
             self.epochs.insert(primary.instance, volume.primary_epoch);
         }
+        // Nobody can flush, or the operator replaces the contents.
+        if volume.hosts.is_empty()
+            || volume.history.reverting.is_some()
+            || volume.history.population.is_some()
+        {
+            self.flushes.forget();
+        }
         for (index, segment) in volume.segments.iter().enumerate() {
-            let members = || segment.replicas.values().filter_map(|replica| replica.in_sync);
-            let has_lost_cache = |instance| ended.get(&instance) == Some(&Ending::LostCache);
-            if members().all(has_lost_cache) {
+            self.observe_resets(segment);
+            let mut kept = Vec::new();
+            let mut has_loss = false;
+            for (replica_id, replica) in &segment.replicas {
+                let Some(instance) = replica.in_sync else { continue };
+                if ended.get(&instance) == Some(&Ending::LostCache)
+                    || self.reset_replicas.contains_key(replica_id)
+                {
+                    has_loss = true;
+                } else {
+                    kept.push(*replica_id);
+                }
+            }
+            let has_ended = |id: &ReplicaId| {
+                let member = segment.replicas[id].in_sync;
+                member.is_some_and(|instance| instance == Instance::REOPENED || ended.contains_key(&instance))
+            };
+            if kept.is_empty() {
                 self.cache_losses += 1;
                 self.model.lose_cache();
-            } else if members().any(has_lost_cache) && members().all(|instance| ended.contains_key(&instance))
-            {
-                let mut kept = Vec::new();
-                for (replica_id, replica) in &segment.replicas {
-                    if replica.in_sync.is_some_and(|instance| !has_lost_cache(instance)) {
-                        kept.push(*replica_id);
-                    }
-                }
+            } else if has_loss && kept.iter().all(has_ended) {
                 let damaged =
                     oracle.map(|oracle| oracle.damaged_unflushed_blocks(id, index, &kept, &self.model));
-                self.model.lose_cache_of(&damaged.unwrap_or_default());
+                let damaged = damaged.unwrap_or_default();
+                self.model.lose_cache_of(&damaged);
+                self.flushes.forget_blocks(&damaged);
+            }
+        }
+    }
+
+    fn observe_resets(&mut self, segment: &Segment) {
+        for (id, replica) in &segment.replicas {
+            let Some(reset) = self.reset_replicas.get_mut(id) else { continue };
+            let has_changed = std::mem::replace(&mut reset.in_sync, replica.in_sync) != replica.in_sync;
+            if has_changed
+                && reset.has_returned
+                && replica.in_sync.is_some_and(|instance| instance != Instance::REOPENED)
+            {
+                self.reset_replicas.remove(id);
             }
         }
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{EXTENT_BYTES, WriteCache};
+use ashlar_control::state::{EXTENT_BYTES, Volume, WriteCache, is_attachment};
 use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::model::{Model, ReadId};
@@ -20,6 +20,7 @@ use futures_util::future::{Either, select};
 use crate::cluster::{Cluster, Process};
 use crate::controller::Controller;
 use crate::fault_classes::FaultClass;
+use crate::flush_checker::Tick;
 use crate::full_pools;
 use crate::history::BLOCKS;
 use crate::host_log::PendingRequest;
@@ -35,6 +36,9 @@ const QUEUES: u64 = 3;
 
 /// How long a host waits for a path on which to retry.
 const PATH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time between a completion and a command that the host sends because of it.
+pub(crate) const ROUND_TRIP: Duration = Duration::from_micros(100);
 
 /// Length of the longest request in blocks.
 const REQUEST_BLOCKS_MAX: u64 = SimWorld::MAX_BUFFER_BLOCKS as u64;
@@ -356,8 +360,15 @@ impl HostPath {
         let logged = self.cluster.snapshots.borrow_mut().start_write(self.volume, used.clone(), value);
         let write = self.update_model(|model| model.write(used.clone().map(|address| (address, value))));
         self.with_oracle(|oracle, model| oracle.start_write(self.volume, used.clone(), value, model));
+        let started = self.cluster.history(self.volume).flushes.start_write(used.clone(), value);
+        let is_recognizable = self.is_recognizable();
         self.note(format!("write {blocks:?} {value:?} {durability:?}"));
         let result = attempt.await.map(drop);
+        self.cluster.history(self.volume).flushes.end_write(
+            used.clone(),
+            started,
+            result.is_ok() && is_recognizable,
+        );
         self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
         self.cluster.snapshots.borrow_mut().end_write(self.volume, logged, &result);
         let promised = if self.is_write_through { Durability::Durable } else { durability };
@@ -371,6 +382,13 @@ impl HostPath {
         *self.cluster.history(self.volume).writes.entry(extent).or_default() +=
             u64::from(value != Value::Zero);
         Ok(())
+    }
+
+    /// Returns whether the host could be told of a loss. The boot of an attachment is recorded soon after it connects.
+    fn is_recognizable(&self) -> bool {
+        let host = self.cluster.workload_host.borrow();
+        let is_recorded = |volume: &Volume| volume.unflushed.boots.get(host.nqn) == Some(&host.identity);
+        !is_attachment(host.nqn) || self.cluster.state().volumes.get(&self.volume).is_some_and(is_recorded)
     }
 
     fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Model) -> T) -> Option<T> {
@@ -391,13 +409,14 @@ impl HostPath {
         };
         let defined = Vec::from_iter(blocks.clone().filter(is_defined));
         let read = self.update_model(|model| model.read(defined.iter().copied()));
+        let started = cluster.history(volume).flushes.tick();
         let ticket = self.with_oracle(|oracle, model| oracle.start_read(volume, blocks.clone(), model));
         let result = self.execute(&blocks, ShardRequest::Read, Controller::default()).await;
         self.note(format!("read {blocks:?}: {result:?}"));
         let checked = match (&result, ticket) {
             // The operator may have accepted a loss during the read.
             (Ok(response), _) if defined.iter().all(is_defined) => {
-                self.check_read(read, blocks.start, &defined, response)
+                self.check_read(read, started, blocks.start, &defined, response)
             }
             (Err(IoError::Unrecovered), Some(ticket)) => {
                 cluster.simulation.cover("reads of lost blocks");
@@ -417,6 +436,7 @@ impl HostPath {
     fn check_read(
         &self,
         read: ReadId,
+        started: Tick,
         first: u64,
         blocks: &[u64],
         response: &ShardResponse<SimBuffer>,
@@ -429,24 +449,59 @@ impl HostPath {
         self.update_model(|model| model.check_read(read, &joined))
             .map_err(|violation| violation.to_string())?;
         let mut snapshots = self.cluster.snapshots.borrow_mut();
-        if !snapshots.is_clone(self.volume) {
-            return Ok(());
-        }
         for block in blocks {
-            if let Some(value) = Value::decode(*block, bytes(block)) {
+            let Some(value) = Value::decode(*block, bytes(block)) else { continue };
+            self.cluster.history(self.volume).flushes.check_read(*block, value, started)?;
+            if snapshots.is_clone(self.volume) {
                 snapshots.check_inherited(self.volume, *block, value)?;
             }
         }
         Ok(())
     }
 
+    /// Flushes like a host that accepts an earlier loss of writes.
     pub(crate) async fn flush(&self) -> Result<(), IoError> {
+        match self.flush_once().await {
+            Err(IoError::WritesLost) => {
+                self.cluster.world.sleep(ROUND_TRIP).await;
+                self.flush_once().await
+            }
+            result => result,
+        }
+    }
+
+    pub(crate) async fn flush_once(&self) -> Result<(), IoError> {
         let flush = self.cluster.history(self.volume).model.flush();
+        let started = self.cluster.history(self.volume).flushes.tick();
         let gate = self.random_gate()?;
-        self.on_node(async move { gate.flush().await }).await?;
-        self.note("flushed".to_owned());
+        let sender = self.cluster.workload_host.borrow().controller();
+        let cluster = Rc::clone(&self.cluster);
+        let volume = self.volume;
+        let request = async move {
+            let result = gate.flush_for(sender).await;
+            // A host receives the completions of a controller in order.
+            if matches!(result, Err(IoError::WritesLost)) {
+                cluster.simulation.cover("flushes that report lost writes");
+                cluster.history(volume).flushes.forget();
+            }
+            result
+        };
+        let result = self.on_node(request).await;
+        self.note(format!("flushed: {result:?}"));
+        result?;
         self.update_model(|model| model.flushed(flush));
+        if let Err(violation) = self.cluster.history(volume).flushes.check_flush(started) {
+            self.cluster.simulation.fail(format!("volume {volume}: {violation}"));
+        }
         Ok(())
+    }
+
+    /// Sends a Flush whose completion is lost with the connection.
+    pub(crate) async fn flush_unanswered(&self) {
+        let Ok(gate) = self.random_gate() else { return };
+        let sender = self.cluster.workload_host.borrow().controller();
+        _ = self.on_node(async move { gate.flush_for(sender).await }).await;
+        self.cluster.workload_host.borrow_mut().reconnect();
     }
 
     /// Returns the volume's gate on a random core.

@@ -56,8 +56,8 @@ impl<'a> PendingRequest<'a> {
             Ok(_) => {
                 failures.remove(&self.volume);
             }
-            // A lost block is no outage. `remedies` checks that a condition names it.
-            Err(IoError::Canceled | IoError::Unrecovered) => {}
+            // Lost data is no outage. `remedies` checks that a condition names a lost block.
+            Err(IoError::Canceled | IoError::Unrecovered | IoError::WritesLost) => {}
             Err(_) => {
                 let series = failures.entry(self.volume).or_insert(FailureSeries { first: now, last: now });
                 series.last = now;

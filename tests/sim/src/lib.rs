@@ -37,6 +37,7 @@
 //! | `reservations` | the target's enforcement of reservations |
 //! | `cluster`, `settings` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
+//! | `flush_checker` | a Flush never succeeds for writes that were lost |
 //! | `wait_checker` | unflushed writes are given up only after the configured wait, and with an event |
 //! | `snapshot_model` | the consistency model of snapshots |
 //! | `raft` | drives one Raft member and its reconcilers; runs of a Raft group alone |
@@ -58,6 +59,7 @@ mod drive_move;
 mod encryption;
 mod fault_classes;
 mod faults;
+mod flush_checker;
 mod full_pools;
 mod gray_faults;
 mod harness;

@@ -564,8 +564,12 @@ impl Operator {
 
 /// Returns whether some segment cannot be served without the pools that match `is_broken` (PROTOCOL R3).
 fn is_indispensable(state: &State, is_broken: impl Fn(PoolId) -> bool) -> bool {
-    state.volumes.values().flat_map(|volume| &volume.segments).any(|segment| {
-        let latest = state.latest_data(segment);
+    let mut segments = state
+        .volumes
+        .values()
+        .flat_map(|volume| volume.segments.iter().map(move |segment| (volume, segment)));
+    segments.any(|(volume, segment)| {
+        let latest = state.latest_data(volume, segment);
         let in_sync =
             segment.replicas.values().filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool);
         let mut pools =

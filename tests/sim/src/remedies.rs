@@ -219,6 +219,7 @@ impl Operator {
         if let Some(oracle) = &mut *self.cluster.oracle.borrow_mut() {
             let mut history = self.cluster.history(volume);
             history.cache_losses += 1;
+            history.flushes.forget();
             oracle.abandon_latest_data(volume, &mut history.model);
         }
         self.declare_absent_lost(volume).await;

@@ -94,11 +94,18 @@ impl WaitChecker {
         for id in after.changed_volumes(before) {
             let Some(old) = before.volumes.get(&id) else { continue };
             let Some(new) = after.volumes.get(&id) else { continue };
+            // The flush checker finds out if writes are lost nevertheless.
+            if !old.may_have_unflushed_writes() || !new.may_have_unflushed_writes() {
+                continue;
+            }
             let mut events = after.events.values().rev().take_while(|event| event.revision > before.revision);
-            let has_event = events.any(|event| {
-                let EventKind::Volume { volume, change } = &event.kind else { return false };
-                volume.id == id && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
-            });
+            // A takeover records the loss before it removes members.
+            let has_event = old.unflushed.may_be_lost
+                || events.any(|event| {
+                    let EventKind::Volume { volume, change } = &event.kind else { return false };
+                    volume.id == id
+                        && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
+                });
             for (old, new) in old.segments.iter().zip(&new.segments) {
                 let old = members(before, old);
                 let new = members(after, new);

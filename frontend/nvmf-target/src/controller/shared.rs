@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use ashlar_backend::CancelToken;
+use ashlar_backend::{CancelToken, Sender};
 use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
 use ashlar_nvme::reservation::Issuer;
 use ashlar_reactor::{CoreId, Instant};
@@ -74,6 +74,8 @@ pub struct ControllerShared {
     pub host_id: HostId,
     /// The host NQN and identifier in the form that reservations use.
     pub issuer: Issuer,
+    /// The host and this controller in the form that the backend uses.
+    pub sender: Sender,
     /// The host's permission at Connect. The association ends if it changes.
     pub permission: Permission,
     /// Subsystem NQN given at Connect.
@@ -98,9 +100,12 @@ impl ControllerShared {
         owner: CoreId,
         cores: usize,
     ) -> Self {
+        static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1);
+        let controller = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         Self {
             cntlid,
             kind,
+            sender: Sender { host: host.id.qualified(&host.nqn).as_u128(), controller },
             issuer: Issuer::new(host.id, &host.nqn),
             host_nqn: host.nqn,
             host_id: host.id,

@@ -1,6 +1,6 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
-use ashlar_backend::{Backend, ByteRange, Durability};
+use ashlar_backend::{Backend, ByteRange, Durability, Sender};
 use ashlar_nvme::Status;
 
 use super::check::{Action, Request};
@@ -37,7 +37,7 @@ pub async fn execute<B: Backend + ReservationStore, P: DataPort>(
     let outcome = match request.action {
         Action::Read if is_one_slice && !request.force_unit_access => read(namespace, range, port).await,
         Action::Write if is_one_slice => write(namespace, range, port, durability(request, cache)).await,
-        Action::Flush => flush(namespace).await,
+        Action::Flush => flush(namespace, port.sender()).await,
         // Boxed, so that the common commands' future stays small.
         _ => Box::pin(execute_slow_path(namespace, request, port, cache)).await,
     };
@@ -54,13 +54,13 @@ async fn execute_slow_path<B: Backend + ReservationStore, P: DataPort>(
     let reads = matches!(request.action, Action::Read | Action::Compare | Action::Verify);
     if reads && request.force_unit_access && namespace.volatile_cache() {
         // Data returned by a FUA read must be made durable first (NVM Command Set 1.0 §3.2.4).
-        flush(namespace).await?;
+        namespace.backend().flush().await.map_err(error_status)?;
     }
     let durability = durability(request, cache);
     match request.action {
         Action::Read => pipeline::read(namespace, range, port).await,
         Action::Write => pipeline::write(namespace, range, port, durability).await,
-        Action::Flush => flush(namespace).await,
+        Action::Flush => flush(namespace, port.sender()).await,
         Action::Compare => compare::compare(namespace, range, port).await,
         Action::Verify => compare::verify(namespace, range, port.cancel_token()).await,
         Action::WriteZeroes { deallocate } => {
@@ -78,9 +78,9 @@ async fn execute_slow_path<B: Backend + ReservationStore, P: DataPort>(
     }
 }
 
-/// Makes the namespace's completed writes durable. The caller must have checked the reservations.
-pub(crate) async fn flush<B: Backend>(namespace: &NamespaceCore<B>) -> Result<(), Status> {
-    namespace.backend().flush().await.map_err(error_status)
+/// Executes a Flush command (NVME N16). The caller must have checked the reservations.
+pub(crate) async fn flush<B: Backend>(namespace: &NamespaceCore<B>, sender: Sender) -> Result<(), Status> {
+    namespace.backend().flush_for(sender).await.map_err(error_status)
 }
 
 /// Reads a single slice.

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::ops::Deref;
 
-use ashlar_backend::{CancelToken, ReadData, WriteData};
+use ashlar_backend::{CancelToken, ReadData, Sender, WriteData};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::Issuer;
 
@@ -23,6 +23,9 @@ pub trait DataPort {
 
     /// Returns the host that issued the command.
     fn issuer(&self) -> &Issuer;
+
+    /// Returns the host and the controller, as the backend identifies them.
+    fn sender(&self) -> Sender;
 
     /// Returns the ticket with which the reservations admitted the command.
     fn ticket(&self) -> Ticket;

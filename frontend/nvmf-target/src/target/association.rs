@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use ashlar_auth::Credentials;
 use ashlar_auth::dhchap::Parties;
+use ashlar_backend::Sender;
 use ashlar_nvme::fabrics::{ConnectCommand, ConnectData};
 use ashlar_nvme::{Nqn, Qid};
 use ashlar_reactor::sync::FifoMutexGuard;
@@ -33,13 +34,14 @@ pub struct Connection {
     pub uses_previous_key: bool,
 }
 
-/// A host that has I/O queues to a subsystem, on any number of controllers from one address.
+/// A host that has I/O queues to a subsystem, once for each of its controllers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedHost {
     pub subsystem: Nqn,
     pub host: Nqn,
-    /// The source address of the admin queues.
+    /// The source address of the admin queue.
     pub source: IpAddr,
+    pub sender: Sender,
 }
 
 /// A controller and its queues, kept on the owner core.
@@ -91,6 +93,7 @@ impl<F: OpenBackend> Association<F> {
             subsystem: shared.subsystem.clone(),
             host: shared.host_nqn.clone(),
             source: self.admin.peer.ip(),
+            sender: shared.sender,
         }
     }
 

@@ -303,7 +303,7 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
             checked.and_then(|request| queue.check_reservation(namespace.core().fence(), &request));
         let flushed = match admitted {
             // The flush starts at once, so the reservations cannot have changed.
-            Ok(_ticket) => io::flush(namespace.core()).await,
+            Ok(_ticket) => io::flush(namespace.core(), queue.controller.sender).await,
             Err(status) => Err(status),
         };
         let outcome = flushed.err().unwrap_or(Status::SUCCESS);

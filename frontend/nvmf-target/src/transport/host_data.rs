@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::future::Future;
 
-use ashlar_backend::{CancelToken, ReadData, WriteData};
+use ashlar_backend::{CancelToken, ReadData, Sender, WriteData};
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::reservation::Issuer;
 use ashlar_nvme::sgl::DataPointer;
@@ -271,6 +271,10 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
 
     fn issuer(&self) -> &Issuer {
         &self.queue.controller.issuer
+    }
+
+    fn sender(&self) -> Sender {
+        self.queue.controller.sender
     }
 
     fn ticket(&self) -> Ticket {

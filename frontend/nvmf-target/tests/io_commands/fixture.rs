@@ -81,6 +81,10 @@ impl DataPort for FakePort {
         &HOST
     }
 
+    fn sender(&self) -> ashlar_backend::Sender {
+        ashlar_backend::Sender { host: 7, controller: 1 }
+    }
+
     fn ticket(&self) -> Ticket {
         Ticket::default()
     }

@@ -42,6 +42,7 @@ use crate::monitors::gray_monitor::GrayMonitor;
 use crate::monitors::host_paths::HostPaths;
 use crate::monitors::isolation::IsolationMonitor;
 use crate::monitors::symptoms::SymptomMonitor;
+use crate::monitors::writers::WriterMonitor;
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
@@ -119,6 +120,7 @@ impl<E: Environment> Agent<E> {
         node.spawn(dispatcher.run(Rc::clone(&failures)));
         node.spawn(SymptomMonitor::new(&node, &dispatched, &volumes, &reporter, &isolation).run());
         node.spawn(Rc::clone(&host_paths).run(Rc::clone(&failures)));
+        node.spawn(WriterMonitor::new(&node, &dispatched, &volumes, &calls).run(Rc::clone(&host_paths)));
         node.spawn(isolation.run());
         node.spawn(Rc::clone(&reporter).submit_updates());
         node.spawn(Rc::clone(&reporter).poll());
@@ -220,6 +222,12 @@ impl<E: Environment> Agent<E> {
     /// engine.
     pub async fn stop(&self) {
         self.shutdown.run(&self.corruption).await;
+    }
+
+    /// Ends all I/O after [`Self::stop`], and flushes the devices. The next process can then prove that the node has
+    /// lost no write.
+    pub async fn flush_devices(&self) {
+        self.shutdown.flush_devices(self.dispatched.get().as_deref()).await;
     }
 
     /// Returns the node's storage engine.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::revision::HistoryRevision;
 use ashlar_control::state::AbortCause;
-use ashlar_io::SegmentIndex;
+use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_store::ExtentIndex;
 use serde::{Deserialize, Serialize};
 
@@ -53,13 +53,18 @@ pub(crate) enum Operation {
     Verify { volume: VolumeId, segment: SegmentIndex, extent: ExtentIndex },
     /// Start repairing the replicas that have lost metadata, in a volume whose primary the recipient is.
     FindDamage { volume: VolumeId },
+    /// Succeed if the recipient serves the volume, and `loss` is the epoch of its latest loss of writes.
+    ConfirmServing { volume: VolumeId, loss: Option<PrimaryEpoch> },
 }
 
 impl Operation {
     pub(crate) fn timeout(&self) -> Duration {
         match self {
             Self::Cut { step: CutStep::Prepare, .. } => PREPARE_TIMEOUT,
-            Self::PersistHistory { .. } | Self::StoreKey { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
+            Self::PersistHistory { .. }
+            | Self::StoreKey { .. }
+            | Self::Cut { .. }
+            | Self::ConfirmServing { .. } => SHORT_TIMEOUT,
             Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
     }
@@ -95,6 +100,7 @@ mod tests {
             r#"{"cut":{"snapshot":ID,"volumes":[ID],"step":"hold"}}"#,
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
             r#"{"find_damage":{"volume":ID}}"#,
+            r#"{"confirm_serving":{"volume":ID,"loss":2}}"#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);
             let request: AgentRequest = serde_json::from_str(&text).expect("decode request");

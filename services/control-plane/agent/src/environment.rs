@@ -15,6 +15,7 @@ use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Admission, BlockSize, Revision, State, WriteCache};
 use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
+use ashlar_volume::data_core::HostController;
 use ashlar_volume::{OpenedReplicas, Platform};
 
 use crate::agent_request::{AgentRequest, CallError};
@@ -79,6 +80,9 @@ pub struct RemoteReplicas {
 
 /// The source addresses of the hosts that have I/O queues on this node, by volume and host NQN.
 pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeMap<String, BTreeSet<IpAddr>>>>;
+
+/// The controllers that have I/O queues on this node, with the NQNs of their hosts, by volume.
+pub type ConnectedControllers = Rc<BTreeMap<VolumeId, BTreeMap<HostController, String>>>;
 
 /// See the [module documentation](self). All methods are called on the control thread.
 pub trait Environment: 'static {
@@ -164,7 +168,11 @@ pub trait Environment: 'static {
     /// Returns the hosts that are connected to this node.
     fn connected_hosts(&self) -> impl Future<Output = ConnectedHosts>;
 
-    /// Waits until the connected hosts may differ from `known`. Only one task may wait at a time.
+    /// Returns the controllers through which they are connected.
+    fn connected_controllers(&self) -> impl Future<Output = ConnectedControllers>;
+
+    /// Waits until the connected hosts may differ from `known`, or one has another controller. Only one task may
+    /// wait at a time.
     fn wait_for_connection_change(&self, known: &ConnectedHosts) -> impl Future<Output = ()>;
 
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.

@@ -60,7 +60,8 @@ pub use ashlar_replication::ReplicaId;
 pub use devices::import_plan::ImportOptions;
 pub use devices::registration::NodeInfo;
 pub use environment::{
-    ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope, RemoteReplicas, VersionedState,
+    ConnectedControllers, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
+    RemoteReplicas, VersionedState,
 };
 pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;

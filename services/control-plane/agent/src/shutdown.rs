@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
 use ashlar_control::reconcile::failover::plan_shutdown;
-use ashlar_control::state::Primary;
+use ashlar_control::state::{Primary, State};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
-use ashlar_volume::Platform;
+use ashlar_volume::{InterruptedReplica, Platform};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 
@@ -36,6 +36,9 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The part of that time that the last flush of the volumes may take.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for the last flush of the devices, and for recording it.
+const DEVICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum number of volumes that are flushed concurrently at shutdown.
 const CONCURRENT_FLUSHES_MAX: usize = 256;
@@ -68,6 +71,31 @@ impl<E: Environment> Shutdown<E> {
         }
         self.node.timeout(FINAL_BACKUP_TIMEOUT, self.node.engine().backups().wait_for_backup()).await;
         self.node.engine().stop();
+    }
+
+    /// Implements [`crate::Agent::flush_devices`], given the last known cluster state.
+    pub(crate) async fn flush_devices(&self, state: Option<&State>) {
+        let flush = async {
+            let mut pools = self.node.pools()?;
+            let local = self.node.engine().state()?;
+            // A device that has failed earlier may have lost writes, of which the control plane does not know.
+            for InterruptedReplica { replica, device, segment } in
+                self.node.engine().devices().interrupted_replicas()
+            {
+                let segment = SegmentId { volume: segment.volume, index: segment.index.0 };
+                let record = state.and_then(|state| state.replica(segment, replica));
+                if record.is_none_or(|record| record.in_sync.is_some())
+                    && let Some(device) = local.devices.get(&device)
+                {
+                    pools.remove(&device.pool);
+                }
+            }
+            Ok(self.node.engine().flush_pools(self.node.instance(), pools).await?)
+        };
+        let flushed = self.node.timeout(DEVICE_FLUSH_TIMEOUT, flush).await;
+        if let Err(error) = flushed.unwrap_or(Err(AgentError::TimedOut(DEVICE_FLUSH_TIMEOUT))) {
+            tracing::warn!(%error, "failed to flush devices; the next start is handled like one after a power failure");
+        }
     }
 
     /// Announces the shutdown, and waits until other primaries no longer depend on this node.

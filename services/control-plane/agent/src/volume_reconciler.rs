@@ -42,6 +42,7 @@ use crate::node::report::Reporter;
 use crate::primary::open_volume::Convergence;
 use crate::primary::primary_volume::PrimaryVolume;
 use crate::primary::takeover::Takeover;
+use crate::primary::write_loss::ClosedVolume;
 use crate::reservations::ReservationExecutor;
 use crate::session::Session;
 use crate::state::dispatched::DispatchedState;
@@ -108,6 +109,8 @@ struct Reconciler<'a, E: Environment> {
     lock: LockState,
     /// The mode for which the gates and the export are created, or `None` before the first pass.
     write_cache: Option<WriteCache>,
+    /// The last close, until it is reported before a resignation.
+    closed: Option<ClosedVolume>,
 }
 
 /// Reconciles a volume until it is no longer relevant to this node and has been torn down.
@@ -122,6 +125,7 @@ pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: Volum
         may_be_exported: false,
         lock: LockState::Locked,
         write_cache: None,
+        closed: None,
     };
     let record = |result| parts.failures.record(Task::Volume(id), result);
     loop {
@@ -176,6 +180,10 @@ impl<E: Environment> Reconciler<'_, E> {
             }
             (Role::Standby, Some(epoch)) => {
                 if !self.parts.takeover.claim_epoch(self.id, epoch) {
+                    if let Some(closed) = self.closed {
+                        closed.report(self.node, volume).await?;
+                        self.closed = None;
+                    }
                     self.parts.takeover.resign(self.id, volume).await?;
                     return Ok(Progress::Resigning);
                 }
@@ -341,7 +349,7 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn open(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
         let permit = self.parts.takeover.admit(self.id).await;
         self.set_phase(Phase::Opening(volume.primary_epoch));
-        let opened = self.parts.takeover.take_over(self.id, volume).await;
+        let opened = self.parts.takeover.take_over(self.id, self.slot, volume).await;
         drop(permit);
         match opened {
             Ok(primary) => {
@@ -381,12 +389,21 @@ impl<E: Environment> Reconciler<'_, E> {
         }
         if let Role::Primary(primary) = std::mem::replace(&mut self.role, Role::Standby) {
             self.slot.close_history();
+            self.record_survivors().await;
             let closed = primary.close().await;
             // Closing fails only if a data core has stopped. The others have closed the volume, so it is not open.
             self.set_phase(Phase::Standby);
-            closed?;
+            self.closed = Some(closed?);
         }
         Ok(())
+    }
+
+    /// Notes the controllers that may have written in the epoch that is ending (PROTOCOL R37).
+    async fn record_survivors(&self) {
+        let connected = self.node.env().connected_controllers().await;
+        if let Some(newest) = connected.get(&self.id).and_then(|controllers| controllers.keys().next_back()) {
+            self.slot.record_survivors(self.slot.survivors().loss(), newest.serial);
+        }
     }
 
     async fn tear_down(&mut self) -> Result<(), AgentError> {

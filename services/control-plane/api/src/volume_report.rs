@@ -27,7 +27,7 @@ pub(crate) async fn with_hosts(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
         if let Ok(id) = volume.uid.parse().map(VolumeId)
             && let Some(mut hosts) = hosts_by_subsystem.remove(&subsystem(id))
         {
-            // A host is listed once for each of its addresses.
+            // A host is listed once for each of its controllers.
             hosts.dedup();
             volume.connected_host_nqns = hosts;
         }

@@ -11,6 +11,7 @@ mod policies;
 mod projects;
 mod snapshots;
 mod trash;
+mod unflushed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -40,6 +41,7 @@ pub use self::policies::{PolicyChange, PolicyRef};
 pub use self::projects::ProjectChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 pub use self::trash::TrashChange;
+pub use self::unflushed::UnflushedChange;
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -275,6 +277,13 @@ pub enum Command {
         /// The affected replicas; at most [`ITEMS_MAX`].
         replicas: Vec<(SegmentId, ReplicaId)>,
     },
+    /// Records that replicas count as restarted, because a device with a volatile cache was reopened (PROTOCOL R3).
+    ReopenReplicas {
+        /// The affected replicas; at most [`ITEMS_MAX`].
+        replicas: Vec<(SegmentId, ReplicaId)>,
+    },
+    /// Tracks a volume's unflushed writes and their loss (PROTOCOL R36, R37).
+    ChangeUnflushed { change: UnflushedChange },
     /// Cordons, drains or uncordons a node.
     SetScheduling { node: NodeId, scheduling: SchedulingState },
     /// Starts or ends the maintenance of a node (CONTROL C51).
@@ -691,6 +700,8 @@ impl Command {
             | Self::SetWriteCache { .. }
             | Self::DeleteVolume { .. }
             | Self::ClearReservations { .. }
+            | Self::ReopenReplicas { .. }
+            | Self::ChangeUnflushed { .. }
             | Self::AcceptDataLoss { .. } => false,
         }
     }

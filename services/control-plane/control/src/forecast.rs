@@ -191,7 +191,8 @@ impl<'a> ClusterView<'a> {
 
     /// Returns whether a primary can open a volume, and so reclaim its head.
     fn can_reclaim(&self, volume: &Volume) -> bool {
-        let is_reachable = |segment| self.state.latest_data(segment).is_available(|node| self.is_live(node));
+        let is_reachable =
+            |segment| self.state.latest_data(volume, segment).is_available(|node| self.is_live(node));
         volume.segments.iter().all(is_reachable)
     }
 

@@ -17,7 +17,7 @@ use ashlar_io::MembershipEpoch;
 
 use crate::command::InSyncChange;
 use crate::ids::{Instance, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Segment, Standing, State, Volume};
+use crate::state::{Retained, Segment, Standing, State, Volume};
 
 /// The instance of each replica reached during takeover, keyed by segment index and replica ID.
 pub type ReachedReplicas = BTreeMap<(u32, ReplicaId), Instance>;
@@ -55,19 +55,28 @@ fn change(
 /// Returns the best standing among the reached members of a segment's in-sync set.
 fn best_standing(
     state: &State,
+    volume: &Volume,
     index: u32,
     segment: &Segment,
     reached: &ReachedReplicas,
 ) -> Option<Standing> {
-    let standing =
-        |(id, replica): (&ReplicaId, _)| state.standing_under(segment, replica, *reached.get(&(index, *id))?);
+    let standing = |(id, replica): (&ReplicaId, _)| {
+        state.standing_under(volume, segment, replica, *reached.get(&(index, *id))?)
+    };
     segment.replicas.iter().filter_map(standing).max()
 }
 
-/// Returns whether segment `index` opens only because the wait for its absent members has expired.
-pub fn may_lose_writes(state: &State, volume: &Volume, index: u32, reached: &ReachedReplicas) -> bool {
-    let segment = volume.segments.get(index as usize);
-    segment.is_some_and(|segment| best_standing(state, index, segment, reached) == Some(Standing::Expired))
+/// Returns what the reached replicas have retained of a volume's writes, in the segment where that is least (PROTOCOL
+/// R36).
+pub fn retained(state: &State, volume: &Volume, reached: &ReachedReplicas) -> Retained {
+    let best_of = |(index, segment): (u32, &Segment)| {
+        let retained =
+            |(id, replica): (&ReplicaId, _)| state.retained_under(replica, *reached.get(&(index, *id))?);
+        segment.replicas.iter().filter_map(retained).max()
+    };
+    let at_risk =
+        (0..).zip(&volume.segments).filter(|(_, segment)| state.may_have_cached_writes(volume, segment));
+    at_risk.filter_map(best_of).min().unwrap_or(Retained::All)
 }
 
 /// Returns the removals to commit before opening the volume.
@@ -94,8 +103,8 @@ pub fn begin(
             return Err(TakeoverBlocked::NoInSyncReplica(index));
         }
         if let Some(&replica) = leaving.first()
-            && best_standing(state, index, segment, reached) == Some(Standing::Waiting)
-            && state.may_diverge_on_restart(segment)
+            && best_standing(state, volume, index, segment, reached) == Some(Standing::Waiting)
+            && state.may_diverge_on_restart(volume, segment)
         {
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
         }

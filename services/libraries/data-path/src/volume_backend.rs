@@ -12,18 +12,20 @@ use std::sync::Arc;
 
 use ashlar_agent::ReservationClient;
 use ashlar_backend::{
-    Backend, BackendError, ByteRange, CancelToken, Clear, Durability, Provisioning, ReadData, WriteData,
+    Backend, BackendError, ByteRange, CancelToken, Clear, Durability, Provisioning, ReadData, Sender,
+    WriteData,
 };
 use ashlar_control::ids::VolumeId;
-use ashlar_io::{BLOCK_BYTES, Instant, World as _};
+use ashlar_io::{BLOCK_BYTES, ControllerSerial, HostIdentity, Instant, World as _};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_reactor::{CoreId, FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::ReservationStore;
-use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
+use ashlar_volume::data_core::{self, HostController, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
+use uuid::Uuid;
 
 use crate::reactor_core::{ReactorCore, current_core};
 
@@ -53,6 +55,14 @@ fn shard_durability(durability: Durability) -> data_core::Durability {
     }
 }
 
+/// Returns the storage engine's name for a controller of the NVMe-oF target.
+pub fn host_controller(sender: Sender) -> HostController {
+    HostController {
+        serial: ControllerSerial(sender.controller),
+        host: HostIdentity(Uuid::from_u128(sender.host)),
+    }
+}
+
 /// Converts the error of a piece at namespace offset `offset`. `fault` wraps unclassified errors.
 #[cold]
 fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> BackendError) -> BackendError {
@@ -62,6 +72,7 @@ fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> Backe
         IoError::Canceled => BackendError::Canceled,
         IoError::NoSpace => BackendError::CapacityExceeded,
         IoError::Unrecovered => BackendError::Unrecovered { offset },
+        IoError::WritesLost => fault(std::io::Error::other(error.to_string())),
         IoError::Failed(error) => fault(std::io::Error::other(error.to_string())),
     }
 }
@@ -255,6 +266,11 @@ impl Backend for VolumeBackend {
 
     async fn flush(&self) -> Result<(), BackendError> {
         self.gate.flush().await.map_err(|error| backend_error(error, 0, BackendError::WriteFault))
+    }
+
+    async fn flush_for(&self, sender: Sender) -> Result<(), BackendError> {
+        let flushed = self.gate.flush_for(host_controller(sender)).await;
+        flushed.map_err(|error| backend_error(error, 0, BackendError::WriteFault))
     }
 
     async fn clear(

@@ -191,10 +191,11 @@ impl Node {
         // The switchovers have their own timeouts, which all expire if the other nodes are stopping too.
         let start = Instant::now();
         let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
+        let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
+        self.cluster.flush_devices().await;
         drop(self.target);
         drop(self.observer);
         let cores = self.cores;
-        let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
         let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;
         match stopped {
             Ok(result) => result?,

@@ -347,6 +347,17 @@ impl Device {
         state.contents.truncate(blocks);
     }
 
+    /// Fails like [`Self::fail`], and loses any part of the volatile cache, as a drive does that is reset.
+    pub fn fail_and_lose_cache(&self) {
+        self.fail();
+        self.trace_fault("loses its cache");
+        let mut state = self.inner.state.borrow_mut();
+        state.power_losses += 1;
+        let tearing = state.geometry.tearing;
+        let State { contents, random, .. } = &mut *state;
+        contents.lose_power(tearing, random);
+    }
+
     /// Returns how often the device has lost power.
     pub fn power_losses(&self) -> u64 {
         self.inner.state.borrow().power_losses

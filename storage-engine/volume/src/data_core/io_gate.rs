@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, SegmentIndex, VolumeId, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
@@ -26,6 +26,7 @@ use super::request::{Durability, IoError, ShardRequest, ShardResponse, is_demote
 use super::request_ages::RequestAges;
 use super::route::{INLINE_FLUSH_CALLS, ShardRoute};
 use super::server_node::ServerCalls;
+use super::write_loss::{Awareness, HostController, LossNotice, LossReports};
 use crate::rate_limiter::RateLimiter;
 use crate::task::until;
 
@@ -106,6 +107,15 @@ pub(super) enum GateState<C: GateCalls> {
     Suspended,
 }
 
+/// For how long every write is made durable before it completes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum WriteThrough {
+    Off,
+    /// The volume has failed, and the set of its unflushed writes must not grow (PROTOCOL R36, R37).
+    UntilReopened,
+    Always,
+}
+
 /// See the [module documentation](self).
 pub struct IoGate<C: GateCalls> {
     id: VolumeId,
@@ -122,7 +132,8 @@ pub struct IoGate<C: GateCalls> {
     pub(super) ages: RequestAges,
     network: NetworkThrottle,
     limiter: RefCell<Option<RateLimiter>>,
-    is_write_through: Cell<bool>,
+    write_through: Cell<WriteThrough>,
+    losses: RefCell<LossReports>,
     /// Number of writes to this core's shards that have waited for a flush.
     pub(super) flushed_writes: Cell<u64>,
     /// `None` unless the volume is encrypted.
@@ -153,7 +164,8 @@ impl<C: GateCalls> IoGate<C> {
             ages: RequestAges::default(),
             network,
             limiter: RefCell::default(),
-            is_write_through: Cell::new(false),
+            write_through: Cell::new(WriteThrough::Off),
+            losses: RefCell::default(),
             flushed_writes: Cell::new(0),
             cipher: (protection == Protection::Encrypted).then(GateCipher::default),
         }
@@ -184,6 +196,14 @@ impl<C: GateCalls> IoGate<C> {
     pub(super) fn set_state(&self, state: GateState<C>) -> Option<Rc<OpenVolume<C>>> {
         self.generation.set(self.generation.get() + 1);
         self.changed.notify_all();
+        match state {
+            // Closing a suspended volume does not wait for its writes.
+            GateState::Suspended => self.stop_caching(),
+            GateState::Open(_) if self.write_through.get() == WriteThrough::UntilReopened => {
+                self.write_through.set(WriteThrough::Off);
+            }
+            GateState::Open(_) | GateState::Standby => {}
+        }
         let GateState::Open(volume) = self.state.replace(state) else { return None };
         volume.closed.cancel();
         Some(volume)
@@ -200,7 +220,16 @@ impl<C: GateCalls> IoGate<C> {
     /// Makes every write to this core's shards durable before it completes, including the writes in flight. Cannot be
     /// undone. Used for write-through volumes (NVME N16) and during a shutdown (PROTOCOL R13).
     pub fn enable_write_through(&self) {
-        self.is_write_through.set(true);
+        self.write_through.set(WriteThrough::Always);
+    }
+
+    fn stop_caching(&self) {
+        self.write_through.update(|mode| mode.max(WriteThrough::UntilReopened));
+    }
+
+    /// Sets the latest possible loss of writes. A takeover calls this on all cores before it admits I/O on any.
+    pub fn set_loss_notice(&self, notice: Option<LossNotice>) {
+        self.losses.borrow_mut().set_notice(notice);
     }
 
     pub(crate) fn configure_qos(&self, scope: Scope, limiter: Option<RateLimiter>) {
@@ -502,7 +531,8 @@ impl<C: GateCalls> IoGate<C> {
                     (None, durability)
                 }
             };
-            let must_be_durable = *durability == Durability::Durable || self.is_write_through.get();
+            let must_be_durable =
+                *durability == Durability::Durable || self.write_through.get() != WriteThrough::Off;
             if must_be_durable && shard.may_need_flush() {
                 shard.flush().await.map_err(|error| request_failed(&volume, error))?;
                 if !matches!(request, ShardRequest::Clear(_)) {
@@ -519,6 +549,74 @@ impl<C: GateCalls> IoGate<C> {
             IoError::NotPrimary
         } else {
             IoError::NotReady
+        }
+    }
+
+    /// Executes a host's Flush command.
+    ///
+    /// # Errors
+    /// Fails with [`IoError::WritesLost`] if the host has yet to learn of a possible loss (PROTOCOL R37).
+    pub async fn flush_for(&self, sender: HostController) -> Result<(), IoError> {
+        let started = self.world.now();
+        let epoch = self.open_volume().await?.membership.epoch;
+        match self.flush().await {
+            Err(IoError::Failed(_)) => Err(Box::pin(self.report_failed_flush(epoch, sender, started)).await),
+            Err(error) => Err(error),
+            Ok(()) => {
+                let pending = self.losses.borrow().pending_loss(sender);
+                match pending {
+                    Some(_) if self.world.bug(Bug::HideWriteLoss) => Ok(()),
+                    Some(loss) => Box::pin(self.report_loss(loss, sender, started)).await,
+                    None => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Fails a Flush that covers the lost writes of `epoch`, unless the sender has seen one fail.
+    async fn report_loss(
+        &self,
+        epoch: PrimaryEpoch,
+        sender: HostController,
+        started: Instant,
+    ) -> Result<(), IoError> {
+        let decide = move |gate: Option<Rc<Self>>| async move {
+            gate.map(|gate| gate.losses.borrow_mut().decide(epoch, sender, started, gate.world.now()))
+        };
+        let awareness = self.platform.call_gate(CoreId::FIRST, self.id, decide).await.flatten();
+        match awareness.ok_or(IoError::NotPrimary)? {
+            Awareness::Unaware => Err(IoError::WritesLost),
+            Awareness::Informed => {
+                self.losses.borrow_mut().mark_informed(epoch, sender.host);
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the error for a Flush that has failed on the last replica in `epoch`. It stands for all writes of that
+    /// epoch, so the host's next Flush waits for the takeover, and need not fail again.
+    async fn report_failed_flush(
+        &self,
+        epoch: PrimaryEpoch,
+        sender: HostController,
+        started: Instant,
+    ) -> IoError {
+        let generation = self.generation.get();
+        let stop_caching = move |gate: Option<Rc<Self>>| async move {
+            if let Some(gate) = gate
+                && let Some(volume) = gate.volume()
+                && volume.membership.epoch == epoch
+            {
+                gate.stop_caching();
+                volume.has_failed.set(true);
+            }
+        };
+        for core in CoreId::all(self.platform.core_count()) {
+            self.platform.call_gate(core, self.id, stop_caching).await;
+        }
+        match self.report_loss(epoch, sender, started).await {
+            Ok(()) => self.wait_for_open(generation).await.err().unwrap_or(IoError::NotReady),
+            Err(error) => error,
         }
     }
 

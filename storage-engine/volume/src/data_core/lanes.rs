@@ -114,6 +114,13 @@ impl<C: CoreCalls> DataCore<C> {
         join_all(closing).await;
     }
 
+    /// Flushes all lanes, and returns the devices on which that has failed.
+    pub(crate) async fn flush_lanes(&self) -> Vec<DeviceId> {
+        let lanes = self.lanes.borrow().clone();
+        let flushes = lanes.iter().map(async |(id, lane)| lane.flush().await.is_err().then_some(id.device));
+        join_all(flushes).await.into_iter().flatten().collect()
+    }
+
     pub(crate) fn lanes_of(&self, device: DeviceId) -> Vec<Lane<C::World>> {
         self.lanes.borrow().range(LaneId::all_on(device)).map(|(_, lane)| lane.clone()).collect()
     }

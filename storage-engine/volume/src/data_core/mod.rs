@@ -16,6 +16,7 @@
 //! | `shard_move` | copying a shard and switching to the copy |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
 //! | `request`, `route` | those requests, and the core that owns each shard |
+//! | `write_loss` | which Flushes fail after writes may have been lost |
 //! | `encryption` | the cipher of an encrypted volume |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `symptoms`, `request_ages` | stalls and errors of an open volume, for the health model |
@@ -42,6 +43,7 @@ mod symptoms;
 mod takeover;
 mod timings;
 mod unwritten;
+mod write_loss;
 
 pub use activity::{CoreActivity, LaneActivity};
 pub use ashlar_store::qos::NetworkThrottle;
@@ -60,3 +62,4 @@ pub use state::{CoreCalls, CoreError, DataCore};
 pub use symptoms::Symptoms;
 pub use takeover::{ReplicaLocation, ShardPlan};
 pub use timings::{CoreTimings, PrimaryTimings};
+pub use write_loss::{HostController, LossNotice};

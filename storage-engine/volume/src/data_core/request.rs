@@ -55,6 +55,9 @@ pub enum IoError {
     /// No replica has valid data.
     #[error("unrecovered read error")]
     Unrecovered,
+    /// A Flush covers writes that may have been lost (PROTOCOL R37). Not retryable.
+    #[error("acknowledged writes may have been lost with a volatile write cache")]
+    WritesLost,
     /// Any other failure. Not retryable.
     #[error(transparent)]
     Failed(Box<dyn std::error::Error + Send + Sync>),

@@ -51,6 +51,11 @@ impl ShardRoute {
         self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)
     }
 
+    /// Returns whether every write that has completed in this route's primary epoch is durable on all replicas.
+    pub fn is_flushed(&self) -> bool {
+        self.owners.iter().all(|(_, flag)| !flag.is_set())
+    }
+
     /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
     pub(super) fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
         let owners = || self.owners.iter().take(self.initial_owners).map(|(owner, _)| *owner);

@@ -184,6 +184,12 @@ impl<C: CoreCalls> DataCore<C> {
 
     /// Cancels all tasks and closes all lanes cleanly.
     pub async fn shut_down(&self) {
+        self.stop_serving().await;
+        self.close_lanes().await;
+    }
+
+    /// Cancels all tasks. Once every core has done so, the node acknowledges no write that is not durable.
+    pub(crate) async fn stop_serving(&self) {
         let drain = |core: Rc<Self>| async move {
             if let Ok(server) = core.server() {
                 server.drain(..).await;
@@ -193,12 +199,12 @@ impl<C: CoreCalls> DataCore<C> {
         until(self.world().sleep(SHUTDOWN_DRAIN_TIMEOUT), drains).await;
         self.stopped.cancel();
         for gate in self.gates.take().into_values() {
+            gate.enable_write_through();
             gate.set_state(GateState::Standby);
         }
         self.close_sessions();
         self.takeovers.take();
         self.server.take();
-        self.close_lanes().await;
     }
 
     fn close_sessions(&self) {

@@ -11,5 +11,5 @@ pub(crate) use discovery::{BUSY_TIMEOUT, Discovery, ScanScope, lock};
 pub(crate) use pools::ClaimRules;
 pub use pools::Pools;
 pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult, Prober};
-pub use registry::Devices;
 pub(crate) use registry::{Device, ReadOnly};
+pub use registry::{Devices, InterruptedReplica};

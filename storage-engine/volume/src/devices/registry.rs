@@ -6,11 +6,13 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{DeviceId, DiskError, DriveInfo, Instant, PoolId};
+use ashlar_io::{DeviceId, DiskError, DriveInfo, Instant, PoolId, ReplicaId};
+use ashlar_store::SegmentId;
 use ashlar_store::format::Superblock;
 
 use crate::platform::{DeviceOf, Platform};
 use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
+use crate::state::ReplicaState;
 
 /// Number of polls in a row that must find a cache turned off before that is reported. It limits the events and the
 /// commits that a flapping mode causes.
@@ -88,6 +90,14 @@ impl<P: Platform> Device<P> {
     }
 }
 
+/// A replica that had shards on a device with a volatile cache when that failed (PROTOCOL R3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InterruptedReplica {
+    pub replica: ReplicaId,
+    pub device: DeviceId,
+    pub segment: SegmentId,
+}
+
 /// The in-memory record of a node's devices. Performs no I/O.
 pub struct Devices<P: Platform> {
     attached: RefCell<BTreeMap<DeviceId, Device<P>>>,
@@ -96,6 +106,8 @@ pub struct Devices<P: Platform> {
     /// The pools in which this process has had a device that can lose writes.
     caching_pools: RefCell<BTreeSet<PoolId>>,
     changed: Notify,
+    /// The replicas that stay closed when their device returns, until the control plane knows of them.
+    interrupted: RefCell<BTreeSet<InterruptedReplica>>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -105,6 +117,7 @@ impl<P: Platform> Devices<P> {
             faults: RefCell::default(),
             caching_pools: RefCell::default(),
             changed: Notify::new(),
+            interrupted: RefCell::default(),
         }
     }
 
@@ -182,6 +195,31 @@ impl<P: Platform> Devices<P> {
     /// Waits until a device has been attached, detached, changed or removed since the last call. Supports one waiter.
     pub async fn devices_changed(&self) {
         self.changed.notified().await;
+    }
+
+    /// Returns the replicas that may have lost writes unknown to the control plane.
+    pub fn interrupted_replicas(&self) -> Vec<InterruptedReplica> {
+        self.interrupted.borrow().iter().copied().collect()
+    }
+
+    /// Lets `replicas` open again. The control plane must no longer trust that they have kept their writes.
+    pub fn release_replicas(&self, replicas: &[InterruptedReplica]) {
+        let mut interrupted = self.interrupted.borrow_mut();
+        for replica in replicas {
+            interrupted.remove(replica);
+        }
+    }
+
+    pub(crate) fn interrupt_replicas(&self, replicas: impl Iterator<Item = InterruptedReplica>) {
+        self.interrupted.borrow_mut().extend(replicas);
+    }
+
+    /// Returns whether a replica must stay closed although its device has returned.
+    pub(crate) fn withholds(&self, segment: SegmentId, replica: &ReplicaState) -> bool {
+        replica.devices.iter().any(|&device| {
+            let entry = InterruptedReplica { replica: replica.id, device, segment };
+            self.interrupted.borrow().contains(&entry) && self.is_attached(device)
+        })
     }
 
     /// Wakes [`Self::devices_changed`].

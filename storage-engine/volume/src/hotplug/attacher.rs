@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::DeviceId;
+use ashlar_io::{Bug, DeviceId};
 use ashlar_store::format::Root;
 use futures_util::future::join_all;
 
 use super::recovery::Recovery;
-use crate::devices::{ClaimRules, Device, Devices, Pools};
+use crate::devices::{ClaimRules, Device, Devices, InterruptedReplica, Pools};
 use crate::error::EngineError;
 use crate::ids::{LaneId, LaneIndex};
 use crate::lanes::{Lanes, OpenedLanes};
@@ -50,12 +50,31 @@ impl<P: Platform> Attacher<P> {
         // Stop the lanes before locking, because the lock holder may be blocked on this device.
         self.lanes.stop(device, reason.clone()).await?;
         let mut map = self.placement.lock().await;
+        self.interrupt_replicas(&map, device);
         map.detach(device);
         self.devices.remove(device);
         self.devices.notify_changed();
         self.lanes.close(device, reason).await?;
         map.record_lanes_changed();
         self.lanes.update_budgets(&mut map).await
+    }
+
+    /// Notes the replicas that may lose writes with the cache of a device that has failed (PROTOCOL R3).
+    fn interrupt_replicas(&self, map: &PlacementMap, device: DeviceId) {
+        let Some(failed) = self.devices.get(device) else { return };
+        let Ok(state) = self.metadata.state() else { return };
+        if !self.devices.can_lose_writes(device) || self.platform.bug(Bug::TrustReopenedDevice) {
+            return;
+        }
+        for segment in map.segments_on(device) {
+            let stored =
+                state.segment_replicas(segment).iter().filter(|replica| replica.pool == failed.pool());
+            self.devices.interrupt_replicas(stored.map(|replica| InterruptedReplica {
+                replica: replica.id,
+                device,
+                segment,
+            }));
+        }
     }
 
     /// Opens the lanes of `devices`, and persists which devices are present and missing.

@@ -170,6 +170,12 @@ impl PlacementMap {
         self.incomplete.range(lanes).map(|(_, lane)| *lane)
     }
 
+    /// Returns the segments that have a shard on a device.
+    pub(crate) fn segments_on(&self, device: DeviceId) -> BTreeSet<SegmentId> {
+        let stored = self.lanes.iter().filter(|(_, lanes)| lanes.iter().any(|lane| lane.device == device));
+        stored.map(|(shard, _)| shard.segment).collect()
+    }
+
     /// Returns whether another attached lane of the pool has a live copy of a shard that is live in `lane`.
     pub(crate) fn is_duplicate(&self, shard: ShardId, lane: LaneId) -> bool {
         let pool = |lane: &LaneId| self.devices.get(&lane.device).map(|device| device.pool);

@@ -50,6 +50,7 @@ impl ChangedRows {
             abandoned_devices: scalar,
             evacuated_devices: scalar,
             scrubs: shared_map,
+            flushed_by: map,
         }
         Ok(())
     }

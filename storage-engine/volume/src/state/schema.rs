@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ashlar_io::{DeviceId, NodeId, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
+use ashlar_io::{DeviceId, Instance, NodeId, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_store::{ExtentIndex, ShardIndex};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,9 @@ pub struct State {
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
     pub scrubs: OrdMap<VolumeId, ScrubState>,
+    /// The latest processes that have flushed each pool before they stopped, oldest first (PROTOCOL R3).
+    #[serde(default)]
+    pub flushed_by: BTreeMap<PoolId, Vec<Instance>>,
 }
 
 /// What a move does to one copy of a shard (PROTOCOL V4).
@@ -201,6 +204,7 @@ impl State {
             abandoned_devices: BTreeSet::new(),
             evacuated_devices: BTreeSet::new(),
             scrubs: OrdMap::new(),
+            flushed_by: BTreeMap::new(),
         }
     }
 }

@@ -8,8 +8,8 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use ashlar_agent::{
-    AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
-    RemoteReplicas, VersionedState,
+    AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
+    ExportError, OpenScope, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::Entropy;
 use ashlar_control::apply::{Outcome, Rejection};
@@ -259,6 +259,12 @@ impl Environment for SimEnvironment {
         let hosts = cluster.hosts.borrow();
         let advertised = |volume| cluster.advertised_machines(volume);
         self.associations.borrow_mut().poll(cluster.world.now(), &hosts, &self.exports.borrow(), advertised)
+    }
+
+    async fn connected_controllers(&self) -> ConnectedControllers {
+        let host = self.cluster().workload_host.borrow().clone();
+        let controllers = BTreeMap::from([(host.controller(), host.nqn.to_owned())]);
+        Rc::new(self.exports.borrow().keys().map(|id| (*id, controllers.clone())).collect())
     }
 
     /// Simulated hosts connect only when they are polled.

@@ -23,6 +23,7 @@ use ashlar_volume::PoolSettings;
 
 use crate::associations::{Host, HostState, Workload};
 use crate::backups::Backups;
+use crate::controller::WorkloadHost;
 use crate::database::{RaftDatabase, Rows, StateDisk};
 use crate::drive::{Drive, DriveGeometry};
 use crate::fault_classes::FaultClass;
@@ -119,6 +120,7 @@ pub(crate) struct Cluster {
     /// Machines whose control traffic is blocked while replication still works.
     pub(crate) control_blocked: RefCell<BTreeSet<usize>>,
     pub(crate) hosts: RefCell<Vec<Rc<Host>>>,
+    pub(crate) workload_host: RefCell<WorkloadHost>,
     pub(crate) host_log: HostLog,
     pub(crate) wait_checker: WaitChecker,
     pub(crate) histories: RefCell<BTreeMap<VolumeId, History>>,
@@ -159,6 +161,7 @@ impl Cluster {
             network: Network::new(simulation),
             control_blocked: RefCell::default(),
             hosts: RefCell::default(),
+            workload_host: RefCell::new(WorkloadHost::attachment()),
             host_log: HostLog::default(),
             wait_checker: WaitChecker::default(),
             histories: RefCell::default(),

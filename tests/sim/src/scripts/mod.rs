@@ -40,6 +40,7 @@ mod snapshots;
 mod steps;
 mod two_networks;
 mod unwritten;
+mod write_loss;
 
 use std::time::Duration;
 
@@ -91,6 +92,14 @@ scripts! {
     flush::superseded_primary_flushes: PAIR,
     flush::power_loss_before_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
+    write_loss::only_drive_is_reset: Setup { cache: Cache::Volatile, replicas: 1, ..PAIR },
+    write_loss::flush_finds_the_reset: Setup { cache: Cache::Volatile, ..ONE_SHARD },
+    write_loss::mirror_drive_is_reset: Setup { cache: Cache::Volatile, ..PAIR },
+    write_loss::attachment_outlives_the_nodes: Setup { cache: Cache::Volatile, ..PAIR },
+    write_loss::host_reboots_with_the_nodes: Setup { cache: Cache::Volatile, ..PAIR },
+    write_loss::recovery_is_reported: PAIR,
+    write_loss::graceful_stop_loses_nothing: VOLATILE_TRIPLE,
+    write_loss::write_through_volume_waits_for_nobody: VOLATILE_TRIPLE,
     outage::node_stays_down: Setup { extents: 6, ..VOLATILE_TRIPLE },
     outage::drive_stays_dead: Setup { slabs: FAMILY.slabs, ..VOLATILE_TRIPLE },
     outage::kept_cache_is_served_at_once: VOLATILE_TRIPLE,

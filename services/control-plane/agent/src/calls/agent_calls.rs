@@ -67,6 +67,11 @@ impl<E: Environment> AgentCalls<E> {
                 let session = Session::find(&self.node, &self.volumes, volume)?;
                 session.on_shards(async |shards| shards.find_damage().await).await.map(drop)
             }
+            Operation::ConfirmServing { volume, loss } => {
+                let is_serving = self.volumes.open_epoch(volume).is_some()
+                    && self.volumes.get(volume).is_some_and(|slot| slot.survivors().loss() == loss);
+                if is_serving { Ok(()) } else { Err(AgentError::NotPrimary) }
+            }
         }
     }
 

@@ -9,11 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::{DeviceId, PoolId};
+use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::ids::{DeviceId, PoolId, SegmentId};
 use ashlar_control::state::{CacheReport, CacheUse};
 use ashlar_io::Bug;
-use ashlar_volume::Platform;
 use ashlar_volume::state::State as NodeState;
+use ashlar_volume::{InterruptedReplica, Platform};
 
 use crate::devices::pool_wait::PoolWait;
 use crate::environment::Environment;
@@ -52,6 +53,30 @@ impl<E: Environment> CacheReporter<E> {
         Ok(())
     }
 
+    /// Has the replicas whose failed devices have returned count as restarted, and then lets them open.
+    pub(crate) async fn report_reopened(&self) -> Result<(), AgentError> {
+        let state = self.node.env().read_local().await?.state;
+        let local = self.node.engine().state()?;
+        let devices = self.node.engine().devices();
+        let mut interrupted = devices.interrupted_replicas();
+        let is_gone = |entry: &mut InterruptedReplica| {
+            local.devices.get(&entry.device).is_none_or(|device| device.presence.is_removed())
+        };
+        devices.release_replicas(&Vec::from_iter(interrupted.extract_if(.., is_gone)));
+        // A control plane that is being recovered would forget the report.
+        interrupted.retain(|entry| {
+            devices.is_attached(entry.device) && !state.may_be_stale(entry.segment.volume, self.node.id())
+        });
+        for chunk in interrupted.chunks(ITEMS_MAX) {
+            let replicas = chunk.iter().map(|InterruptedReplica { replica, segment, .. }| {
+                (SegmentId { volume: segment.volume, index: segment.index.0 }, *replica)
+            });
+            self.node.commit(Command::ReopenReplicas { replicas: replicas.collect() }).await?;
+            devices.release_replicas(chunk);
+        }
+        Ok(())
+    }
+
     fn cache_report(&self, pool: PoolId) -> Result<CacheReport, AgentError> {
         let local = self.node.engine().state()?;
         let devices =
@@ -76,7 +101,8 @@ impl<E: Environment> CacheReporter<E> {
         let now = self.node.platform().now();
         let stage = self.pool_waits.borrow_mut().entry(pool).or_default().stage(attached, limit, now);
         let wait_s = limit.map(|limit| limit.as_secs());
-        Ok(CacheReport { instance: self.node.instance(), cache_use, devices, wait_s, stage })
+        let flushed_by = local.flushed_by.get(&pool).cloned().unwrap_or_default();
+        Ok(CacheReport { instance: self.node.instance(), cache_use, devices, flushed_by, wait_s, stage })
     }
 
     fn cache_use(&self, pool: PoolId, local: &NodeState, members: &[DeviceId]) -> CacheUse {

@@ -133,6 +133,8 @@ impl<E: Environment> Registration<E> {
         let info = self.info.lock().await;
         let Some(info) = info.as_ref() else { return Ok(()) };
         self.reconcile_pool_owners().await?;
+        // First, because the return of a device starts takeovers.
+        self.caches.report_reopened().await?;
         // The local state is enough to see that nothing needs doing, but it can be far behind after a start or join.
         let mut state = self.node.env().read_local().await?.state;
         if !self.plan_registration(&state, info)?.is_empty() {

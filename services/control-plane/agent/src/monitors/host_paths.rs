@@ -10,6 +10,7 @@ use ashlar_control::command::{ITEMS_MAX, PathChange};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::state::{Origins, PathState, State};
 use ashlar_io::Instant;
+use ashlar_io::sync::Notify;
 use ashlar_volume::Platform;
 use ashlar_volume::task::until;
 
@@ -80,6 +81,7 @@ pub(crate) struct HostPaths<E: Environment> {
     volumes: Rc<VolumeTable>,
     /// The connected hosts at the last check.
     connected: RefCell<ConnectedHosts>,
+    checked: Notify,
 }
 
 impl<E: Environment> HostPaths<E> {
@@ -93,12 +95,18 @@ impl<E: Environment> HostPaths<E> {
             dispatched: Rc::clone(dispatched),
             volumes: Rc::clone(volumes),
             connected: RefCell::default(),
+            checked: Notify::new(),
         }
     }
 
     /// Returns whether a host was connected to the volume at the last check.
     pub(crate) fn has_hosts(&self, volume: VolumeId) -> bool {
         self.connected.borrow().contains_key(&volume)
+    }
+
+    /// Waits for a check since the last call. One follows each change of a connection or a volume. Supports one waiter.
+    pub(crate) async fn checked(&self) {
+        self.checked.notified().await;
     }
 
     pub(crate) async fn run(self: Rc<Self>, failures: Rc<FailureLog>) {
@@ -110,6 +118,7 @@ impl<E: Environment> HostPaths<E> {
             self.node.platform().tick(backoff.take().unwrap_or(CHECK_INTERVAL)).await;
             let connected = self.node.env().connected_hosts().await;
             self.connected.replace(Rc::clone(&connected));
+            self.checked.notify_one();
             let state = self.dispatched.get();
             let now = self.node.platform().now();
             let Some(state) = state.filter(|state| state.nodes.contains_key(&node)) else { continue };

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `host_paths` | `HostPaths`: reports the connected hosts |
+//! | `writers` | `WriterMonitor`: records which hosts would have to be told of a loss of writes |
 //! | `symptoms` | `SymptomMonitor`: finds suspended, fenced and blocked volumes on the data cores |
 //! | `isolation` | `IsolationMonitor`: withdraws the paths of a primary that is cut off from the cluster |
 //! | `gray_monitor` | `GrayMonitor`: measures the node for gray failure detection |
@@ -17,3 +18,4 @@ pub(crate) mod gray_monitor;
 pub(crate) mod host_paths;
 pub(crate) mod isolation;
 pub(crate) mod symptoms;
+pub(crate) mod writers;

@@ -244,6 +244,7 @@ mod tests {
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
             integrity: Default::default(),
+            unflushed: Default::default(),
             history: Default::default(),
             segments,
         }

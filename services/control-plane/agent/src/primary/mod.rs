@@ -9,6 +9,7 @@
 //! | `unwritten` | `UnwrittenSegments`: the segments that open on their first write |
 //! | `open_volume` | `OpenVolume`: the record and the route that are in effect on the data cores |
 //! | `in_sync_set` | `Proposer`: commits the in-sync set changes that the data cores request |
+//! | `write_loss` | finding and reporting a loss of unflushed writes |
 //! | `shard_owners` | assigning shards to cores |
 
 mod in_sync_set;
@@ -20,3 +21,4 @@ mod shard_owners;
 pub(crate) mod slow_replicas;
 pub(crate) mod takeover;
 mod unwritten;
+pub(crate) mod write_loss;

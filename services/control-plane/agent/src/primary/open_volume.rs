@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, PrimaryChange};
+use ashlar_control::command::{Command, PrimaryChange, Proposer};
 use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
@@ -88,6 +88,11 @@ impl<E: Environment> OpenVolume<E> {
 
     pub(crate) fn epoch(&self) -> PrimaryEpoch {
         self.epoch
+    }
+
+    /// Returns how the control plane identifies this primary.
+    pub(crate) fn proposer(&self) -> Proposer {
+        Proposer { volume: self.id, primary: self.node.as_primary(), epoch: self.epoch }
     }
 
     pub(crate) fn route(&self) -> &ShardRoute {

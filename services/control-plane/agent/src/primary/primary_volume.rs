@@ -19,6 +19,7 @@ use crate::primary::open_volume::{Convergence, OpenVolume};
 use crate::primary::resync::start_resyncs;
 use crate::primary::slow_replicas::{SlowReplicas, drop_replicas};
 use crate::primary::unwritten::UnwrittenSegments;
+use crate::primary::write_loss::ClosedVolume;
 use crate::replicas::locator::ReplicaLocator;
 use crate::state::slow_pools::{LatencyLimits, SlowPools};
 
@@ -144,7 +145,11 @@ impl<E: Environment> PrimaryVolume<E> {
     }
 
     /// See [`OpenVolume::close`].
-    pub(crate) async fn close(self) -> Result<(), AgentError> {
-        self.open.close().await
+    pub(crate) async fn close(self) -> Result<ClosedVolume, AgentError> {
+        let proposer = self.open.proposer();
+        let route = self.open.route().clone();
+        self.open.close().await?;
+        let is_flushed = route.is_flushed() || self.node.bug(Bug::ClaimFlushedAtClose);
+        Ok(ClosedVolume { proposer, is_flushed })
     }
 }

@@ -9,10 +9,11 @@
 //!    and have its snapshot list persisted (SNAPSHOTS A1).
 //! 3. Remove replicas from the in-sync sets: unreachable ones are about to miss writes, and restarted ones may have
 //!    lost a volatile cache. Either could otherwise be promoted later without an acknowledged write.
+//!    If those that remain may all have lost one, record that first (R36).
 //! 4. Open the shards, which makes the remaining replicas identical.
 //! 5. If all of them had restarted, step 3 has kept them; record their new instances. Doing that before step 4 would
 //!    allow the removal of a replica that has the only copy of a write.
-//! 6. Admit host I/O.
+//! 6. Admit host I/O. After a loss, the next Flush of each host that it concerns fails (R37).
 //!
 //! For example, with an in-sync set of a, b and c, where b' is b after a restart:
 //!
@@ -35,7 +36,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange};
+use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange, UnflushedChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
@@ -59,8 +60,10 @@ use crate::primary::open_volume::{OpenVolume, change_primary};
 use crate::primary::primary_volume::PrimaryVolume;
 use crate::primary::shard_owners::{assign_shards, initial_route};
 use crate::primary::unwritten::UnwrittenSegments;
+use crate::primary::write_loss;
 use crate::replicas::locator::{Locations, ReplicaLocator};
 use crate::reservations::ReservationExecutor;
+use crate::state::volume_table::VolumeSlot;
 
 /// Maximum number of volumes without connected hosts that are opened concurrently during failover.
 const CONCURRENT_OPENS_MAX: usize = 32;
@@ -137,6 +140,7 @@ impl<E: Environment> Takeover<E> {
     pub(crate) async fn take_over(
         &self,
         id: VolumeId,
+        slot: &VolumeSlot,
         volume: &Rc<Volume>,
     ) -> Result<PrimaryVolume<E>, AgentError> {
         let epoch = volume.primary_epoch;
@@ -155,7 +159,7 @@ impl<E: Environment> Takeover<E> {
             route.add_spare_owners(cores);
         }
         let primary = OpenVolume::new(&self.node, &self.blocked_links, id, volume, route);
-        if let Err(error) = self.open(&primary, &mut unwritten, plans, &locations).await {
+        if let Err(error) = self.open(&primary, slot, &mut unwritten, plans, &locations).await {
             primary.close().await?;
             return Err(error);
         }
@@ -166,6 +170,7 @@ impl<E: Environment> Takeover<E> {
     async fn open(
         &self,
         primary: &OpenVolume<E>,
+        slot: &VolumeSlot,
         unwritten: &mut UnwrittenSegments<E>,
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
         locations: &Locations,
@@ -180,25 +185,18 @@ impl<E: Environment> Takeover<E> {
         if !primary.spec().is_hidden() {
             self.reservations.load(primary.id(), epoch, &versioned).await?;
         }
-        let mut state = versioned.state;
+        let state = &versioned.state;
         // An empty replica proves that a segment is unwritten only if it would suffice to open the segment.
-        let volume = primary.record_in(&state)?;
+        let volume = primary.record_in(state)?;
         let mut all_reached = reached.clone();
-        all_reached.extend(unwritten.reached(&state, volume, locations));
-        let mut removals = takeover::begin(&state, primary.id(), volume, &all_reached)?;
-        let is_unwritten = |removal: &InSyncChange| unwritten.contains(SegmentIndex(removal.segment.index));
-        // The sets of unwritten segments are replaced in bulk, unless the control plane must record a possible loss.
-        removals.retain(|removal| {
-            !is_unwritten(removal)
-                || takeover::may_lose_writes(&state, volume, removal.segment.index, &all_reached)
-        });
-        let changes_unwritten = removals.iter().any(is_unwritten);
+        all_reached.extend(unwritten.reached(state, volume, locations));
+        let mut removals = takeover::begin(state, primary.id(), volume, &all_reached)?;
+        write_loss::record_if_lost(&self.node, primary, versioned.clone(), &all_reached).await?;
+        // The sets of unwritten segments are replaced in bulk.
+        removals.retain(|removal| !unwritten.contains(SegmentIndex(removal.segment.index)));
         let absent = Vec::from_iter(removals.iter().map(|removal| removal.replica));
         self.commit_members(removals).await?;
-        if changes_unwritten {
-            state = self.node.env().read().await?.state;
-        }
-        unwritten.commit_sets(primary, &state, locations).await?;
+        unwritten.commit_sets(primary, state, locations).await?;
         let first_writes = unwritten.sender();
         let (history, ancestry) = initial_history(primary.spec());
         let (mut restarted, mut sets) = self.read_members(primary, unwritten, &reached).await?;
@@ -218,6 +216,7 @@ impl<E: Environment> Takeover<E> {
             }
             (restarted, sets) = self.read_members(primary, unwritten, &reached).await?;
         }
+        self.resume_writes(primary, slot).await?;
         primary.apply_io_limits().await?;
         let route = primary.route().clone();
         let admitted = self
@@ -226,6 +225,19 @@ impl<E: Environment> Takeover<E> {
             .on_all_cores(move |core| async move { core.admit_io(id, route, &sets, absent) });
         admitted.await?.into_iter().collect::<Result<(), _>>()?;
         primary.apply_resync_limit().await
+    }
+
+    /// Records that the volume can have unflushed writes again, and has a loss of earlier ones reported to the hosts.
+    async fn resume_writes(&self, primary: &OpenVolume<E>, slot: &VolumeSlot) -> Result<(), AgentError> {
+        // The local state includes this takeover's changes, because it has read the in-sync sets since.
+        let mut versioned = self.node.env().read_local().await?;
+        if !primary.record_in(&versioned.state)?.unflushed.allows_writes() {
+            write_loss::commit(&self.node, UnflushedChange::Resume { proposer: primary.proposer() }).await?;
+            versioned = self.node.env().read().await?;
+            // A restored control plane must not take the volume for flushed (PROTOCOL R10).
+            save_records(&self.node, &versioned, [primary.id()]).await?;
+        }
+        write_loss::post_notice(&self.node, primary.id(), slot, primary.record_in(&versioned.state)?).await
     }
 
     /// Has the history with which a takeover opens `volume` persisted. The replicas of a node that fails to do so no

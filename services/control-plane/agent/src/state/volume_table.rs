@@ -9,10 +9,11 @@ use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Volume;
-use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
+use ashlar_io::{ControllerSerial, PrimaryEpoch};
 
 use crate::state::open_history::OpenHistory;
+use crate::state::survivors::Survivors;
 
 /// How far this node is involved with a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,6 +47,7 @@ pub(crate) struct VolumeSlot {
     wake: Notify,
     phase: Cell<Phase>,
     history: RefCell<Option<Rc<OpenHistory>>>,
+    survivors: Cell<Survivors>,
 }
 
 impl VolumeSlot {
@@ -80,6 +82,15 @@ impl VolumeSlot {
 
     pub(crate) fn phase(&self) -> Phase {
         self.phase.get()
+    }
+
+    pub(crate) fn survivors(&self) -> Survivors {
+        self.survivors.get()
+    }
+
+    /// See [`Survivors::with`].
+    pub(crate) fn record_survivors(&self, loss: Option<PrimaryEpoch>, newest: ControllerSerial) {
+        self.survivors.update(|survivors| survivors.with(loss, newest));
     }
 
     /// Returns `None` unless the volume is open.

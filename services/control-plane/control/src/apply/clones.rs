@@ -99,6 +99,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         format: snapshot.format.clone(),
         reservations: Default::default(),
         integrity: Default::default(),
+        unflushed: Default::default(),
         history: History { access, origin: Some(source), provisioning, ..History::default() },
         segments,
     })

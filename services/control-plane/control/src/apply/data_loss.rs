@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::{self, add_tombstone};
-use super::{Rejection, alterations, family, population, reverts, snapshots};
+use super::{Rejection, alterations, family, population, reverts, snapshots, unflushed};
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, Volume, VolumeChange};
 
@@ -53,12 +53,13 @@ struct DiscardedReplica {
 
 pub(crate) fn select_recovery(
     state: &State,
+    volume: &Volume,
     segment: &Segment,
     is_usable: impl Fn(&Replica) -> bool,
 ) -> Recovery {
     let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
     let usable = members().filter(|replica| is_usable(replica));
-    match usable.filter_map(|replica| state.standing(segment, replica)).max() {
+    match usable.filter_map(|replica| state.standing(volume, segment, replica)).max() {
         None => Recovery::UseStaleReplica,
         Some(Standing::Waiting) if !members().all(&is_usable) => Recovery::StopWaiting,
         Some(_) => Recovery::Unneeded,
@@ -150,7 +151,7 @@ pub(super) fn accept(
         let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
             Recovery::UseStaleReplica
         } else {
-            select_recovery(state, segment, is_usable)
+            select_recovery(state, &before, segment, is_usable)
         };
         match recovery {
             Recovery::Unneeded => continue,
@@ -201,6 +202,8 @@ pub(super) fn accept(
     volume.primary = None;
     volume.primary_epoch.advance();
     volume.blocked_nodes.clear();
+    // A stale replica can lack even flushed writes.
+    volume.unflushed.may_be_lost |= is_altered;
     state.volumes.insert(id, volume);
     apply_losses(state, id, losses);
     if is_altered {
@@ -216,7 +219,9 @@ fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
     evicted.sort_by_key(|replica| replica.pool);
     for EvictedReplica { segment, pool, id: replica } in evicted {
         population::on_out_of_sync(state, segment, replica);
-        state.record_possible_write_loss(id);
+        if state.may_have_lost_writes(segment) {
+            unflushed::record_loss(state, id);
+        }
         state.record_replica_event(id, pool, ReplicaChange::OutOfSync);
     }
     if !discarded.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::batches::check_count;
 use super::{Rejection, dropouts, family};
-use crate::ids::{DeviceId, PoolId, ReplicaId, SegmentId};
+use crate::ids::{DeviceId, Instance, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
 pub(super) fn set(
@@ -132,6 +132,28 @@ pub(super) fn invalidate_replicas(
             && let Some(replica) = segment.replicas.get_mut(replica)
         {
             replica.is_blank = true;
+            segment.membership_epoch.advance();
+        }
+    }
+    Ok(())
+}
+
+/// Changes no in-sync set: a takeover decides whether to trust the members (PROTOCOL R3). Raising the membership epochs
+/// cancels an addition that was proposed before the device failed.
+pub(super) fn reopen_replicas(
+    state: &mut State,
+    replicas: &[(SegmentId, ReplicaId)],
+) -> Result<(), Rejection> {
+    check_count(replicas)?;
+    for (id, replica) in replicas {
+        let volume = state.volumes.get_mut(&id.volume);
+        let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
+        if let Some(segment) = segment
+            && let Some(replica) = segment.replicas.get_mut(replica)
+        {
+            if let Some(instance) = &mut replica.in_sync {
+                *instance = Instance::REOPENED;
+            }
             segment.membership_epoch.advance();
         }
     }

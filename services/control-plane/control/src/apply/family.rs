@@ -88,9 +88,9 @@ pub(super) fn invalidate_dependents(state: &mut State, id: SegmentId, pool: Pool
 
 /// Checks that every clone of a segment has its latest data in `kept`, the only pool in which the segment remains.
 pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Result<(), Rejection> {
-    for (clone, _, segment) in state.dependents(id) {
+    for (clone, volume, segment) in state.dependents(id) {
         let is_complete = segment.is_in_sync_in(kept)
-            && state.latest_data(segment).is_available(|node| Some(node) == state.node_of(kept));
+            && state.latest_data(volume, segment).is_available(|node| Some(node) == state.node_of(kept));
         if is_complete {
             continue;
         }

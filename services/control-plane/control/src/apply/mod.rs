@@ -49,6 +49,7 @@ pub(crate) mod snapshot_space;
 pub(crate) mod snapshots;
 mod time;
 pub(crate) mod trash;
+mod unflushed;
 mod unwritten;
 mod volumes;
 pub(crate) mod write_cache;
@@ -172,6 +173,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::MarkDeviceLost { device } => devices::mark_lost(state, *device)?,
         Command::RemoveDevice { device } => devices::remove(state, *device)?,
         Command::InvalidateReplicas { replicas } => devices::invalidate_replicas(state, replicas)?,
+        Command::ReopenReplicas { replicas } => devices::reopen_replicas(state, replicas)?,
+        Command::ChangeUnflushed { change } => unflushed::change(state, change)?,
         Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,
         Command::SetMaintenance { node, start } => nodes::set_maintenance(state, *node, start.as_ref())?,
         Command::SetNodeDown { node, is_down } => nodes::set_down(state, *node, *is_down)?,

@@ -6,7 +6,7 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::batches::apply_batch;
 use super::records::{self, CapacityDemand, add_tombstone};
-use super::{Outcome, Rejection, dropouts, family, paths, population, snapshots};
+use super::{Outcome, Rejection, dropouts, family, paths, population, snapshots, unflushed};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -104,7 +104,8 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
 
 /// Returns whether any in-sync replica may hold the only copy of a write (PROTOCOL R3).
 fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
-    state.segment(id).is_some_and(|segment| state.latest_data(segment).needs_all)
+    let Some(volume) = state.volumes.get(&id.volume) else { return false };
+    state.segment(id).is_some_and(|segment| state.latest_data(volume, segment).needs_all)
 }
 
 /// Returns whether all members but `replica` may have lost unflushed writes in a restart (PROTOCOL R3).
@@ -114,29 +115,22 @@ fn may_have_only_copy(state: &State, id: SegmentId, replica: ReplicaId) -> bool 
 
 /// Returns the best standing among the other members of an in-sync set.
 fn best_standing_without(state: &State, id: SegmentId, replica: ReplicaId) -> Option<Standing> {
+    let volume = state.volumes.get(&id.volume)?;
     let segment = state.segment(id)?;
     let others = segment.replicas.iter().filter(|(other, _)| **other != replica);
-    others.filter_map(|(_, other)| state.standing(segment, other)).max()
-}
-
-/// The effect of removing a member from an in-sync set.
-#[derive(PartialEq, Eq)]
-enum Removal {
-    Lossless,
-    MayLoseUnflushedWrites,
+    others.filter_map(|(_, other)| state.standing(volume, segment, other)).max()
 }
 
 /// Checks that the remaining members have all acknowledged writes, or need not wait for them (PROTOCOL R3, R31).
-fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejection> {
+fn check_removal(state: &State, request: &InSyncChange) -> Result<(), Rejection> {
+    let volume = state.volumes.get(&request.segment.volume).ok_or(Rejection::LastInSyncReplica)?;
     let segment = state.segment(request.segment).ok_or(Rejection::LastInSyncReplica)?;
-    let leaving = segment.replicas.get(&request.replica).and_then(|replica| state.standing(segment, replica));
+    let leaving =
+        segment.replicas.get(&request.replica).and_then(|replica| state.standing(volume, segment, replica));
     match best_standing_without(state, request.segment, request.replica) {
-        Some(Standing::Running | Standing::Intact) => Ok(Removal::Lossless),
-        Some(Standing::Expired) => Ok(Removal::MayLoseUnflushedWrites),
+        Some(Standing::Running | Standing::Intact | Standing::Expired) => Ok(()),
         // Waiting cannot repair a member that has returned damaged. A running one may only lack a device for a while.
-        Some(Standing::Waiting) if request.is_incomplete && leaving != Some(Standing::Running) => {
-            Ok(Removal::MayLoseUnflushedWrites)
-        }
+        Some(Standing::Waiting) if request.is_incomplete && leaving != Some(Standing::Running) => Ok(()),
         Some(Standing::Waiting) | None => Err(Rejection::LastInSyncReplica),
     }
 }
@@ -176,8 +170,8 @@ fn change_in_sync(
         return Err(Rejection::LastInSyncReplica);
     }
     let leaves = replica.in_sync.is_some() && request.joins.is_none();
-    if leaves && check_removal(state, request)? == Removal::MayLoseUnflushedWrites {
-        state.record_possible_write_loss(id.volume);
+    if leaves {
+        check_removal(state, request)?;
     }
     let segment = segment_at_epoch(state, id, request.epoch)?;
     let is_blank = replica.is_blank && replica.in_sync.is_none() && request.joins.is_none();
@@ -189,6 +183,9 @@ fn change_in_sync(
     segment.membership_epoch.advance();
     let epoch = segment.membership_epoch;
     if leaves {
+        if state.may_have_lost_writes(id) {
+            unflushed::record_loss(state, id.volume);
+        }
         population::on_out_of_sync(state, id, request.replica);
         if !request.is_incomplete {
             dropouts::on_eviction(state, primary.node, &replica);

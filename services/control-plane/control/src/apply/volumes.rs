@@ -72,6 +72,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         blocked_nodes: BTreeSet::new(),
         reservations: Default::default(),
         integrity: Default::default(),
+        unflushed: Default::default(),
         history: Default::default(),
         segments: List::default(),
     };

@@ -281,7 +281,8 @@ impl<'a> VolumeCheck<'a> {
         } else if let Some(wait) = self.replica_wait() {
             return Condition { cause: format!("{}; {wait}", condition.cause), ..condition };
         }
-        let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
+        let is_reachable =
+            |segment| state.latest_data(self.volume, segment).is_available(|node| self.view.is_live(node));
         if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
             condition.cause +=
                 &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
@@ -323,7 +324,8 @@ impl<'a> VolumeCheck<'a> {
             let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
             let (absent, present): (Vec<_>, Vec<_>) =
                 members.partition(|replica| faulty.contains(&replica.pool));
-            let best = present.iter().filter_map(|replica| state.standing(segment, replica)).max()?;
+            let best =
+                present.iter().filter_map(|replica| state.standing(self.volume, segment, replica)).max()?;
             if best > Standing::Waiting || (absent.is_empty() && !is_failing) {
                 continue;
             }

@@ -170,7 +170,7 @@ fn plan_move(
     if !volume
         .segments
         .iter()
-        .all(|segment| state.latest_data(segment).is_available(|node| view.is_live(node)))
+        .all(|segment| state.latest_data(volume, segment).is_available(|node| view.is_live(node)))
     {
         return Err(PlanError::NotInSync(state.describe_required_nodes(volume)));
     }

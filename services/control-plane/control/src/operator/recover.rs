@@ -37,7 +37,7 @@ pub(crate) fn assess(
     // After a rollback, both sides have writes that the other lacks, so waiting helps neither (PROTOCOL R33).
     let is_affected = |segment: &&Segment| {
         !segment.replicas.values().any(|replica| volume.integrity.is_newer(replica))
-            && select_recovery(state, segment, is_usable) != Recovery::Unneeded
+            && select_recovery(state, volume, segment, is_usable) != Recovery::Unneeded
     };
     let affected = Vec::from_iter(volume.segments.iter().filter(is_affected));
     if affected.is_empty() && volume.integrity.newer_pools.is_empty() {

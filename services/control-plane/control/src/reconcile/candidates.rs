@@ -88,7 +88,7 @@ impl<'a> Candidates<'a> {
         let mut vacating = BTreeSet::new();
         let mut source_sets = BTreeSet::new();
         for segment in &volume.segments {
-            let latest = state.latest_data(segment);
+            let latest = state.latest_data(volume, segment);
             let Some(sources) = latest.sources(|node| view.is_live(node)) else {
                 segments.clear();
                 break;

@@ -52,6 +52,9 @@ pub struct CacheReport {
     pub cache_use: CacheUse,
     /// The cache ID of every device, or `None` if the device is missing or a loss of its cache cannot be detected.
     pub devices: BTreeMap<DeviceId, Option<String>>,
+    /// The earlier processes that have flushed the pool before they stopped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub flushed_by: Vec<Instance>,
     /// The node's configured wait for absent replicas in seconds, or `None` if it is unlimited.
     pub wait_s: Option<u64>,
     /// The progress of that wait.
@@ -118,6 +121,13 @@ impl CacheRecord {
         self.uses.iter().find(|(other, _)| *other == instance).map(|(_, cache_use)| *cache_use)
     }
 
+    /// Returns whether the pool provably has every write that `instance` accepted.
+    pub(crate) fn has_writes_of(&self, instance: Instance) -> bool {
+        let is_flushed = self.report.flushed_by.contains(&instance)
+            && self.cache_use(instance) != Some(CacheUse::Unprotected);
+        is_flushed || self.kept.contains(&instance)
+    }
+
     /// Estimates the seconds until the wait expires. Returns `None` if it is unlimited.
     pub fn remaining_s(&self, now_ms: u64) -> Option<u64> {
         Some(self.report.wait_s?.saturating_sub(now_ms.saturating_sub(self.since_ms) / 1000))
@@ -136,7 +146,14 @@ mod tests {
             let instance = Instance(id(*instance));
             let stage = WaitStage::Returned;
             let cache_use = CacheUse::Used;
-            let report = CacheReport { instance, cache_use, devices: devices.collect(), wait_s: None, stage };
+            let report = CacheReport {
+                instance,
+                cache_use,
+                devices: devices.collect(),
+                flushed_by: Vec::new(),
+                wait_s: None,
+                stage,
+            };
             Some(CacheRecord::next(previous.as_ref(), &report, 0))
         });
         record.into_iter().flat_map(|record| record.kept).map(|instance| instance.0.as_u128()).collect()
@@ -151,6 +168,7 @@ mod tests {
                 instance: instance(number),
                 cache_use,
                 devices: BTreeMap::new(),
+                flushed_by: Vec::new(),
                 wait_s: None,
                 stage: WaitStage::Returned,
             };

@@ -212,7 +212,7 @@ pub enum VolumeChange {
     Unprotected,
     /// An operator recovered the volume from stale replicas, accepting data loss.
     Recovered,
-    /// Replicas that may have had the only copy of unflushed writes left the in-sync set (PROTOCOL R31).
+    /// The volume continues with replicas that may all have lost unflushed writes (PROTOCOL R36).
     PossibleWriteLoss,
     /// The volume was reverted to a snapshot.
     Reverted,
@@ -404,7 +404,7 @@ impl VolumeChange {
             Self::Unprotected => "is no longer protected from deletion",
             Self::Recovered => "was recovered from stale replicas with accepted data loss",
             Self::PossibleWriteLoss => {
-                "continues without a replica that is absent or damaged after an outage; unflushed writes may be lost"
+                "may have lost unflushed writes with its drives' caches; check the file systems of running hosts"
             }
             Self::Reverted => "was reverted to a snapshot",
             Self::Restored => "was restored from a backup",

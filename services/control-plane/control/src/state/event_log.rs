@@ -118,16 +118,6 @@ impl State {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 
-    /// Records [`VolumeChange::PossibleWriteLoss`], once per command.
-    pub(crate) fn record_possible_write_loss(&mut self, id: VolumeId) {
-        let Some(volume) = self.volume_ref(id) else { return };
-        let kind = EventKind::Volume { volume, change: VolumeChange::PossibleWriteLoss };
-        let mut current = self.events.values().rev().take_while(|event| event.revision > self.revision);
-        if current.all(|event| event.kind != kind) {
-            self.record_event(kind);
-        }
-    }
-
     pub(crate) fn record_volume_event(&mut self, id: VolumeId, change: VolumeChange) {
         if let Some(volume) = self.volume_ref(id) {
             self.record_event(EventKind::Volume { volume, change });

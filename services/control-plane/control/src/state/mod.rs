@@ -45,6 +45,7 @@ mod snapshot;
 mod snapshot_error;
 mod table;
 mod trash;
+mod unflushed;
 mod units;
 mod volume;
 mod volume_backup;
@@ -89,7 +90,7 @@ pub use integrity::{
     ScrubStage, merge_lost_ranges,
 };
 pub use io_limits::{IoLimits, IoLimitsUpdate};
-pub use latest_data::{LatestData, Standing};
+pub use latest_data::{LatestData, Retained, Standing};
 pub use list::List;
 pub use locality::{Home, HomeFailures, Locality};
 pub use lost_data::LostData;
@@ -123,6 +124,7 @@ pub use snapshot::{
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
 pub use trash::{PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashEntry, TrashRef, TrashSettings};
+pub use unflushed::{LOSS_HOSTS_MAX, LeftInCache, Unflushed, WriteLoss};
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{ANY_HOST, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
 pub use volume_backup::{

@@ -152,6 +152,10 @@ pub struct Device {
 impl Pool {
     /// Returns whether a power failure can lose writes that `instance` has accepted in this pool (PROTOCOL R3).
     pub fn can_lose_writes_of(&self, instance: Instance) -> bool {
+        if instance == Instance::REOPENED {
+            // The device may have returned with its cache turned off.
+            return true;
+        }
         let reported = self.cache.as_ref().and_then(|cache| cache.cache_use(instance));
         reported.map_or(self.is_volatile, |cache_use| cache_use != CacheUse::Unused)
     }

@@ -11,7 +11,7 @@ use super::snapshot::is_default;
 use super::{
     BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality,
     Mechanism, Node, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
-    VolumeEncryption, WriteCache,
+    Unflushed, VolumeEncryption, WriteCache,
 };
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
@@ -113,6 +113,9 @@ pub struct Volume {
     /// The lost blocks, and the requests to accept them or to scrub the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub integrity: Integrity,
+    /// Whether writes may have been lost with volatile caches, and which hosts have to be told.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unflushed: Unflushed,
     /// The segments, in order.
     pub segments: List<Segment>,
 }
@@ -196,6 +199,7 @@ impl Volume {
             reservations: self.reservations.clone(),
             history: self.history.clone(),
             integrity: self.integrity.clone(),
+            unflushed: self.unflushed.clone(),
             segments: List::default(),
         }
     }

@@ -8,8 +8,8 @@ use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::operator::{self, PlanError, Request};
 use crate::state::{
-    CacheReport, CacheUse, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange,
-    WaitStage,
+    ANY_HOST, CacheReport, CacheUse, EventKind, FailureKey, LeftInCache, Primary, PrimaryChangeCause,
+    VOLUME_TASK, VolumeChange, WaitStage, WriteCache,
 };
 use crate::{Command, Entry, Outcome, Rejection, apply};
 
@@ -21,8 +21,14 @@ const RETURNED: Instance = Instance(uuid::Uuid::from_u128(101));
 fn report(state: &mut State, cache: &str, stage: WaitStage) {
     let instance = state.nodes[&NodeId(id(1))].instance;
     let devices = [(DeviceId(id(1)), Some(cache.to_owned()))];
-    let report =
-        CacheReport { instance, cache_use: CacheUse::Used, devices: devices.into(), wait_s: Some(60), stage };
+    let report = CacheReport {
+        instance,
+        cache_use: CacheUse::Used,
+        devices: devices.into(),
+        flushed_by: Vec::new(),
+        wait_s: Some(60),
+        stage,
+    };
     apply_ok(state, Command::ReportCache { pool: PoolId(id(1)), report });
 }
 
@@ -32,6 +38,7 @@ fn after_outage() -> State {
     for pool in [1, 2] {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
     }
+    apply_ok(&mut state, Command::SetHosts { volume: VOLUME, hosts: [ANY_HOST.to_owned()].into() });
     report(&mut state, "old", WaitStage::Expired);
     start(&mut state, 1, 101);
     let primary = Some(Primary { node: NodeId(id(1)), instance: RETURNED });
@@ -81,11 +88,54 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
         }
         let volume = &state.volumes[&VOLUME];
         let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
-        let is_promoted = state.latest_data(&volume.segments[0]).is_available(|node| node == NodeId(id(1)));
+        let is_promoted =
+            state.latest_data(volume, &volume.segments[0]).is_available(|node| node == NodeId(id(1)));
         let begins = begin(&state, VOLUME, volume, &reached).is_ok();
         assert_eq!([is_promoted, begins, remove(&mut state, false)], [suffices; 3], "{cache:?} {stage:?}");
         assert_eq!(loss_events(&state), events, "{cache:?} {stage:?}");
     }
+}
+
+#[test]
+fn volume_without_unflushed_writes_neither_waits_nor_reports_a_loss() {
+    let changes: [fn(&mut Volume); 4] = [
+        |volume| volume.write_cache = WriteCache::WriteThrough,
+        |volume| volume.unflushed.left = LeftInCache::Nothing,
+        |volume| volume.hosts.clear(),
+        |volume| volume.read_only_hosts.clone_from(&volume.hosts),
+    ];
+    let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut state = after_outage();
+        assert_eq!(retained(&state, &state.volumes[&VOLUME], &reached), Retained::Unreported);
+        report(&mut state, "new", WaitStage::Returned);
+        assert_eq!(retained(&state, &state.volumes[&VOLUME], &reached), Retained::Flushed);
+        change(state.volumes.get_mut(&VOLUME).expect("volume exists"));
+        let volume = &state.volumes[&VOLUME];
+        assert_eq!(retained(&state, volume, &reached), Retained::All, "{index}");
+        assert!(begin(&state, VOLUME, volume, &reached).is_ok(), "{index}");
+    }
+}
+
+#[test]
+fn running_replica_is_not_trusted_after_its_device_was_reopened() {
+    let mut state = after_outage();
+    let instance = state.nodes[&NodeId(id(2))].instance;
+    report(&mut state, "new", WaitStage::Returned);
+    let reached = [((0, ReplicaId(id(11))), RETURNED), ((0, ReplicaId(id(12))), instance)].into();
+    assert_eq!(
+        begin(&state, VOLUME, &state.volumes[&VOLUME], &reached).map(|removals| removals.len()),
+        Ok(1)
+    );
+    let replicas = vec![(SegmentId { volume: VOLUME, index: 0 }, ReplicaId(id(12)))];
+    apply_ok(&mut state, Command::ReopenReplicas { replicas });
+    let volume = &state.volumes[&VOLUME];
+    assert_eq!(
+        begin(&state, VOLUME, volume, &reached),
+        Ok(Vec::new()),
+        "each may have writes that the other lost"
+    );
+    assert_ne!(retained(&state, volume, &reached), Retained::All);
 }
 
 #[test]

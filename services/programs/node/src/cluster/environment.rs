@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{
-    AgentRequest, CallError, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
-    RemoteReplicas, VersionedState,
+    AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
+    ExportError, OpenScope, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::{Entropy, SystemEntropy};
 use ashlar_control::Command;
@@ -215,6 +215,10 @@ impl Environment for NodeEnvironment {
 
     async fn connected_hosts(&self) -> ConnectedHosts {
         self.exports.connected().await
+    }
+
+    async fn connected_controllers(&self) -> ConnectedControllers {
+        self.exports.controllers().await
     }
 
     async fn wait_for_connection_change(&self, known: &ConnectedHosts) {

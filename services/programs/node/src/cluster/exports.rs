@@ -7,10 +7,11 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_agent::{ConnectedHosts, Export, ReservationClient};
+use ashlar_agent::{ConnectedControllers, ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
 use ashlar_control::state::{BlockSize, WriteCache, subsystem};
+use ashlar_data_path::volume_backend::host_controller;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
@@ -43,12 +44,13 @@ struct ExportedVolume {
     export: Export,
 }
 
-/// The last result of [`Exports::connected`].
+/// The last result of [`Exports::refresh_connected`].
 #[derive(Clone, Default)]
 struct ConnectedCache {
-    /// The connection generation for which `hosts` is valid, if any.
+    /// The connection generation for which the lists are valid, if any.
     generation: Option<u64>,
     hosts: ConnectedHosts,
+    controllers: ConnectedControllers,
 }
 
 fn nqn(id: VolumeId) -> Result<Nqn, ChangeError> {
@@ -163,26 +165,42 @@ impl Exports {
         volumes
     }
 
-    /// Returns the connected hosts. The data cores are queried only after a change.
     pub(super) async fn connected(&self) -> ConnectedHosts {
-        let generation = Some(self.target.connection_generation());
-        let is_current = self.connected.borrow().generation == generation;
-        if !is_current {
-            let mut hosts = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
-            let connected = self.target.connected().await;
-            for ConnectedHost { subsystem, host, source } in connected.unwrap_or_default() {
-                if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
-                    hosts.entry(*id).or_default().entry(host.as_str().to_owned()).or_default().insert(source);
-                }
-            }
-            self.connected.replace(ConnectedCache { generation, hosts: hosts.into() });
-        }
+        self.refresh_connected().await;
         self.connected.borrow().hosts.clone()
+    }
+
+    pub(super) async fn controllers(&self) -> ConnectedControllers {
+        self.refresh_connected().await;
+        self.connected.borrow().controllers.clone()
+    }
+
+    /// Queries the data cores if a connection has changed.
+    async fn refresh_connected(&self) {
+        let generation = Some(self.target.connection_generation());
+        if self.connected.borrow().generation == generation {
+            return;
+        }
+        let mut hosts = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
+        let mut controllers = BTreeMap::<_, BTreeMap<_, _>>::new();
+        let connected = self.target.connected().await;
+        for ConnectedHost { subsystem, host, source, sender } in connected.unwrap_or_default() {
+            if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
+                let nqn = host.as_str().to_owned();
+                controllers.entry(*id).or_default().insert(host_controller(sender), nqn.clone());
+                hosts.entry(*id).or_default().entry(nqn).or_default().insert(source);
+            }
+        }
+        self.connected.replace(ConnectedCache {
+            generation,
+            hosts: hosts.into(),
+            controllers: controllers.into(),
+        });
     }
 
     /// Waits until [`Self::connected`] may return something other than `known`.
     pub(super) async fn wait_for_connection_change(&self, known: &ConnectedHosts) {
-        let ConnectedCache { generation, hosts } = self.connected.borrow().clone();
+        let ConnectedCache { generation, hosts, .. } = self.connected.borrow().clone();
         if let Some(generation) = generation
             && hosts == *known
         {

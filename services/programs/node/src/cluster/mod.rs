@@ -359,6 +359,11 @@ impl Cluster {
         self.agent.stop().await;
         self.plane.stop().await;
     }
+
+    /// See [`Agent::flush_devices`].
+    pub(crate) async fn flush_devices(&self) {
+        self.agent.flush_devices().await;
+    }
 }
 
 /// Returns the configured node name, else the hostname if it is a valid name, else `node`.

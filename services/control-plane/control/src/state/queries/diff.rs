@@ -67,6 +67,7 @@ mod tests {
             blocked_nodes: BTreeSet::new(),
             reservations: Default::default(),
             integrity: Default::default(),
+            unflushed: Default::default(),
             history: Default::default(),
             segments: List::default(),
         };

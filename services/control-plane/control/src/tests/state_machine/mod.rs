@@ -585,6 +585,8 @@ fn unknown_replica_can_leave_but_not_join_in_sync_set() {
 fn takeover_with_volatile_caches_requires_all_replicas() {
     for is_volatile in [false, true] {
         let (mut state, volume, [first, second], _) = fixture();
+        let grant = Command::SetHosts { volume, hosts: ["nqn.2014-08.org.example:host".to_owned()].into() };
+        assert_eq!(apply(&mut state, &entry(grant)), Ok(Outcome::Done));
         for number in 0..2 {
             let node = NodeId(uuid(1, number));
             let class = "nvme".to_owned();

@@ -1,0 +1,117 @@
+//! Records, ahead of any loss of writes, which hosts would have to be told of it (PROTOCOL R37).
+//!
+//! The primary records the boots of attachments in the control plane. For any other host, a node that is not the
+//! primary has to know which of its own controllers have existed while the volume was served, and asks the primary.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::Command;
+use ashlar_control::command::{Proposer, UnflushedChange};
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{LOSS_HOSTS_MAX, State, Volume, WriteCache, is_attachment};
+use ashlar_io::HostIdentity;
+use ashlar_volume::data_core::HostController;
+use futures_util::{StreamExt as _, stream};
+
+use crate::agent_request::Operation;
+use crate::calls::agent_calls::AgentCalls;
+use crate::environment::Environment;
+use crate::error::AgentError;
+use crate::monitors::host_paths::HostPaths;
+use crate::node::local_node::LocalNode;
+use crate::state::dispatched::DispatchedState;
+use crate::state::volume_table::VolumeTable;
+
+/// Maximum number of volumes with a call or a proposal in flight.
+const CONCURRENT_VOLUMES_MAX: usize = 32;
+
+/// Delay after a failure, which is normal while a volume has no primary or the cluster has no quorum.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+type Controllers = BTreeMap<HostController, String>;
+
+/// Returns the boots to record for a volume. An attachment that is not connected may still have unflushed writes.
+fn current_boots(volume: &Volume, controllers: &Controllers) -> BTreeMap<String, HostIdentity> {
+    // Newest first, because the controller of an earlier boot lasts until its keep-alive timeout.
+    let connected = controllers.iter().rev().map(|(controller, nqn)| (nqn, &controller.host));
+    let mut boots = BTreeMap::new();
+    for (nqn, host) in connected.chain(&volume.unflushed.boots) {
+        if is_attachment(nqn) && volume.allows(nqn) && boots.len() < LOSS_HOSTS_MAX {
+            boots.entry(nqn.clone()).or_insert(*host);
+        }
+    }
+    boots
+}
+
+pub(crate) struct WriterMonitor<E: Environment> {
+    node: Rc<LocalNode<E>>,
+    dispatched: Rc<DispatchedState>,
+    volumes: Rc<VolumeTable>,
+    calls: Rc<AgentCalls<E>>,
+}
+
+impl<E: Environment> WriterMonitor<E> {
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        dispatched: &Rc<DispatchedState>,
+        volumes: &Rc<VolumeTable>,
+        calls: &Rc<AgentCalls<E>>,
+    ) -> Self {
+        Self {
+            node: Rc::clone(node),
+            dispatched: Rc::clone(dispatched),
+            volumes: Rc::clone(volumes),
+            calls: Rc::clone(calls),
+        }
+    }
+
+    pub(crate) async fn run(self, host_paths: Rc<HostPaths<E>>) {
+        loop {
+            host_paths.checked().await;
+            while !self.record_all().await {
+                self.node.timeout(RETRY_DELAY, host_paths.checked()).await;
+            }
+        }
+    }
+
+    /// Returns whether the records of all volumes are current.
+    async fn record_all(&self) -> bool {
+        let Some(state) = self.dispatched.get() else { return true };
+        let connected = self.node.env().connected_controllers().await;
+        let records =
+            stream::iter(connected.iter()).map(|(id, controllers)| self.record(&state, *id, controllers));
+        records
+            .buffer_unordered(CONCURRENT_VOLUMES_MAX)
+            .fold(true, async |all, result| all && result.is_ok())
+            .await
+    }
+
+    async fn record(&self, state: &State, id: VolumeId, controllers: &Controllers) -> Result<(), AgentError> {
+        let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
+        let Some(primary) = volume.primary else { return Ok(()) };
+        if volume.write_cache == WriteCache::WriteThrough || state.is_down(primary.node) {
+            return Ok(());
+        }
+        if let Some(epoch) = self.volumes.open_epoch(id) {
+            let boots = current_boots(volume, controllers);
+            if boots == volume.unflushed.boots {
+                return Ok(());
+            }
+            let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
+            let change = UnflushedChange::SetBoots { proposer, boots };
+            return self.node.commit(Command::ChangeUnflushed { change }).await;
+        }
+        let Some(slot) = self.volumes.get(id) else { return Ok(()) };
+        let Some((newest, _)) = controllers.iter().rfind(|(_, nqn)| !is_attachment(nqn)) else {
+            return Ok(());
+        };
+        if newest.serial > slot.survivors().newest() {
+            let loss = volume.unflushed.loss_epoch();
+            self.calls.call(state, primary.node, Operation::ConfirmServing { volume: id, loss }).await?;
+            slot.record_survivors(loss, newest.serial);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,193 @@
+//! Writes that are lost with volatile caches, and the hosts that are told (PROTOCOL R36, R37).
+
+use ashlar_control::operator::Request;
+use ashlar_control::state::{EventKind, VolumeChange};
+use ashlar_io::World;
+use ashlar_volume::data_core::IoError;
+use futures_util::future::{join, join_all};
+
+use crate::faults::{reset_drive, shut_down};
+use crate::harness::Harness;
+use crate::history::BLOCKS;
+use crate::host::ROUND_TRIP;
+
+/// Longer than the nodes take to record a new controller, and than a primary leaves writes unflushed.
+const IDLE_MS: u64 = 2_500;
+
+/// Writes without a Flush, and returns the primary.
+async fn write_all(h: &Harness) -> usize {
+    let primary = h.primary().await;
+    for block in 0..BLOCKS {
+        h.write(primary, block).await;
+    }
+    primary
+}
+
+async fn reset(h: &Harness, node: usize) {
+    reset_drive(&h.cluster, &h.cluster.machine(node), &h.drive(node, 0)).await;
+}
+
+/// Resets the drive of the last in-sync replica, and waits for the takeover that follows.
+async fn reset_last(h: &Harness, node: usize) {
+    let epoch = h.volume().primary_epoch;
+    reset(h, node).await;
+    h.wait("a takeover", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
+}
+
+fn cut_all_power(h: &Harness) {
+    for machine in h.cluster.machines() {
+        h.cluster.cut_power(&machine);
+    }
+}
+
+async fn connect_manually(h: &Harness) {
+    h.cluster.workload_host.borrow_mut().become_manual();
+    h.sleep_ms(IDLE_MS).await;
+}
+
+fn reboot_host(h: &Harness) {
+    h.cluster.workload_host.borrow_mut().reboot();
+    h.cluster.history(h.volume_id()).flushes.forget();
+}
+
+/// Reads what [`write_all`] wrote, and checks how many Flushes fail from now on, and how many events there have been.
+async fn expect(h: &Harness, failures: usize, events: usize) {
+    let primary = h.primary().await;
+    for block in 0..BLOCKS {
+        h.read(primary, block).await;
+    }
+    for attempt in 0..failures + 2 {
+        let result = h.path(primary).flush_once().await;
+        let is_expected =
+            if attempt < failures { matches!(result, Err(IoError::WritesLost)) } else { result.is_ok() };
+        h.ensure(is_expected, &format!("Flush {attempt} of which {failures} must fail: {result:?} (R37)"))
+            .await;
+        h.cluster.world.sleep(ROUND_TRIP).await;
+    }
+    let is_loss =
+        |kind: &EventKind| matches!(kind, EventKind::Volume { change: VolumeChange::PossibleWriteLoss, .. });
+    let found = h.cluster.state().events.values().filter(|event| is_loss(&event.kind)).count();
+    h.ensure(found == events, &format!("{found} events instead of {events} report a loss (R36)")).await;
+}
+
+/// The only drive is reset twice under unflushed writes, and then without any.
+pub(super) async fn only_drive_is_reset(h: &Harness) {
+    connect_manually(h).await;
+    for losses in 1..=2 {
+        reset_last(h, write_all(h).await).await;
+        expect(h, 1, losses).await;
+    }
+    write_all(h).await;
+    h.sleep_ms(IDLE_MS).await;
+    reset_last(h, h.primary().await).await;
+    expect(h, 0, 2).await;
+}
+
+/// The host's own Flush finds the failure, which is then not repeated after the takeover.
+pub(super) async fn flush_finds_the_reset(h: &Harness) {
+    let node = write_all(h).await;
+    let path = h.path(node);
+    let ((), result) = join(reset_last(h, node), path.flush_once()).await;
+    expect(h, usize::from(!matches!(result, Err(IoError::WritesLost))), 1).await;
+}
+
+/// A healthy mirror hides the reset of either drive, and a degraded one reports it.
+pub(super) async fn mirror_drive_is_reset(h: &Harness) {
+    connect_manually(h).await;
+    for role in 0..2 {
+        write_all(h).await;
+        reset(h, h.roles::<2>().await[role]).await;
+        h.sleep_ms(IDLE_MS).await;
+        h.settle().await;
+        expect(h, 0, 0).await;
+    }
+    let [last, stale] = h.roles().await;
+    h.make_stale(stale).await;
+    write_all(h).await;
+    reset_last(h, last).await;
+    expect(h, 1, 1).await;
+}
+
+/// All nodes lose power twice before the attachment flushes. The first failure is lost with its connection, and a
+/// switchover follows the second.
+pub(super) async fn attachment_outlives_the_nodes(h: &Harness) {
+    h.sleep_ms(IDLE_MS).await;
+    write_all(h).await;
+    for _ in 0..2 {
+        cut_all_power(h);
+        h.cluster.workload_host.borrow_mut().reconnect();
+        h.settle().await;
+    }
+    let [primary, other] = h.roles().await;
+    h.path(primary).flush_unanswered().await;
+    expect(h, 1, 2).await;
+    h.sleep_ms(IDLE_MS).await;
+    h.switch_over(other).await;
+    expect(h, 0, 2).await;
+}
+
+/// An attachment and then another host go down with the nodes, and connect again before the takeover.
+pub(super) async fn host_reboots_with_the_nodes(h: &Harness) {
+    h.sleep_ms(IDLE_MS).await;
+    for losses in 1..=2 {
+        write_all(h).await;
+        cut_all_power(h);
+        reboot_host(h);
+        h.settle().await;
+        expect(h, 0, losses).await;
+        connect_manually(h).await;
+    }
+}
+
+/// The operator gives up the last in-sync replica. The host has kept its controller on the new primary.
+pub(super) async fn recovery_is_reported(h: &Harness) {
+    let [last, stale] = h.roles().await;
+    let volume = h.volume_id();
+    h.write(last, 0).await;
+    h.ensure(h.path(last).flush().await.is_ok(), "the flush failed").await;
+    let before = h.cluster.history(volume).clone();
+    h.drive(stale, 0).device.fail();
+    h.wait("the replica's removal", || !h.is_in_sync(stale)).await;
+    connect_manually(h).await;
+    write_all(h).await;
+    h.kill(last);
+    h.drive(stale, 0).device.recover();
+    h.sleep_ms(4 * IDLE_MS).await;
+    *h.cluster.history(volume) = before;
+    h.execute(Request::RecoverVolume { volume, from: h.node_id(stale) }).await;
+    expect(h, 1, 0).await;
+}
+
+/// All nodes are stopped at once and switched off, and one replica stays away.
+pub(super) async fn graceful_stop_loses_nothing(h: &Harness) {
+    h.cluster.settings.replica_wait.set(None);
+    h.sleep_ms(IDLE_MS).await;
+    write_all(h).await;
+    let machines = h.cluster.machines();
+    // Without a quorum, no volume is switched over and no replica leaves its set.
+    for machine in &machines {
+        h.cluster.control_blocked.borrow_mut().insert(machine.index);
+    }
+    join_all(machines.iter().map(|machine| shut_down(&h.cluster, machine))).await;
+    cut_all_power(h);
+    h.cluster.control_blocked.take();
+    start_all_but_one(h);
+    expect(h, 0, 0).await;
+}
+
+/// All nodes of a write-through volume lose power, and one stays away.
+pub(super) async fn write_through_volume_waits_for_nobody(h: &Harness) {
+    h.cluster.settings.replica_wait.set(None);
+    h.enable_write_through().await;
+    write_all(h).await;
+    cut_all_power(h);
+    start_all_but_one(h);
+    expect(h, 0, 0).await;
+}
+
+fn start_all_but_one(h: &Harness) {
+    let absent = h.random().index(3);
+    for node in (0..3).filter(|node| *node != absent) {
+        h.start(node);
+    }
+}
