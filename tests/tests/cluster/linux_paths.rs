@@ -21,7 +21,7 @@ const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:a5b1a1d0-0000-4000-8000-
 const CREATE: [&str; 7] = ["volume", "create", "db", "--size", "16m", "--replicas", "2"];
 
 /// Starts a node that advertises the address under which the guest reaches it.
-fn node(index: usize, ports: &[SocketAddr]) -> Node {
+pub(super) fn node(index: usize, ports: &[SocketAddr]) -> Node {
     let portal = ports[index];
     let peers = ports[3 + index];
     let listen = format!("listen = \"{portal}\"\n");

@@ -23,6 +23,7 @@ mod linux_failover;
 mod linux_paths;
 mod linux_reservations;
 mod linux_snapshots;
+mod linux_write_loss;
 mod maintenance;
 mod metrics;
 mod multipath;
