@@ -226,6 +226,8 @@ pub(super) async fn moved_shard_does_not_return(h: &Harness) {
     source.device.set_refusal(None);
     destination.device.fail();
     h.start(0);
+    let has_started = || h.cluster.machine(0).process().is_some_and(|process| process.agent.get().is_some());
+    h.wait("the recovery of the drives", has_started).await;
     h.sleep_ms(5_000).await;
     let is_live = copies(h, 0, h.volume_id()).contains(&(source.id, ShardStage::Live));
     h.ensure(!is_live, "the old copy is live again (S35)").await;
