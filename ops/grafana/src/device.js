@@ -26,6 +26,13 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
       },
       span: 12,
     }),
+    graphPanel({
+      title: 'Metadata errors',
+      description: 'Top 20 devices by bad copies of metadata in the last day. Each is replaced by its other copy.',
+      unit: 'short',
+      queries: { [LEGEND]: withPath(top(20, 'increase(ashlar_device_metadata_errors_total[1d])')) },
+      span: 24,
+    }),
   ],
   SMART: [
     graphPanel({
