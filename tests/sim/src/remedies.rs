@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `VolumeDataLost` | once all replicas are back, overwrite or accept the blocks, and scrub to find more |
 //! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
-//! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command, once they are declared lost |
+//! | `VolumeUnavailable`, waiting forever for dead replicas | declare them lost, and run `volume recover` |
 //! | `RecoveryPending`, for the pools of a removed node | mark them as lost |
 //! | `NodeFlapping`, with a hold that has grown beyond the time for convergence | release the node |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
