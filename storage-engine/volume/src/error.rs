@@ -62,6 +62,14 @@ pub enum EngineError {
     /// No device has accepted the backup of the node state.
     #[error("failed to write the backup of the node state to any device; check the node's devices")]
     BackupFailed,
+    /// A disk was enlarged, but its device has not grown to fill it.
+    #[error("device {} does not use all of its disk: {cause}", path.display())]
+    Growth {
+        /// The path of the device.
+        path: PathBuf,
+        /// The error of the last attempt.
+        cause: String,
+    },
     /// A device operation is taking too long.
     #[error("timed out waiting for a device")]
     Busy,

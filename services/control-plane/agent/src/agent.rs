@@ -165,6 +165,8 @@ impl<E: Environment> Agent<E> {
                 save_revision(node).await;
                 let backup_fits = node.engine().backups().check_backup_size();
                 failures.record(Task::StateBackup, backup_fits.map_err(AgentError::from));
+                let growth = node.engine().devices().check_growth();
+                failures.record(Task::DeviceGrowth, growth.map_err(AgentError::from));
                 failures.record(Task::Keys, keys.reconcile().await);
                 failures.report(node).await;
             }

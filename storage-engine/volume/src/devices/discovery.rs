@@ -241,6 +241,7 @@ impl<P: Platform> Discovery<P> {
             drive: None,
             read_only: None,
             has_unwritable_blocks: false,
+            growth_error: None,
             handle,
         };
         if let Some(drive) = drive {

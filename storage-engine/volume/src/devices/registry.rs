@@ -10,6 +10,7 @@ use ashlar_io::{DeviceId, DiskError, DriveInfo, Instant, PoolId, ReplicaId};
 use ashlar_store::SegmentId;
 use ashlar_store::format::Superblock;
 
+use crate::error::EngineError;
 use crate::platform::{DeviceOf, Platform};
 use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
 use crate::state::ReplicaState;
@@ -55,6 +56,8 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) read_only: Option<ReadOnly>,
     /// Whether its lanes have found blocks that cannot be written (PROTOCOL S34).
     pub(crate) has_unwritable_blocks: bool,
+    /// Why it does not use space that was added to its disk (PROTOCOL S31).
+    pub(crate) growth_error: Option<String>,
     pub(crate) handle: DeviceOf<P>,
 }
 
@@ -167,6 +170,19 @@ impl<P: Platform> Devices<P> {
                 device.is_volatile = is_volatile;
             }
         });
+    }
+
+    /// Checks that all attached devices use the space that was added to their disks.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::Growth`] for the first that does not.
+    pub fn check_growth(&self) -> Result<(), EngineError> {
+        for device in self.attached.borrow().values() {
+            if let Some(cause) = &device.growth_error {
+                return Err(EngineError::Growth { path: device.path.clone(), cause: cause.clone() });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the attached devices whose drives report a defect, or have unwritable blocks.

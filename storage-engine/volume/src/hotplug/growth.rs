@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, DeviceId};
 use ashlar_store::device::{GrowError, grow};
+use ashlar_store::format::Layout;
 use ashlar_store::lane::LaneError;
 
 use crate::data_core::CorePlatform as _;
@@ -27,6 +28,10 @@ const DETACH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 enum GrowthError {
     #[error("the device was detached")]
     Detached,
+    #[error(
+        "it has reached its maximum capacity; move its data to a new device with `ashlar device replace`"
+    )]
+    Limit,
     #[error(transparent)]
     Open(#[from] io::Error),
     #[error(transparent)]
@@ -35,6 +40,12 @@ enum GrowthError {
     Slabs(#[from] LaneError),
     #[error(transparent)]
     Stopped(#[from] CoreStopped),
+}
+
+/// Returns whether a disk of `blocks` blocks has space for more slabs than its device can ever have.
+fn has_outgrown(layout: &Layout, blocks: u64) -> bool {
+    let slabs = blocks.saturating_sub(layout.geometry().slabs_first) / layout.slab_blocks();
+    slabs > layout.largest().slabs().into()
 }
 
 /// Grows one device at a time. It runs beside the poller, which must stay free to detach a device that hangs.
@@ -51,13 +62,16 @@ impl<P: Platform> Growth<P> {
         Self { platform, devices, placement, due: RefCell::default(), requested: Notify::new() }
     }
 
-    /// Has a device grown if it can use more of a disk of `blocks` blocks.
+    /// Has a device grown if it can use more of a disk of `blocks` blocks. Otherwise, no earlier failure applies.
     pub(super) fn request(&self, device: &Device<P>, blocks: u64) {
         let layout = device.superblock.layout;
         if blocks.min(layout.largest().device_blocks()) > layout.device_blocks() {
             self.due.borrow_mut().insert(device.id());
             self.requested.notify_one();
+            return;
         }
+        let error = has_outgrown(&layout, blocks).then(|| GrowthError::Limit.to_string());
+        self.devices.update(device.id(), |device| device.growth_error = error);
     }
 
     pub(super) async fn run(self: Rc<Self>) {
@@ -66,7 +80,8 @@ impl<P: Platform> Growth<P> {
             let mut has_failed = false;
             for id in self.due.take() {
                 if let Err(error) = self.grow(id).await {
-                    tracing::warn!(device = %id, %error, "failed to use the space that was added to a device; retrying");
+                    tracing::warn!(device = %id, %error, "failed to grow device; retrying");
+                    self.devices.update(id, |device| device.growth_error = Some(error.to_string()));
                     has_failed = true;
                 }
             }
@@ -100,11 +115,7 @@ impl<P: Platform> Growth<P> {
         self.placement.lock().await.set_slabs(id, layout.slabs().into());
         self.devices.notify_changed();
         let bytes = layout.device_blocks() * BLOCK_BYTES as u64;
-        if layout.slabs() == layout.largest().slabs() {
-            tracing::warn!(device = %id, bytes, "device has reached its maximum capacity; replace it to use more");
-        } else {
-            tracing::info!(device = %id, bytes, "device has grown");
-        }
+        tracing::info!(device = %id, bytes, "device has grown");
         Ok(())
     }
 

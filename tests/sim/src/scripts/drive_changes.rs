@@ -117,6 +117,28 @@ pub(super) async fn power_fails_during_growth(h: &Harness) {
     }
 }
 
+/// Health says why a drive does not grow: first its new end is unwritable, and then it is larger than a device can be.
+pub(super) async fn failed_growth_is_reported(h: &Harness) {
+    let node = h.primary().await;
+    let drive = h.drive(node, 0);
+    let is_reported = |text| cause_of(h, Kind::ReconcileFailing).is_some_and(|cause| cause.contains(text));
+    let added_blocks = drive.layout.slab_blocks();
+    let end = drive.device.disk_state().blocks + added_blocks;
+    drive.device.set_unwritable(end - 2..end);
+    drive.enlarge(added_blocks);
+    h.wait("a condition for the failure", || is_reported("failed to write superblock")).await;
+    drive.device.set_unwritable([]);
+    h.wait("the event", || count_events(h, DeviceChange::Enlarged) == 1).await;
+    h.wait("the end of the condition", || !is_reported("grow device")).await;
+
+    let largest = drive.layout.largest();
+    drive.enlarge(u64::from(largest.slabs()) * largest.slab_blocks());
+    h.wait("a condition for the limit", || is_reported("maximum capacity")).await;
+    moves::add_drive(h, node).await;
+    moves::start_removal(h, node, &drive).await;
+    moves::wait_for_removal(h, &drive).await;
+}
+
 /// Health says what has happened, and the drive returns once it has its size again.
 pub(super) async fn drive_shrinks(h: &Harness) {
     let [primary, node] = h.roles().await;

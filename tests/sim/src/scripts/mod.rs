@@ -155,6 +155,7 @@ scripts! {
     drive_changes::cache_is_off_after_outage: VOLATILE_TRIPLE,
     drive_changes::enlarged_drive_is_filled: Setup { shards: 16, shard_extents: 8, ..ONE_SHARD },
     drive_changes::power_fails_during_growth: BUSY_PAIR,
+    drive_changes::failed_growth_is_reported: PAIR,
     drive_changes::drive_shrinks: PAIR,
     refused_writes::unwritable_block_moves_to_new_drive: Setup { lanes: Some(1), ..ONE_SHARD },
     refused_writes::unwritable_block_is_read_from_mirror: MIRROR,
