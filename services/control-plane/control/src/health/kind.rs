@@ -130,8 +130,8 @@ kinds! {
     DeviceFailing: Warning,
     /// A drive is too hot or too cold, or has used up its rated endurance.
     DeviceAtRisk: Warning,
-    /// A device has lost metadata. The blocks that it may have described are being repaired from other replicas, or
-    /// are lost if there are none.
+    /// A device has lost both copies of some metadata, or has returned with older contents. The affected blocks are
+    /// being repaired from other replicas, or are lost if there are none.
     DeviceMetadataLost: Warning,
     /// A device is much slower than the others of its class. Its replicas are avoided, and later replaced.
     DeviceSlow: Warning,
