@@ -154,6 +154,7 @@ pub(super) async fn recovery_is_reported(h: &Harness) {
     h.drive(stale, 0).device.recover();
     h.sleep_ms(4 * IDLE_MS).await;
     *h.cluster.history(volume) = before;
+    h.operator.declare_absent_lost(volume).await;
     h.execute(Request::RecoverVolume { volume, from: h.node_id(stale) }).await;
     expect(h, 1, 0).await;
 }
