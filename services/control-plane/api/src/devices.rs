@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use ashlar_agent::ImportOptions;
+use ashlar_agent::{ImportOptions, device_warnings};
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
@@ -428,9 +428,8 @@ fn device_id(name: &str) -> Result<DeviceId, Status> {
 }
 
 fn to_proto(device: DeviceStatus) -> Device {
+    let warnings = device_warnings(&device).join("; ");
     let drive = device.drive.map(describe_drive);
-    let smart = drive.as_ref().and_then(|drive| drive.smart.as_ref());
-    let warnings = smart.map(|smart| smart.warnings.join("; ")).unwrap_or_default();
     let health = match (device.missing_since_s, &device.failure) {
         (Some(_), _) => DeviceHealth::Missing,
         (None, Some(_)) => DeviceHealth::Damaged,
@@ -469,4 +468,21 @@ fn describe_drive(DriveInfo { model, serial, smart, format_4k }: DriveInfo) -> D
         media_errors: smart.media_errors,
     });
     Drive { model, serial, smart, lba_format: format_4k.map(u32::from) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_that_refuses_writes_is_not_healthy() {
+        assert_eq!(to_proto(DeviceStatus::default()).health(), DeviceHealth::Healthy);
+        let read_only = DeviceStatus { read_only_cause: Some("full".to_owned()), ..DeviceStatus::default() };
+        let unwritable = DeviceStatus { unwritable_blocks: 2, ..DeviceStatus::default() };
+        for (status, reason) in [(read_only, "read-only"), (unwritable, "2 blocks cannot be written")] {
+            let device = to_proto(status);
+            assert_eq!(device.health(), DeviceHealth::AtRisk);
+            assert!(device.reason.starts_with(reason), "{}", device.reason);
+        }
+    }
 }

@@ -20,15 +20,11 @@ use crate::node::local_node::LocalNode;
 /// Minimum time between submissions, which batches a burst of changes.
 const SUBMIT_DELAY: Duration = Duration::from_millis(20);
 
-fn device_report(
-    status: &DeviceStatus,
-    rebuild_starts: &BTreeMap<DeviceId, RebuildStart>,
-) -> Option<(DeviceId, DeviceReport)> {
-    let id = DeviceId(status.id.parse().ok()?);
-    let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
-    let mut warnings = Vec::from_iter(smart.warnings().into_iter().map(str::to_owned));
+/// Describes what is wrong with a device that can still be read. Health and the device listings both show this.
+pub fn device_warnings(status: &DeviceStatus) -> Vec<String> {
+    let mut warnings = Vec::new();
     if let Some(cause) = &status.read_only_cause {
-        warnings.push(format!("it takes no writes, and serves only reads ({cause})"));
+        warnings.push(format!("read-only, so it takes no writes: {cause}"));
     }
     if status.unwritable_blocks > 0 {
         let blocks = status.unwritable_blocks;
@@ -36,8 +32,19 @@ fn device_report(
             "{blocks} blocks cannot be written, and any data that belongs there is only in memory"
         ));
     }
+    let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
+    warnings.extend(smart.warnings().into_iter().map(str::to_owned));
+    warnings
+}
+
+fn device_report(
+    status: &DeviceStatus,
+    rebuild_starts: &BTreeMap<DeviceId, RebuildStart>,
+) -> Option<(DeviceId, DeviceReport)> {
+    let id = DeviceId(status.id.parse().ok()?);
+    let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
     let report = DeviceReport {
-        warnings,
+        warnings: device_warnings(status),
         is_failing: smart.is_failing() || status.unwritable_blocks > 0 || status.read_only_cause.is_some(),
         is_read_only: status.read_only_cause.is_some(),
         used_bytes: status.used_bytes,

@@ -380,6 +380,7 @@ fn device_table(devices: &[Device]) -> Table {
         let path = match device.reason.as_str() {
             "" if device.removal.is_some() => format!("{} (draining)", device.path),
             "" => device.path.clone(),
+            reason if device.removal.is_some() => format!("{} (draining; {reason})", device.path),
             reason => format!("{} ({reason})", device.path),
         };
         rows.add_row([
