@@ -320,9 +320,9 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             proto.device_uid = device.to_string();
             match change {
                 DeviceChange::Added => EventType::DeviceAdded,
-                DeviceChange::Failed => EventType::DeviceFailed,
+                DeviceChange::Failed | DeviceChange::ReadOnly => EventType::DeviceFailed,
                 DeviceChange::Recovered => EventType::DeviceRecovered,
-                DeviceChange::Enlarged => EventType::DeviceEnlarged,
+                DeviceChange::Enlarged { .. } => EventType::DeviceEnlarged,
                 DeviceChange::CacheVolatile | DeviceChange::CacheDurable => EventType::DeviceCacheChanged,
                 DeviceChange::Draining => EventType::DeviceDraining,
                 DeviceChange::RemovalCanceled => EventType::DeviceRemovalCanceled,

@@ -257,6 +257,9 @@ pub enum Command {
         path: String,
         /// The device is absent or has failed.
         is_missing: bool,
+        /// The device is attached, but takes no writes.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_read_only: bool,
         /// The device had a volatile write cache when it was last attached.
         is_volatile: bool,
         /// Usable bytes when the device was last attached, or 0 if unknown.

@@ -111,6 +111,7 @@ pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Re
             pool,
             path: String::new(),
             is_missing: false,
+            is_read_only: false,
             is_volatile: false,
             capacity_bytes,
         },

@@ -22,6 +22,12 @@ fn count_events(h: &Harness, wanted: DeviceChange) -> usize {
     h.cluster.state().events.values().filter(|event| is_wanted(&event.kind)).count()
 }
 
+fn count_enlargements(h: &Harness) -> usize {
+    let is_wanted =
+        |kind: &EventKind| matches!(kind, EventKind::Device { change: DeviceChange::Enlarged { .. }, .. });
+    h.cluster.state().events.values().filter(|event| is_wanted(&event.kind)).count()
+}
+
 /// Returns the cause of a condition that the leader reports.
 fn cause_of(h: &Harness, kind: Kind) -> Option<String> {
     let conditions = health::conditions(&*h.cluster.leader()?)?;
@@ -87,7 +93,7 @@ pub(super) async fn enlarged_drive_is_filled(h: &Harness) {
     moves::fill(h).await;
     let opens = drive.device.opens();
     drive.enlarge(4 * drive.layout.slab_blocks());
-    h.wait("the event", || count_events(h, DeviceChange::Enlarged) == 1).await;
+    h.wait("the event", || count_enlargements(h) == 1).await;
     moves::grow_to_capacity(h).await;
     moves::fill(h).await;
     h.ensure(drive.device.opens() == opens, "the drive was reopened").await;
@@ -128,7 +134,7 @@ pub(super) async fn failed_growth_is_reported(h: &Harness) {
     drive.enlarge(added_blocks);
     h.wait("a condition for the failure", || is_reported("failed to write superblock")).await;
     drive.device.set_unwritable([]);
-    h.wait("the event", || count_events(h, DeviceChange::Enlarged) == 1).await;
+    h.wait("the event", || count_enlargements(h) == 1).await;
     h.wait("the end of the condition", || !is_reported("grow device")).await;
 
     let largest = drive.layout.largest();

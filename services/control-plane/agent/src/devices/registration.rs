@@ -218,6 +218,7 @@ impl<E: Environment> Registration<E> {
             let path = record.path.display().to_string();
             let is_missing = !self.node.engine().devices().is_attached(device)
                 && !self.node.bug(Bug::AgentHidesMissingDevice);
+            let is_read_only = self.node.engine().devices().is_read_only(device);
             let is_volatile = record.is_volatile;
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
@@ -230,6 +231,7 @@ impl<E: Environment> Registration<E> {
                 known.pool == pool
                     && known.path == path
                     && known.is_missing == is_missing
+                    && known.is_read_only == is_read_only
                     && known.is_volatile == is_volatile
                     && known.capacity_bytes == capacity_bytes
             });
@@ -239,6 +241,7 @@ impl<E: Environment> Registration<E> {
                     pool,
                     path,
                     is_missing,
+                    is_read_only,
                     is_volatile,
                     capacity_bytes,
                 });

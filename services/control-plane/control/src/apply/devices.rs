@@ -7,12 +7,30 @@ use super::{Rejection, dropouts, family};
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
+/// What a node can do with one of its devices.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeviceAccess {
+    Missing,
+    ReadOnly,
+    ReadWrite,
+}
+
+impl DeviceAccess {
+    pub(super) fn new(is_missing: bool, is_read_only: bool) -> Self {
+        match (is_missing, is_read_only) {
+            (true, _) => Self::Missing,
+            (false, true) => Self::ReadOnly,
+            (false, false) => Self::ReadWrite,
+        }
+    }
+}
+
 pub(super) fn set(
     state: &mut State,
     id: DeviceId,
     pool: PoolId,
     path: &str,
-    is_missing: bool,
+    access: DeviceAccess,
     is_volatile: bool,
     capacity_bytes: u64,
 ) -> Result<(), Rejection> {
@@ -20,14 +38,18 @@ pub(super) fn set(
         return Err(Rejection::NotFound(format!("pool {pool}")));
     }
     let before = state.devices.get(&id);
-    let change = match (before.map(|device| device.is_missing), is_missing) {
-        (None, false) => Some(DeviceChange::Added),
-        (None | Some(false), true) => Some(DeviceChange::Failed),
-        (Some(true), false) => Some(DeviceChange::Recovered),
-        _ => None,
+    let previous = before.map(|device| DeviceAccess::new(device.is_missing, device.is_read_only));
+    let change = match (previous, access) {
+        _ if previous == Some(access) => None,
+        (_, DeviceAccess::Missing) => Some(DeviceChange::Failed),
+        (None, _) => Some(DeviceChange::Added),
+        (Some(_), DeviceAccess::ReadOnly) => Some(DeviceChange::ReadOnly),
+        (Some(_), DeviceAccess::ReadWrite) => Some(DeviceChange::Recovered),
     };
-    let has_grown = before.is_some_and(|before| (1..capacity_bytes).contains(&before.capacity_bytes));
-    let growth = has_grown.then_some(DeviceChange::Enlarged);
+    let is_missing = access == DeviceAccess::Missing;
+    let from_bytes = before.map_or(0, |before| before.capacity_bytes);
+    let has_grown = (1..capacity_bytes).contains(&from_bytes);
+    let growth = has_grown.then_some(DeviceChange::Enlarged { from_bytes, to_bytes: capacity_bytes });
     let cache_change = match (before.map(|device| device.is_volatile), is_volatile) {
         (Some(false), true) => Some(DeviceChange::CacheVolatile),
         (Some(true), false) => Some(DeviceChange::CacheDurable),
@@ -42,6 +64,7 @@ pub(super) fn set(
             pool,
             path: path.to_owned(),
             is_missing,
+            is_read_only: access == DeviceAccess::ReadOnly,
             is_lost,
             is_slow,
             is_volatile,
@@ -158,4 +181,33 @@ pub(super) fn reopen_replicas(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id};
+
+    #[test]
+    fn events_tell_a_read_only_device_from_a_recovered_one_and_give_a_new_size() {
+        let mut state = cluster(0);
+        for (access, gib, expected) in [
+            (DeviceAccess::ReadWrite, 1, "was added"),
+            (DeviceAccess::Missing, 1, "failed or is missing"),
+            (DeviceAccess::ReadOnly, 1, "was reopened read-only, because it takes no writes"),
+            (DeviceAccess::ReadWrite, 1, "recovered"),
+            (DeviceAccess::ReadOnly, 1, "was reopened read-only, because it takes no writes"),
+            (DeviceAccess::Missing, 1, "failed or is missing"),
+            (DeviceAccess::ReadWrite, 1, "recovered"),
+            (DeviceAccess::ReadWrite, 2, "has grown from 1 GiB to 2 GiB of usable space"),
+        ] {
+            let earlier = state.events.values().count();
+            for _ in 0..2 {
+                set(&mut state, DeviceId(id(1)), PoolId(id(1)), "/x", access, false, gib << 30)
+                    .expect("set device");
+            }
+            let events = state.events.values().skip(earlier).map(|event| event.kind.to_string());
+            assert_eq!(Vec::from_iter(events), [format!("device /x in pool p1 on node n1 {expected}")]);
+        }
+    }
 }

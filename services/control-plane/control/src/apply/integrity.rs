@@ -263,6 +263,7 @@ mod tests {
             pool: PoolId(id(2)),
             path: "/x".to_owned(),
             is_missing,
+            is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
         };

@@ -166,8 +166,9 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
         Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, *from, *to, name)?,
-        Command::SetDevice { device, pool, path, is_missing, is_volatile, capacity_bytes } => {
-            devices::set(state, *device, *pool, path, *is_missing, *is_volatile, *capacity_bytes)?;
+        Command::SetDevice { device, pool, path, is_missing, is_read_only, is_volatile, capacity_bytes } => {
+            let access = devices::DeviceAccess::new(*is_missing, *is_read_only);
+            devices::set(state, *device, *pool, path, access, *is_volatile, *capacity_bytes)?;
         }
         Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
         Command::MarkDeviceLost { device } => devices::mark_lost(state, *device)?,

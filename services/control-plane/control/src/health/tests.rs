@@ -556,6 +556,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
                 pool,
                 path: String::new(),
                 is_missing: false,
+                is_read_only: false,
                 is_volatile: false,
                 capacity_bytes,
             },

@@ -58,6 +58,7 @@ fn mirror_within_one_pool_is_explained() {
                 pool,
                 path,
                 is_missing: false,
+                is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 1,
             },
@@ -131,7 +132,15 @@ fn take_offline(state: &mut State, number: u128) {
     state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = 0;
     apply_ok(
         state,
-        Command::SetDevice { device, pool, path, is_missing: true, is_volatile: false, capacity_bytes },
+        Command::SetDevice {
+            device,
+            pool,
+            path,
+            is_missing: true,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes,
+        },
     );
 }
 

@@ -8,6 +8,7 @@ use super::snapshot::AbortCause;
 use super::{ConditionKey, IntegrityEvent, PurgeCause, SchedulingState, Volume};
 use crate::ids::{DeviceId, VolumeId};
 use crate::revision::StateRevision;
+use crate::size::Size;
 
 /// Number of events retained (about 2 MB).
 pub const EVENTS_MAX: usize = 10_000;
@@ -279,10 +280,12 @@ pub enum DeviceChange {
     Added,
     /// The device failed or is missing.
     Failed,
+    /// The device takes no writes, and was opened for reading.
+    ReadOnly,
     /// The device is working again.
     Recovered,
-    /// The device has grown into space that was added to its disk.
-    Enlarged,
+    /// The device has grown into space that was added to its disk. Both sizes are its usable capacity.
+    Enlarged { from_bytes: u64, to_bytes: u64 },
     /// The drive's write cache was turned on, or has lost its power-loss protection.
     CacheVolatile,
     /// The drive's volatile write cache was turned off.
@@ -486,7 +489,12 @@ impl fmt::Display for EventKind {
                     DeviceChange::Added => "was added",
                     DeviceChange::Failed => "failed or is missing",
                     DeviceChange::Recovered => "recovered",
-                    DeviceChange::Enlarged => "has grown, and its pool can use the added space",
+                    DeviceChange::ReadOnly => "was reopened read-only, because it takes no writes",
+                    DeviceChange::Enlarged { from_bytes, to_bytes } => &format!(
+                        "has grown from {} to {} of usable space",
+                        Size(*from_bytes),
+                        Size(*to_bytes)
+                    ),
                     DeviceChange::CacheVolatile => "now has a volatile write cache",
                     DeviceChange::CacheDurable => "no longer has a volatile write cache",
                     DeviceChange::Draining => "is being drained",

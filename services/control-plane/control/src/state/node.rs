@@ -132,6 +132,9 @@ pub struct Device {
     pub path: String,
     /// The device is absent or has failed.
     pub is_missing: bool,
+    /// The device is attached, but takes no writes (PROTOCOL S35).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_read_only: bool,
     /// An operator has asked to remove it while it was missing, so remedies need not wait for it (PROTOCOL R38). Ends
     /// when the device returns.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -78,6 +78,7 @@ fn device_drain_triggers_switchover() {
             pool,
             path: "x".to_owned(),
             is_missing: false,
+            is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
         },
@@ -99,6 +100,7 @@ fn volume_waits_for_missing_device_with_last_replica() {
         pool,
         path: "x".to_owned(),
         is_missing,
+        is_read_only: false,
         is_volatile: false,
         capacity_bytes: 0,
     };

@@ -25,6 +25,7 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
                 pool,
                 path,
                 is_missing: false,
+                is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 0,
             },

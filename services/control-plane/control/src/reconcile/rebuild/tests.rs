@@ -309,7 +309,15 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     let path = "/dev/x".to_owned();
     apply_ok(
         &mut state,
-        Command::SetDevice { device, pool, path, is_missing: true, is_volatile: false, capacity_bytes: 0 },
+        Command::SetDevice {
+            device,
+            pool,
+            path,
+            is_missing: true,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes: 0,
+        },
     );
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
     let live_nodes = nodes([1, 2, 3]);
@@ -468,6 +476,7 @@ fn device_drain_moves_replicas() {
         pool,
         path: "x".to_owned(),
         is_missing,
+        is_read_only: false,
         is_volatile: false,
         capacity_bytes: 0,
     };
@@ -670,6 +679,7 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
             pool,
             path: "x".to_owned(),
             is_missing: false,
+            is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
         },

@@ -92,8 +92,15 @@ fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
         let pool = PoolId(id(node));
         let path = String::new();
         let capacity_bytes = segments * SEGMENT_BYTES;
-        let command =
-            Command::SetDevice { device, pool, path, is_missing: false, is_volatile: false, capacity_bytes };
+        let command = Command::SetDevice {
+            device,
+            pool,
+            path,
+            is_missing: false,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes,
+        };
         model.apply(command).expect("add device");
     }
 }
@@ -201,6 +208,7 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
         pool,
         path: String::new(),
         is_missing: true,
+        is_read_only: false,
         is_volatile: false,
         capacity_bytes: 0,
     };

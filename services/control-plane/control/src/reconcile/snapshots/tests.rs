@@ -204,8 +204,15 @@ fn families_must_fit_the_devices_of_their_pool() {
         let device = DeviceId(id(number));
         let path = String::new();
         let capacity_bytes = mib << 20;
-        let command =
-            Command::SetDevice { device, pool, path, is_missing: false, is_volatile: false, capacity_bytes };
+        let command = Command::SetDevice {
+            device,
+            pool,
+            path,
+            is_missing: false,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes,
+        };
         model.apply(command).expect("add device");
     };
     for number in 1..=10 {

@@ -94,7 +94,8 @@ fn command() -> impl Strategy<Value = Command> {
                 is_volatile: false,
             }),
             1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| Command::SetDevice {
-                device, pool, path: device.to_string(), is_missing, is_volatile: false, capacity_bytes: 0,
+                device, pool, path: device.to_string(), is_missing, is_read_only: false, is_volatile: false,
+                capacity_bytes: 0,
             }),
             1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
                 .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
@@ -683,6 +684,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
                 pool,
                 path: "/dev/x".to_owned(),
                 is_missing,
+                is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 0,
             },
