@@ -86,7 +86,8 @@ kinds! {
     /// A host is connected to a volume, but has no working path to its primary, so its I/O is stalled.
     HostPathMissing: Critical,
     /// In the last 15 s, a request failed because a pool is full or the last in-sync replica returned an error, or a
-    /// write waited 5 s for space or for its segment to be created. Or the last in-sync replica is on a missing device.
+    /// write waited for a read-only device, or 5 s for space or for its segment to be created. Or the last in-sync
+    /// replica is on a missing device.
     VolumeIoErrors: Critical,
     /// Blocks of a volume, of its snapshots or of those that it inherits from have no valid data on any in-sync
     /// replica. Clears when they are repaired, overwritten or accepted.

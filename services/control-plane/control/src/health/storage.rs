@@ -19,6 +19,13 @@ fn add_device(state: &State, pool: PoolId) -> String {
     format!("add a device with `ashlar device add --pool {} {node}:PATH`", pool.name)
 }
 
+pub(super) fn read_only_remedy(device: DeviceId) -> String {
+    format!(
+        "if its backing storage is full or it was set read-only, correct that and it resumes by itself; otherwise run \
+         `ashlar device replace {device} PATH`, which moves its data"
+    )
+}
+
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     check_devices(view, found);
     check_pools(view, found);
@@ -73,13 +80,7 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 (true, true) => {
                     (Kind::DeviceFailing, "it is being drained; replace the drive afterwards".to_owned())
                 }
-                (true, false) if report.is_read_only => (
-                    Kind::DeviceFailing,
-                    format!(
-                        "if its backing storage is full or it was set read-only, correct that and it resumes by itself; \
-                         otherwise {replace}, which moves its data"
-                    ),
-                ),
+                (true, false) if report.is_read_only => (Kind::DeviceFailing, read_only_remedy(*id)),
                 (true, false) => (Kind::DeviceFailing, replace),
                 (false, _) => (Kind::DeviceAtRisk, format!("check its cooling or, if it is worn, {replace}")),
             };

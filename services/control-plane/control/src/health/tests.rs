@@ -17,8 +17,8 @@ use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
 use crate::state::{
-    BackupTarget, ControlMember, Credential, CredentialRole, FailureKey, HostPath, Impairment, PathState,
-    Primary, Replica, SchedulingState, Volume,
+    BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath, Impairment,
+    PathState, Primary, Replica, SchedulingState, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -350,6 +350,23 @@ fn failing_and_stalled_io_is_not_healthy() {
         VolumeHealth::Unavailable,
         &["pool n2/p2 does not respond", "VolumeIoErrors", "VolumeDataLost"],
     );
+}
+
+/// Adds the device `/x` to pool 1.
+fn add_device(seen: &mut Observation) -> &mut Device {
+    let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": false, "capacity_bytes": 0 });
+    seen.state.devices.insert(DeviceId(id(1)), serde_json::from_value(row).expect("valid device"));
+    seen.state.devices.get_mut(&DeviceId(id(1))).expect("device exists")
+}
+
+#[test]
+fn writes_that_wait_for_a_read_only_device_lead_to_its_remedy() {
+    let mut seen = healthy();
+    add_device(&mut seen).is_read_only = true;
+    symptom(&mut seen, |symptoms| symptoms.error = Some((0, "writes wait".to_owned())));
+    expect(&seen, VolumeHealth::Degraded, &["writes wait; device n1:/x is read-only"]);
+    let remedy = find(&seen, Kind::VolumeIoErrors).remedy;
+    assert!(remedy.contains("DeviceFailing") && remedy.contains("`ashlar device replace "), "{remedy}");
 }
 
 #[test]

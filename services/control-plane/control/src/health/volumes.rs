@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use super::storage::awaits_resources;
+use super::storage::{awaits_resources, read_only_remedy};
 use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
-use crate::ids::{PoolId, ReplicaId, VolumeId};
+use crate::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use crate::operator::recover::{self, Assessment};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
@@ -391,16 +391,26 @@ impl<'a> VolumeCheck<'a> {
                 pools.iter().copied().partition(has_failed);
             let names =
                 Vec::from_iter(pools.iter().map(|pool| self.view.state.pool_name(*pool))).join(" and ");
-            let condition = self.condition(
-                Kind::VolumeIoErrors,
-                &format!("requests for data in {names} do not succeed: {error}"),
-                self.faults(&failed, "returned an error", symptoms),
-                "check the free space and the devices of these pools, and their links to the primary",
-            );
+            let mut faults = self.faults(&failed, "returned an error", symptoms);
+            let read_only = segment.map(|segment| self.read_only_devices(segment)).unwrap_or_default();
+            faults.extend(read_only.iter().map(|id| (Object::Device(*id), "is read-only".to_owned())));
+            let remedy = match read_only.first() {
+                Some(id) => format!("resolve DeviceFailing for the device: {}", read_only_remedy(*id)),
+                None => "check the free space and the devices of these pools, and their links to the primary"
+                    .to_owned(),
+            };
+            let summary = format!("requests for data in {names} do not succeed: {error}");
+            let condition = self.condition(Kind::VolumeIoErrors, &summary, faults, &remedy);
             found.push(condition.caused_by(others.into_iter().map(Object::Pool)));
         } else {
             found.extend(self.missing_data());
         }
+    }
+
+    /// Returns the read-only devices in the pools of a segment's in-sync replicas.
+    fn read_only_devices(&self, segment: &Segment) -> BTreeSet<DeviceId> {
+        let devices = in_sync_pools(segment).flat_map(|pool| self.view.state.devices_in(pool));
+        devices.filter(|(_, device)| device.is_read_only).map(|(id, _)| *id).collect()
     }
 
     /// The last in-sync replica is never evicted, so nothing else reveals the loss of its device while it is idle.
