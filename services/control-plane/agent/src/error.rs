@@ -40,6 +40,9 @@ pub enum AgentError {
     /// An operation on a data core failed.
     #[error(transparent)]
     Core(#[from] CoreError),
+    /// A replica cannot be resynced, and its pool has a read-only device.
+    #[error("{0}; its pool has a read-only device")]
+    ReadOnlyDestination(#[source] CoreError),
     /// The node state could not be written.
     #[error(transparent)]
     State(#[from] StateError),

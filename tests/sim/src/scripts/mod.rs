@@ -162,6 +162,7 @@ scripts! {
     refused_writes::unwritable_metadata_costs_nothing: Setup { lanes: Some(1), ..ONE_SHARD },
     refused_writes::read_only_drive_is_replaced: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
+    refused_writes::read_only_replica_is_reported_once: PAIR,
     refused_writes::read_only_replica_is_rebuilt: Setup { rebuild_after_s: Some(10), ..PAIR },
     refused_writes::thin_drive_resumes: ONE_SHARD,
     refused_writes::move_off_read_only_drive_crashes: ONE_SHARD,

@@ -163,6 +163,22 @@ pub(super) async fn read_only_replica_is_rebuilt(h: &Harness) {
     wait_for_removal(h, &drive).await;
 }
 
+/// The resyncs onto a read-only drive keep failing, which is no problem of its own.
+pub(super) async fn read_only_replica_is_reported_once(h: &Harness) {
+    let node = h.roles::<2>().await[h.random().index(2)];
+    let drive = h.drive(node, 0);
+    wear_out(h, node, &drive).await;
+    fill(h).await;
+    wait_for_condition(h, "takes no writes").await;
+    h.sleep_ms(20_000).await;
+    let state = h.cluster.state();
+    h.ensure(state.failures.is_empty(), &format!("tasks are reported as failing: {:?}", state.failures))
+        .await;
+    let has_event = state.events.values().any(|event| event.kind.to_string().contains("reopened read-only"));
+    h.ensure(has_event, "no event says that the drive is read-only").await;
+    drive.device.set_refusal(None);
+}
+
 /// The storage behind the only replica's drive fills up, and gets space again.
 pub(super) async fn thin_drive_resumes(h: &Harness) {
     let drive = h.drive(0, 0);

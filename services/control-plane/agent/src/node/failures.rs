@@ -91,6 +91,8 @@ struct Failure {
     /// The last error other than a control plane outage, and the number of such errors.
     message: String,
     count: u32,
+    /// Another health condition explains that error, and has the remedy.
+    is_explained: bool,
 }
 
 /// The tasks whose last attempt failed.
@@ -115,6 +117,7 @@ impl Failures {
             return BACKOFF_MIN;
         }
         failure.message = message;
+        failure.is_explained = matches!(error, AgentError::ReadOnlyDestination(_));
         failure.count = failure.count.saturating_add(1);
         BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failure.count - 1)).min(BACKOFF_MAX)
     }
@@ -128,7 +131,8 @@ impl Failures {
     fn plan_reports(&self, state: &State, node: NodeId) -> Vec<Command> {
         let reported = state.failures.keys().filter(|key| key.node == Some(node));
         let mut desired: BTreeMap<_, _> = reported.map(|key| (key.clone(), None)).collect();
-        for (task, failure) in self.0.iter().filter(|(_, failure)| failure.count >= REPORT_AFTER) {
+        let persistent = self.0.iter().filter(|(_, failure)| failure.count >= REPORT_AFTER);
+        for (task, failure) in persistent.filter(|(_, failure)| !failure.is_explained) {
             let key = FailureKey { volume: task.volume(), node: Some(node), task: task.action().to_owned() };
             desired.insert(key, Some(failure.message.clone()));
         }

@@ -99,7 +99,7 @@ impl<E: Environment> PrimaryVolume<E> {
         drop_replicas(node, locator, open, unwritten, state, slow, &avoided).await?;
         let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
-            start_resyncs(node, locator, open, unwritten, &avoided).await?;
+            start_resyncs(node, locator, open, unwritten, state, &avoided).await?;
         }
         if unwritten_sets? == Convergence::Converged
             && evictions == Convergence::Converged

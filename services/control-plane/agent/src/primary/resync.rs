@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_control::Command;
 use ashlar_control::command::{IntegrityChange, Proposer};
 use ashlar_control::ids::{PoolId, ReplicaId};
-use ashlar_control::state::Replica;
+use ashlar_control::state::{Replica, State};
 use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_replication::ResyncError;
 use ashlar_store::ShardIndex;
@@ -86,6 +86,7 @@ pub(crate) async fn start_resyncs<E: Environment>(
     locator: &ReplicaLocator<E>,
     primary: &OpenVolume<E>,
     unwritten: &UnwrittenSegments<E>,
+    state: &State,
     avoided: &BTreeSet<ReplicaId>,
 ) -> Result<(), AgentError> {
     if node.bug(Bug::AgentSkipsResync) {
@@ -105,6 +106,7 @@ pub(crate) async fn start_resyncs<E: Environment>(
         set_owners(&mut route, &plans);
     }
     let mut first_error = None;
+    let mut first_refusal = None;
     let mut newer_pools = BTreeSet::new();
     for replicas in idle.chunks(REPLICAS_PER_CALL) {
         let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
@@ -122,15 +124,23 @@ pub(crate) async fn start_resyncs<E: Environment>(
                     let replica = replicas.iter().find(|replica| replica.id == *newer);
                     newer_pools.extend(replica.map(|replica| replica.pool));
                 }
-                first_error.get_or_insert(error);
+                if is_refused_as_read_only(state, replicas, &error) {
+                    first_refusal.get_or_insert(AgentError::ReadOnlyDestination(error));
+                } else {
+                    first_error.get_or_insert(AgentError::Core(error));
+                }
             }
         }
     }
     report_rollback(node, primary, newer_pools).await?;
-    match first_error {
-        Some(error) => Err(error.into()),
-        None => Ok(()),
-    }
+    first_error.or(first_refusal).map_or(Ok(()), Err)
+}
+
+/// Returns whether the destination of a resync has failed in a pool that has a read-only device.
+fn is_refused_as_read_only(state: &State, replicas: &[IdleReplica], error: &CoreError) -> bool {
+    let CoreError::Resync(id, ResyncError::Replica(_)) = error else { return false };
+    let Some(replica) = replicas.iter().find(|replica| replica.id == *id) else { return false };
+    state.devices.values().any(|device| device.pool == replica.pool && device.is_read_only)
 }
 
 /// Stops the volume if any pool has committed writes that the in-sync replicas lack (PROTOCOL R33).
