@@ -112,8 +112,8 @@ pub enum AgentError {
     VolumeNotFound,
     /// The first write to a segment is waiting for a replica.
     #[error(
-        "failed to open part {0} of the volume for its first write: an in-sync replica is unavailable and cannot be removed; \
-         check its node and devices"
+        "failed to open segment {0} of the volume for its first write: an in-sync replica is unavailable and cannot be \
+         removed; check its node and devices"
     )]
     FirstWriteBlocked(SegmentIndex),
     /// The volume has a newer primary epoch.

@@ -26,11 +26,11 @@ pub type ReachedReplicas = BTreeMap<(u32, ReplicaId), Instance>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TakeoverBlocked {
     /// The segment has no reachable in-sync replica.
-    #[error("no in-sync replica of part {0} of the volume is reachable")]
+    #[error("no in-sync replica of segment {0} of the volume is reachable")]
     NoInSyncReplica(u32),
     /// An unreachable replica may hold the only copy of some writes.
     #[error(
-        "replica {replica} of part {segment} is unreachable and may hold writes that the other \
+        "replica {replica} of segment {segment} is unreachable and may hold writes that the other \
          replicas lost in a power failure"
     )]
     RequiredReplicaUnreachable {

@@ -109,7 +109,8 @@ fn select_replica(
     let is_partial = |id: &ReplicaId| volume.would_expose_partial(segment, *id);
     match candidates.min_by_key(|(id, replica)| (is_partial(id), !volume.integrity.is_newer(replica))) {
         None => Err(Rejection::Invalid(format!(
-            "node {name} has no complete replica of part {index} of the volume"
+            "node {name} has no complete replica of segment {index} of the volume; `ashlar cluster check` says what \
+             else can be done"
         ))),
         Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
             "the replica on node {name} has missed a part of an import, restore or revert; bring \

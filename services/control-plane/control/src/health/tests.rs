@@ -382,6 +382,11 @@ fn recovery_is_offered_only_once_the_node_is_declared_lost() {
     assert!(!remedy(&seen).contains("volume recover"), "{}", remedy(&seen));
     seen.state.nodes.get_mut(&NodeId(id(1))).expect("node exists").is_lost = true;
     assert!(remedy(&seen).contains("`ashlar volume recover v1 --from n2 "), "{}", remedy(&seen));
+    seen.live_nodes = nodes([3]);
+    assert!(remedy(&seen).starts_with("bring back a node or device that has another"), "{}", remedy(&seen));
+    volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.remove(&ReplicaId(id(12)));
+    assert!(remedy(&seen).starts_with("no other replica is left"), "{}", remedy(&seen));
+    assert!(remedy(&seen).contains("`ashlar volume delete v1 --yes --purge`"), "{}", remedy(&seen));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use ashlar_io::Bug;
 use super::storage::{awaits_resources, read_only_remedy};
 use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
 use crate::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
-use crate::operator::recover::{self, Assessment};
+use crate::operator::recover::{self, Assessment, Source};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
@@ -224,7 +224,7 @@ impl<'a> VolumeCheck<'a> {
             None => Err(unavailable("is opening the volume")),
             Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
-            Some(_) => Err(self.unavailable("a part of the volume has no reachable in-sync replica")),
+            Some(_) => Err(self.unavailable("a segment of the volume has no reachable in-sync replica")),
         }
     }
 
@@ -298,15 +298,20 @@ impl<'a> VolumeCheck<'a> {
                 "wait for the failover; if it keeps failing, restore these nodes, their devices and their links".to_owned()
             }
             Assessment::Premature(wait) => wait,
-            Assessment::Permitted { source: Some(source) } => format!(
+            Assessment::Permitted(Source::Node(source)) => format!(
                 "give up the writes that only the lost replicas had with `ashlar volume recover {} --from {} \
                  --accept-data-loss`",
                 state.volume_name(self.id),
                 state.node_name(source)
             ),
-            Assessment::Permitted { source: None } => {
+            Assessment::Permitted(Source::Unreachable) => {
                 "bring back a node or device that has another replica, or restore the volume from a backup".to_owned()
             }
+            Assessment::Permitted(Source::Lost) => format!(
+                "no other replica is left; unless the lost node or device returns, {}, and restore a backup if there \
+                 is one",
+                state.describe_deletion(self.id)
+            ),
         }
     }
 
@@ -423,7 +428,7 @@ impl<'a> VolumeCheck<'a> {
         let affected = self.volume.segments.iter().filter(|segment| !segment.replicas.iter().any(is_usable));
         let faults: Faults = affected.flat_map(in_sync_pools).filter_map(|pool| self.fault(pool)).collect();
         let summary =
-            "a part of the volume has no complete in-sync replica, so requests for its data can fail";
+            "a segment of the volume has no complete in-sync replica, so requests for its data can fail";
         let remedy = "reattach the device; if it is permanently lost, run `ashlar device remove` for it";
         (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
     }

@@ -18,10 +18,17 @@ pub(crate) enum Assessment {
     /// It would give up in-sync replicas that may still return. The text says what to do about them first.
     Premature(String),
     /// Everything that it gives up has been declared lost.
-    Permitted {
-        /// A node that has a replica of each affected segment, if there is one.
-        source: Option<NodeId>,
-    },
+    Permitted(Source),
+}
+
+/// Where a recovery can take the affected segments from.
+pub(crate) enum Source {
+    /// This node has a replica of each.
+    Node(NodeId),
+    /// Each has another replica, but no reachable node has all of them.
+    Unreachable,
+    /// Some segment has no other replica that may return.
+    Lost,
 }
 
 /// Assesses a recovery from node `from`, or from any node.
@@ -50,14 +57,23 @@ pub(crate) fn assess(
     if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
         return Assessment::Premature(state.describe_wait(&awaited, |node| view.is_live(node)));
     }
+    let is_complete = |replica: &Replica| replica.in_sync.is_some() || !replica.is_blank;
     let has_replica = |node: NodeId, segment: &Segment| {
         let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
-        local.any(|replica| is_usable(replica) && (replica.in_sync.is_some() || !replica.is_blank))
+        local.any(|replica| is_usable(replica) && is_complete(replica))
     };
     let mut nodes = view.live_nodes.iter().copied();
-    Assessment::Permitted {
-        source: nodes.find(|node| affected.iter().all(|segment| has_replica(*node, segment))),
-    }
+    let may_be_used = |replica: &Replica| {
+        is_complete(replica) && (is_usable(replica) || !is_declared_lost(view, replica.pool))
+    };
+    let source = match nodes.find(|node| affected.iter().all(|segment| has_replica(*node, segment))) {
+        Some(node) => Source::Node(node),
+        None if affected.iter().all(|segment| segment.replicas.values().any(may_be_used)) => {
+            Source::Unreachable
+        }
+        None => Source::Lost,
+    };
+    Assessment::Permitted(source)
 }
 
 /// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
@@ -84,7 +100,7 @@ pub(super) fn plan(
             "a replica that may still return has the latest data of volume {}; {wait}",
             volume.display_name(id)
         ))),
-        Assessment::Permitted { .. } => Ok(Command::AcceptDataLoss {
+        Assessment::Permitted(_) => Ok(Command::AcceptDataLoss {
             volume: id,
             epoch: volume.primary_epoch,
             from,

@@ -91,6 +91,21 @@ impl State {
         Vec::from_iter(steps).join("; ")
     }
 
+    /// Says how to get rid of a volume's replicas at once. A deleted volume keeps them in the trash, and for its
+    /// snapshots.
+    pub fn describe_deletion(&self, id: VolumeId) -> String {
+        let name = self.volume_name(id);
+        match self.known_volume(id) {
+            Some(volume) if volume.is_trashed() => {
+                format!("purge the deleted volume from the trash with `ashlar trash purge {name} --yes`")
+            }
+            Some(volume) if volume.is_hidden() => {
+                format!("delete the snapshots and clones that remain of the deleted volume {name}")
+            }
+            _ => format!("delete the volume with `ashlar volume delete {name} --yes --purge`"),
+        }
+    }
+
     /// Returns the volumes that hold the data of a volume and of its snapshots: itself and its ancestors.
     pub fn data_holders(&self, id: VolumeId) -> BTreeSet<VolumeId> {
         let Some(volume) = self.volumes.get(&id) else { return BTreeSet::new() };
