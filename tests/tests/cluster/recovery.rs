@@ -252,7 +252,10 @@ fn another_cluster_neither_adopts_nor_deletes_foreign_replicas() {
     former.run(&verify("write"));
     former.nodes[1].crash().expect("kill node");
     wait_until("the dead node can be removed", || {
-        former.command(&["cluster", "remove", "2"]).output().expect("run command").status.success()
+        let output = former.command(&["cluster", "remove", "2"]).output().expect("run command");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(!output.status.success() || text.contains("volume precious is unavailable"), "{text}");
+        output.status.success()
     });
     // Restore the second cluster from a backup, so that it adopts unknown volumes from its nodes.
     let ports = free_ports(2).expect("reserve ports");

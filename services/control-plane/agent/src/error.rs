@@ -160,12 +160,17 @@ impl From<CoreStopped> for AgentError {
 /// The reason a missing device cannot be rebuilt within its pool.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RebuildBlocker {
-    /// The device holds the only complete replica of a segment of the named volume.
+    /// The device holds the only complete replica of a segment, or the only in-sync one of a volume in the trash.
     #[error(
-        "device holds the last in-sync replica of a part of volume {0}; reattach the device, or delete the volume \
-         if the device is permanently lost"
+        "device holds the last in-sync replica of a segment of volume {volume}; reattach the device or, if it is \
+         permanently lost, {deletion}"
     )]
-    LastReplica(String),
+    LastReplica {
+        /// The volume's name.
+        volume: String,
+        /// How to get rid of the volume, which may have been deleted already.
+        deletion: String,
+    },
     /// The device holds an in-sync replica of a volume that can be recovered from another replica.
     #[error(
         "device holds an in-sync replica of volume {volume}, which may have writes that its other replicas lack; \

@@ -15,7 +15,7 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
         AgentError::Engine(EngineError::UnknownDevice(_)) | AgentError::Rejected(_) => Reason::NoSuchResource,
         AgentError::Import(ImportError::InUse(_) | ImportError::NotFenced(_)) => Reason::NotReady,
         AgentError::Import(_) | AgentError::Engine(EngineError::Device(_)) => Reason::DeviceUnusable,
-        AgentError::Rebuild(RebuildBlocker::LastReplica(_) | RebuildBlocker::NewestReplica { .. }) => {
+        AgentError::Rebuild(RebuildBlocker::LastReplica { .. } | RebuildBlocker::NewestReplica { .. }) => {
             Reason::LastCopy
         }
         AgentError::Rebuild(RebuildBlocker::NoCapacity) => Reason::NoSpace,

@@ -98,8 +98,10 @@ fn explain_blocker(state: &State, id: SegmentId, pool: PoolId) -> RebuildBlocker
         replicas.filter(|replica| replica.pool != pool && (replica.in_sync.is_some() || !replica.is_blank));
     let nodes = others.filter_map(|replica| Some((state.node_of(replica.pool)?, replica)));
     match nodes.min_by_key(|(node, replica)| (state.is_down(*node), replica.in_sync.is_none())) {
-        Some((node, _)) => RebuildBlocker::NewestReplica { volume, node: state.node_name(node) },
-        None => RebuildBlocker::LastReplica(volume),
+        Some((node, replica)) if replica.in_sync.is_some() || state.trashed_volume(id.volume).is_none() => {
+            RebuildBlocker::NewestReplica { volume, node: state.node_name(node) }
+        }
+        _ => RebuildBlocker::LastReplica { volume, deletion: state.describe_deletion(id.volume) },
     }
 }
 
@@ -508,7 +510,7 @@ impl<E: Environment> DeviceAdmin<E> {
             // The device may return with the last in-sync replica, so drain it instead.
             Err(
                 error @ AgentError::Rebuild(
-                    RebuildBlocker::LastReplica(_) | RebuildBlocker::NewestReplica { .. },
+                    RebuildBlocker::LastReplica { .. } | RebuildBlocker::NewestReplica { .. },
                 ),
             ) => {
                 let state = self.node.env().read_local().await?.state;

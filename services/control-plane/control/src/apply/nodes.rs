@@ -11,7 +11,7 @@ use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{
     CacheRecord, CacheReport, EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica,
-    SchedulingState, State,
+    SchedulingState, State, Volume,
 };
 
 /// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
@@ -241,12 +241,14 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     let pools: BTreeSet<PoolId> =
         state.pools.iter().filter(|(_, pool)| pool.node == id).map(|(pool, _)| *pool).collect();
     let is_on_node = |replica: &Replica| pools.contains(&replica.pool);
+    let name = state.node_name(id);
     let mut affected = Vec::new();
     for (volume, info) in &state.volumes {
         for (index, segment) in (0..).zip(&info.segments) {
             if segment.replicas.values().any(|replica| is_on_node(replica) && replica.in_sync.is_some()) {
                 let message = format!(
-                    "node {id} holds an in-sync replica of volume {}; wait for the rebuild or drain the node",
+                    "node {name} still has an in-sync replica of volume {}; run `ashlar node remove {name}` once the \
+                     volume has continued without it",
                     info.display_name(*volume)
                 );
                 return Err(Rejection::InUse(message));
@@ -274,9 +276,20 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         return Err(Rejection::NotFound(format!("node {id}")));
     }
     let name = state.node_name(id);
-    let serves = |volume: &&crate::state::Volume| volume.primary.is_some_and(|primary| primary.node == id);
-    if let Some(volume) = state.volumes.values().find(serves) {
-        return Err(Rejection::InUse(format!("node {name} is the primary of volume {}", volume.name)));
+    let member_removed = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
+    if member_removed && let Some(stranded) = state.stranded_volumes(id) {
+        return Err(Rejection::InUse(format!(
+            "node {name} is still needed: {}; {}",
+            stranded.cause, stranded.remedy
+        )));
+    }
+    let serves = |volume: &Volume| volume.primary.is_some_and(|primary| primary.node == id);
+    if let Some((volume, _)) = state.volumes.iter().find(|(_, volume)| serves(volume)) {
+        let volume = state.volume_name(*volume);
+        return Err(Rejection::InUse(format!(
+            "node {name} is still the primary of volume {volume}; run `ashlar node remove {name}` after the failover, \
+             or `ashlar volume show {volume}` if there is none"
+        )));
     }
     // Without its pools, the node's report could no longer be attributed, and the volume would wait for it forever.
     let is_on_node = |pool: &PoolId| state.node_of(*pool) == Some(id);
@@ -288,7 +301,6 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
             adoption.newest.volume.name
         )));
     }
-    let member_removed = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
     if member_removed {
         discard_replicas(state, id)?;
     } else if let Some(pool) = state.pools.values().find(|pool| pool.node == id && pool.provisioned_bytes > 0)

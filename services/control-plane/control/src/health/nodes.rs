@@ -6,7 +6,28 @@ use super::{Condition, Kind, Object, Observation};
 use crate::ids::NodeId;
 use crate::reconcile::drain::{DrainBlocker, DrainProgress, node_progress, unpin_remedy};
 use crate::state::{ControlMember, SchedulingState};
-use crate::{ClusterView, MissingPath};
+use crate::{ClusterView, MissingPath, State};
+
+const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, links and firewall; if the addresses of \
+    the other nodes have changed, set `cluster.seeds` in its configuration";
+
+fn describe_former_member(state: &State, node: NodeId) -> Diagnosis {
+    let cause = "no longer in the control plane";
+    let rejoin = "run `ashlar cluster join TOKEN --leave-current` on it";
+    match state.stranded_volumes(node) {
+        Some(stranded) => Diagnosis {
+            cause: format!("{cause}, and {}", stranded.cause),
+            remedy: format!("{rejoin}; otherwise {}", stranded.remedy),
+        },
+        None => Diagnosis {
+            cause: cause.to_owned(),
+            remedy: format!(
+                "{rejoin}; if it is permanently lost, run `ashlar node remove {}`",
+                state.node_name(node)
+            ),
+        },
+    }
+}
 
 fn describe_shortage(view: ClusterView<'_>, node: NodeId, shortage: &str) -> String {
     let local = view.state.devices.iter().filter(|(_, device)| view.state.node_of(device.pool) == Some(node));
@@ -25,10 +46,9 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         let mut raise =
             |kind: Kind, cause: &str, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
         let name = &node.name;
-        let if_lost = format!("if it is permanently lost, run `ashlar node remove {name}`");
         if !view.state.members.contains_key(&node.member) {
-            let remedy = format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}");
-            raise(Kind::NodeDown, "no longer in the control plane", &remedy);
+            let Diagnosis { cause, remedy } = describe_former_member(view.state, id);
+            raise(Kind::NodeDown, &cause, &remedy);
         } else if !view.is_live(id) {
             let addresses =
                 view.state.members.get(&node.member).into_iter().flat_map(ControlMember::addresses);
@@ -46,12 +66,12 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             if let Some(start) = local.map(|(_, start)| start).min() {
                 cause += &format!("; for replicas that fit elsewhere, {start}");
             }
-            raise(
-                Kind::NodeDown,
-                &cause,
-                "start ashlard on it, or check its log, address, links and firewall; if the addresses of the other \
-                 nodes have changed, set `cluster.seeds` in its configuration",
-            );
+            let mut remedy = RESTART_REMEDY.to_owned();
+            // A removal needs a quorum.
+            if observation.has_leader {
+                remedy += &format!("; if it is permanently lost, run `ashlar cluster remove {name}`");
+            }
+            raise(Kind::NodeDown, &cause, &remedy);
         } else if let Some(report) = view.report(id) {
             if let Some(shortage) = &report.summary.resource_shortage {
                 raise(

@@ -17,8 +17,8 @@ use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
 use crate::state::{
-    BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath, Impairment,
-    PathState, Primary, Replica, SchedulingState, Volume,
+    Access, BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath,
+    Impairment, PathState, Primary, Replica, SchedulingState, Segment, TrashEntry, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -387,6 +387,45 @@ fn recovery_is_offered_only_once_the_node_is_declared_lost() {
     volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.remove(&ReplicaId(id(12)));
     assert!(remedy(&seen).starts_with("no other replica is left"), "{}", remedy(&seen));
     assert!(remedy(&seen).contains("`ashlar volume delete v1 --yes --purge`"), "{}", remedy(&seen));
+}
+
+#[test]
+fn each_step_in_removing_a_dead_node_names_the_next() {
+    let mut seen = healthy();
+    let segment = |seen: &mut Observation, update: fn(&mut Segment)| {
+        update(volume(seen).segments.get_mut(0).expect("segment exists"));
+    };
+    let expect_step = |seen: &Observation, step: &str| {
+        let removal = crate::Command::RemoveNode { node: NodeId(id(1)) };
+        let refusal =
+            crate::apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
+        for text in [refusal.to_string(), find(seen, Kind::NodeDown).remedy] {
+            assert!(text.contains(step) && text.ends_with("then run `ashlar node remove n1`"), "{text}");
+        }
+    };
+    seen.live_nodes = nodes([2, 3]);
+    assert!(find(&seen, Kind::NodeDown).remedy.ends_with("lost, run `ashlar cluster remove n1`"));
+    seen.state.members.remove(&MemberId(1));
+    assert!(find(&seen, Kind::NodeDown).remedy.ends_with("lost, run `ashlar node remove n1`"));
+    segment(&mut seen, |segment| {
+        segment.replicas.get_mut(&ReplicaId(id(12))).expect("replica exists").in_sync = None;
+    });
+    expect_step(&seen, "`ashlar volume show v1`");
+    segment(&mut seen, |segment| _ = segment.replicas.remove(&ReplicaId(id(12))));
+    expect_step(&seen, "`ashlar volume delete v1 --yes --purge`");
+    let entry = TrashEntry {
+        position: 0,
+        epoch: volume(&mut seen).primary_epoch,
+        deleted_ms: 0,
+        grants: BTreeMap::new(),
+        allows_any_host: false,
+        policies: Vec::new(),
+    };
+    volume(&mut seen).history.trash = Some(entry.into());
+    expect_step(&seen, "`ashlar trash purge v1~00000000 --yes`");
+    volume(&mut seen).history.trash = None;
+    volume(&mut seen).history.access = Access::Hidden;
+    expect_step(&seen, "delete the snapshots and clones");
 }
 
 #[test]

@@ -8,6 +8,14 @@ use super::integrity::LostRange;
 use super::{Device, Integrity, Replica, Segment, Snapshot, State, Volume};
 use crate::ids::{DeviceId, Layer, NodeId, PoolId, VolumeId};
 
+/// The result of [`State::stranded_volumes`].
+pub(crate) struct StrandedVolumes {
+    /// Names the first volume. "It" stands for the node.
+    pub(crate) cause: String,
+    /// The steps for that volume, up to the removal of the node.
+    pub(crate) remedy: String,
+}
+
 /// A lost range that affects a volume, with the volume that holds the blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostData<'a> {
@@ -89,6 +97,44 @@ impl State {
             });
         }
         Vec::from_iter(steps).join("; ")
+    }
+
+    /// Describes the volumes that keep a node from being removed after it has left the control plane, because no
+    /// remaining node has their latest data.
+    pub(crate) fn stranded_volumes(&self, node: NodeId) -> Option<StrandedVolumes> {
+        let is_local = |replica: &Replica| self.node_of(replica.pool) == Some(node);
+        let is_on_member = |replica: &Replica| {
+            let owner = self.node_of(replica.pool).and_then(|owner| self.nodes.get(&owner));
+            owner.is_some_and(|owner| self.members.contains_key(&owner.member))
+        };
+        let is_stranded = |segment: &Segment| {
+            let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+            in_sync.clone().any(is_local) && !in_sync.any(is_on_member)
+        };
+        let mut stranded = self.volumes.iter().filter(|(_, volume)| volume.segments.iter().any(is_stranded));
+        let (&id, volume) = stranded.next()?;
+        let name = volume.display_name(id);
+        let cause = match stranded.count() {
+            0 => format!("volume {name} is unavailable without it"),
+            others => format!("volume {name} and {others} more are unavailable without it"),
+        };
+        let has_other_replica = |segment: &Segment| {
+            let mut others = segment.replicas.values().filter(|replica| !is_local(replica));
+            others.any(|replica| replica.in_sync.is_some() || !replica.is_blank)
+        };
+        let is_recoverable =
+            volume.segments.iter().filter(|segment| is_stranded(segment)).all(has_other_replica);
+        let step = if is_recoverable && !volume.is_trashed() {
+            format!("follow the remedy in `ashlar volume show {name}`")
+        } else {
+            self.describe_deletion(id)
+        };
+        let node = self.node_name(node);
+        let remedy = format!(
+            "move its devices with `ashlar device import` or, if they are permanently lost, {step}; then run \
+             `ashlar node remove {node}`"
+        );
+        Some(StrandedVolumes { cause, remedy })
     }
 
     /// Says how to get rid of a volume's replicas at once. A deleted volume keeps them in the trash, and for its

@@ -6,7 +6,8 @@ use ashlar_client::output;
 use ashlar_client::requests::fetch_nodes;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::{GetClusterRequest, Member, Node, RemoveMemberRequest};
+use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::{GetClusterRequest, Member, Node, RemoveMemberRequest, RemoveNodeRequest};
 use clap::Args;
 
 use crate::lookup::find_node;
@@ -32,7 +33,28 @@ pub(super) fn run(RemoveArgs { name, node }: &RemoveArgs) -> Outcome {
     let member = select(&action, name, &members, &nodes)?;
     let request = RemoveMemberRequest { member_id: member.id };
     node.call(&action, async |channel| ClusterServiceClient::new(channel).remove_member(request).await)?;
-    output::print_success(&format!("node {} removed", super::node_name(member)))
+    let removed = format!("node {} removed", super::node_name(member));
+    // A reachable node is refused while volumes need it, and may be the contacted one, which can no longer answer.
+    let dead = nodes.iter().find(|known| known.member_id == member.id && known.unreachable);
+    match dead.map_or(Ok(()), |dead| remove_record(node, &action, dead)) {
+        Ok(()) => output::print_success(&removed),
+        Err(failure) => output::print_success(&format!(
+            "{removed} from the control plane, but it remains in `ashlar node list`\nwarning: {}",
+            failure.reason()
+        )),
+    }
+}
+
+/// Removes the record of a node if the removal of its member has left it behind. The error says why that happened.
+fn remove_record(api: &ApiArgs, action: &str, node: &Node) -> Outcome {
+    if api.call(action, fetch_nodes)?.nodes.iter().all(|other| other.uid != node.uid) {
+        return Ok(());
+    }
+    let request = RemoveNodeRequest { name: node.name.clone() };
+    match api.call(action, async |channel| NodeServiceClient::new(channel).remove_node(request).await) {
+        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the member that `text` names. A number is always a member ID, because a member may have no node yet.
