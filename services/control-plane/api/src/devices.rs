@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use ashlar_agent::{ImportOptions, device_warnings};
+use ashlar_agent::{AgentError, ImportOptions, device_warnings};
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
@@ -258,6 +258,18 @@ impl Api {
         Ok(())
     }
 
+    /// Converts the error of a removal, and adds that the request has nevertheless declared a missing device lost.
+    async fn removal_refusal(&self, device: DeviceId, error: &AgentError) -> Status {
+        let status = to_status(error);
+        // The agent has read the state since the declaration, so this member has applied it.
+        let observation = self.plane.observe().await.ok();
+        let Some(loss) = observation.and_then(|seen| seen.describe_declared_loss(device)) else {
+            return status;
+        };
+        let message = format!("{}. {loss}", status.message());
+        Status::with_details(status.code(), message, status.details().to_vec().into())
+    }
+
     /// Lists another node's devices, falling back to the registered ones if the node is unreachable.
     async fn list_remote(
         &self,
@@ -389,8 +401,10 @@ impl DeviceService for Api {
                 )),
             });
         }
-        self.agent.remove_device(device).await.map_err(|error| to_status(&error))?;
-        Ok(Response::new(RemoveDeviceResponse {}))
+        match self.agent.remove_device(device).await {
+            Ok(()) => Ok(Response::new(RemoveDeviceResponse {})),
+            Err(error) => Err(self.removal_refusal(device, &error).await),
+        }
     }
 
     async fn cancel_device_removal(

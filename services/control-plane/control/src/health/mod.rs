@@ -37,7 +37,7 @@ pub(crate) use storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 pub use volumes::{VolumeHealth, adoption_condition};
 
 use crate::ClusterView;
-use crate::ids::VolumeId;
+use crate::ids::{DeviceId, VolumeId};
 use crate::pki::PkiView;
 
 /// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
@@ -85,6 +85,26 @@ impl Observation {
     /// Returns the NQNs of the hosts that are connected to a volume, but not to its primary.
     pub fn stranded_host_nqns(&self, id: VolumeId) -> Vec<String> {
         self.view().map_stranded_hosts(id, |nqn, _| nqn.to_owned())
+    }
+
+    /// Says what follows from the declared loss of a device, or returns `None` if it has not been declared lost. The
+    /// declaration stays when the removal of the device is refused (PROTOCOL R38).
+    pub fn describe_declared_loss(&self, device: DeviceId) -> Option<String> {
+        self.state.devices.get(&device).filter(|known| known.is_lost)?;
+        let mut text = "The device is now declared lost, so until it returns, `ashlar volume recover` and \
+                        `accept-lost-blocks` do not wait for it"
+            .to_owned();
+        let mut conditions = self.state.monitored_volumes().flat_map(self.volume_checker());
+        let is_outage = |found: &Condition| {
+            found.kind == Kind::VolumeUnavailable && found.caused_by.contains(&Object::Device(device))
+        };
+        if let Some(Condition { object, remedy, .. }) = conditions.find(is_outage) {
+            text += &format!(
+                ". The next step is for {}, which is unavailable: {remedy}",
+                object.describe(&self.state)
+            );
+        }
+        Some(text)
     }
 
     /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not

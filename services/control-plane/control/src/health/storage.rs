@@ -68,6 +68,9 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 );
             }
             let mut cause = failure.unwrap_or("missing").to_owned();
+            if device.is_lost {
+                cause += "; declared lost";
+            }
             if let Some(start) = report.and_then(|report| report.rebuild_start) {
                 cause += &format!("; for replicas that fit elsewhere, {start}");
             }

@@ -389,6 +389,29 @@ fn recovery_is_offered_only_once_the_node_is_declared_lost() {
     assert!(remedy(&seen).contains("`ashlar volume delete v1 --yes --purge`"), "{}", remedy(&seen));
 }
 
+/// Makes the replica in pool 2 stale, and the device of the other one missing.
+fn lose_last_device(seen: &mut Observation) {
+    let segment = volume(seen).segments.get_mut(0).expect("segment exists");
+    segment.replicas.get_mut(&ReplicaId(id(12))).expect("replica exists").in_sync = None;
+    volume(seen).primary = None;
+    add_device(seen).is_missing = true;
+    report(seen, 1, |report| {
+        report.summary.devices.entry(DeviceId(id(1))).or_default().failure = Some("missing".to_owned());
+    });
+}
+
+#[test]
+fn declared_loss_of_a_device_names_the_recovery_that_it_permits() {
+    let mut seen = healthy();
+    let device = DeviceId(id(1));
+    lose_last_device(&mut seen);
+    assert_eq!(seen.describe_declared_loss(device), None);
+    seen.state.devices.get_mut(&device).expect("device exists").is_lost = true;
+    let text = seen.describe_declared_loss(device).expect("the device is lost");
+    assert!(text.ends_with("`ashlar volume recover v1 --from n2 --accept-data-loss`"), "{text}");
+    assert_eq!(find(&seen, Kind::DeviceMissing).cause, "missing; declared lost");
+}
+
 #[test]
 fn each_step_in_removing_a_dead_node_names_the_next() {
     let mut seen = healthy();
