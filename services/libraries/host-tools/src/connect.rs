@@ -9,6 +9,7 @@ use ashlar_auth::{DhchapKey, DhchapKeys};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::units::parse_duration;
 use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
+use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{Nqn, Status};
 use clap::{Args, ValueEnum};
@@ -191,6 +192,16 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
         }
         HostError::ConcatenationRequired => (Exit::Precondition, Some("add --concat")),
         HostError::ConcatenationUnavailable | HostError::Limit { .. } => (Exit::Precondition, None),
+        HostError::Command(error)
+            if error.opcode == NvmOpcode::Flush.code() && error.status() == Status::UNRECOVERED_WRITE =>
+        {
+            (
+                Exit::Failed,
+                Some(
+                    "writes since the last flush may have been lost; run `ashlar events` for the cause, and repeat them",
+                ),
+            )
+        }
         HostError::Command(error) => classify_status(error.status()),
         _ => (Exit::Failed, None),
     }
@@ -217,6 +228,9 @@ fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
             (Exit::Unavailable, Some("try again"))
         }
         Status::NAMESPACE_WRITE_PROTECTED | Status::RESERVATION_CONFLICT => (Exit::Precondition, None),
+        Status::UNRECOVERED_WRITE => {
+            (Exit::Failed, Some("run `ashlar cluster check` and `ashlar events` for the cause"))
+        }
         _ if status.is_path_related() => (Exit::Unavailable, Some("use another path to the namespace")),
         _ => (Exit::Failed, None),
     }
@@ -224,6 +238,9 @@ fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_initiator::CommandError;
+    use ashlar_nvme::status::{Retry, StatusField};
+
     use super::*;
 
     #[test]
@@ -250,6 +267,14 @@ mod tests {
         let (exit, hint) = classify_status(Status::CONNECT_INVALID_HOST);
         assert_eq!(exit, Exit::Precondition);
         assert!(hint.is_some_and(|text| text.contains("--host-nqn")));
+    }
+
+    #[test]
+    fn failed_flush_points_to_the_events() {
+        let field = StatusField::new(Status::UNRECOVERED_WRITE, Retry::Futile);
+        let error = HostError::Command(CommandError { field, result: 0, opcode: NvmOpcode::Flush.code() });
+        let text = ErrorContext::new("flushing db").failed(&error).to_string();
+        assert!(text.contains("may have been lost") && text.contains("`ashlar events`"), "{text}");
     }
 
     #[test]
