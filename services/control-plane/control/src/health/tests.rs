@@ -312,6 +312,8 @@ fn only_a_write_through_volume_is_slow_on_a_volatile_pool() {
     volume(&mut seen).write_cache = crate::state::WriteCache::WriteThrough;
     assert!(is_slow(&seen));
     assert!(seen.conditions().iter().any(|found| found.remedy.contains("`ashlar device replace OLD NEW`")));
+    seen.state.pools.get_mut(&PoolId(id(1))).expect("pool exists").is_volatile = true;
+    assert!(find(&seen, Kind::WriteThroughSlow).cause.contains("pools n1/p1 and n2/p2 have"));
     volume(&mut seen).write_cache = crate::state::WriteCache::WriteBack;
     assert!(!is_slow(&seen));
 }

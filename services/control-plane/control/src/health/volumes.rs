@@ -110,12 +110,19 @@ fn slow_write_through(state: &State, id: VolumeId, volume: &Volume) -> Option<Co
     if volume.write_cache != WriteCache::WriteThrough || !is_writable {
         return None;
     }
-    let mut pools = volume.segments.iter().flat_map(in_sync_pools);
-    let pool = pools.find(|pool| state.pools.get(pool).is_some_and(|pool| pool.is_volatile))?;
-    let cause =
-        format!("every write is flushed, because pool {} has a volatile write cache", state.pool_name(pool));
+    let pools = volume.segments.iter().flat_map(in_sync_pools);
+    let volatile = pools.filter(|pool| state.pools.get(pool).is_some_and(|pool| pool.is_volatile));
+    let names = Vec::from_iter(BTreeSet::from_iter(volatile).into_iter().map(|pool| state.pool_name(pool)));
+    let cause = match names.as_slice() {
+        [] => return None,
+        [name] => format!("every write is flushed, because pool {name} has a volatile write cache"),
+        names => format!(
+            "every write is flushed, because pools {} have volatile write caches",
+            names.join(" and ")
+        ),
+    };
     let remedy = format!(
-        "find the pool's volatile drives with `ashlar device list`, and turn their caches off or replace them with \
+        "find the volatile drives with `ashlar device list`, and turn their caches off or replace them with \
          drives that have power-loss protection (`ashlar device replace OLD NEW`), or use a copy from \
          `ashlar volume clone {} NEW --write-cache write-back`",
         volume.name
