@@ -158,6 +158,12 @@ fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
         if uid != device {
             return Ok(uid.to_owned());
         }
+        return Err(Failure::new(
+            Exit::NotFound,
+            action,
+            "no device has this ID or path; it may have been removed",
+        )
+        .hint("run `ashlar device list` to see all devices"));
     }
     only_match(matches, action, "the contacted node")
 }
