@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_agent::VolumeSelection;
 use ashlar_control::health::Observation;
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::reconcile::rebalance::Localities;
 use ashlar_control::state::{Primary, State};
 use ashlar_proto::control::v1::DescribeRequest;
@@ -47,6 +47,16 @@ fn merge(volume: &mut Volume, reported: Volume) {
         || volume.replicas.iter().any(|replica| replica.segments_offline > 0)
     {
         volume.replicas = reported.replicas;
+    }
+}
+
+/// Gives the replicas that are in sync a reason if, and only if, they are in one of the `unavailable` pools.
+fn explain_in_sync_replicas(state: &State, volume: &mut Volume, unavailable: &BTreeMap<PoolId, &str>) {
+    for replica in &mut volume.replicas {
+        if replica.segments_offline + replica.segments_resyncing == 0 {
+            let found = unavailable.iter().find(|(pool, _)| state.pool_name(**pool) == replica.pool);
+            replica.reason = found.map(|(_, cause)| (*cause).to_owned()).unwrap_or_default();
+        }
     }
 }
 
@@ -105,7 +115,8 @@ impl Api {
         let localities = Localities::new(observation.view());
         for volume in volumes.iter_mut().filter(|volume| is_in(state, volume)) {
             let id = id_of(&volume.uid);
-            set_conditions(state, volume, &conditions(id));
+            let conditions = conditions(id);
+            set_conditions(state, volume, &conditions);
             // Without a leader, no node can record that a host has come or gone.
             if observation.has_leader() {
                 volume.locality_status = locality::describe(state, &localities, id);
@@ -113,6 +124,7 @@ impl Api {
             if let Some(reported) = details.remove(&volume.uid) {
                 merge(volume, reported);
             }
+            explain_in_sync_replicas(state, volume, &observation.unavailable_pools(&conditions));
             for host in observation.stranded_host_nqns(id) {
                 if !volume.connected_host_nqns.contains(&host) {
                     volume.connected_host_nqns.push(host);

@@ -82,6 +82,6 @@ fn matches_filters(args: &ListArgs, replica: &Replica) -> bool {
     let is_at = |location: &String| {
         replica.pool.strip_prefix(location).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    let is_degraded = replica.segments_offline + replica.segments_resyncing > 0;
+    let is_degraded = replica.segments_offline + replica.segments_resyncing > 0 || !replica.reason.is_empty();
     args.location.as_ref().is_none_or(is_at) && (is_degraded || !args.degraded)
 }

@@ -27,6 +27,7 @@ mod storage;
 mod volumes;
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 pub use crate::state::{ConditionKey, Object};
 pub use condition::Condition;
@@ -37,7 +38,7 @@ pub(crate) use storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 pub use volumes::{VolumeHealth, adoption_condition};
 
 use crate::ClusterView;
-use crate::ids::{DeviceId, VolumeId};
+use crate::ids::{DeviceId, PoolId, VolumeId};
 use crate::pki::PkiView;
 
 /// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
@@ -105,6 +106,27 @@ impl Observation {
             );
         }
         Some(text)
+    }
+
+    /// Returns the pools that the `conditions` of a volume blame for an outage, each with the cause. The last in-sync
+    /// replica stays in sync when its node or device fails, so its state does not show that.
+    pub fn unavailable_pools(&self, conditions: &[Condition]) -> BTreeMap<PoolId, &'static str> {
+        let mut pools = BTreeMap::new();
+        let critical = conditions.iter().filter(|found| found.kind.severity() == Severity::Critical);
+        for object in critical.flat_map(|found| &found.caused_by) {
+            match object {
+                Object::Device(id) => {
+                    let missing = self.state.devices.get(id).filter(|device| device.is_missing);
+                    pools.extend(missing.map(|device| (device.pool, "a device is missing")));
+                }
+                Object::Node(node) if !self.live_nodes.contains(node) => {
+                    let local = self.state.pools.iter().filter(|(_, pool)| pool.node == *node);
+                    pools.extend(local.map(|(id, _)| (*id, "its node is unreachable")));
+                }
+                _ => {}
+            }
+        }
+        pools
     }
 
     /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not

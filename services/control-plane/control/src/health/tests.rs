@@ -415,6 +415,18 @@ fn declared_loss_of_a_device_names_the_recovery_that_it_permits() {
 }
 
 #[test]
+fn pool_of_the_last_replica_is_unavailable_with_its_device_or_node() {
+    let mut seen = healthy();
+    let unavailable =
+        |seen: &Observation| Vec::from_iter(seen.unavailable_pools(&seen.volume_checker()(VOLUME)));
+    assert_eq!(unavailable(&seen), []);
+    lose_last_device(&mut seen);
+    assert_eq!(unavailable(&seen), [(PoolId(id(1)), "a device is missing")]);
+    seen.live_nodes = nodes([2, 3]);
+    assert_eq!(unavailable(&seen), [(PoolId(id(1)), "its node is unreachable")]);
+}
+
+#[test]
 fn each_step_in_removing_a_dead_node_names_the_next() {
     let mut seen = healthy();
     let segment = |seen: &mut Observation, update: fn(&mut Segment)| {

@@ -126,7 +126,8 @@ pub fn origin(volume: &Volume) -> Option<String> {
 
 pub fn replica_state(replica: &Replica) -> String {
     match (replica.segments_offline, replica.segments_resyncing) {
-        (0, 0) => "in sync".to_owned(),
+        (0, 0) if replica.reason.is_empty() => "in sync".to_owned(),
+        (0, 0) => format!("unavailable: {}", replica.reason),
         (0, _) => "resyncing".to_owned(),
         _ if replica.reason.is_empty() => "offline".to_owned(),
         _ => format!("offline: {}", replica.reason),
@@ -164,5 +165,13 @@ mod tests {
             io_limits(Some(limits)).as_deref(),
             Some("none on IOPS (burst 500 has no effect) and 1 MiB/s")
         );
+    }
+
+    #[test]
+    fn in_sync_replica_on_failed_storage_is_shown_as_unavailable() {
+        let mut replica = Replica { segments_in_sync: 1, ..Replica::default() };
+        assert_eq!(replica_state(&replica), "in sync");
+        replica.reason = "a device is missing".to_owned();
+        assert_eq!(replica_state(&replica), "unavailable: a device is missing");
     }
 }

@@ -81,8 +81,9 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
     for volume in volumes {
         let replica_state = match volume.replicas.iter().find(|replica| owns_pool(node, &replica.pool)) {
             None => "none",
-            Some(replica) if replica.segments_offline + replica.segments_resyncing == 0 => "in sync",
-            Some(_) => "out of sync",
+            Some(replica) if replica.segments_offline + replica.segments_resyncing > 0 => "out of sync",
+            Some(replica) if replica.reason.is_empty() => "in sync",
+            Some(_) => "unavailable",
         };
         let is_primary = if volume.primary_node == node.display_name { "yes" } else { "no" };
         rows.add_row([volume.display_name.as_str(), replica_state, is_primary]);
