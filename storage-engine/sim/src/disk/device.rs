@@ -387,10 +387,11 @@ impl Device {
         let id = state.next_id;
         state.next_id += 1;
         let blocks = request.blocks();
+        let operation = request.operation();
         self.inner.simulation.trace(Event::Submitted {
             device: self.name(),
             id,
-            operation: request.operation(),
+            operation,
             block: blocks.start,
             blocks: blocks.end - blocks.start,
         });
@@ -413,14 +414,19 @@ impl Device {
         state.sample_read_early(&mut request);
         let lands_early = matches!(request, Request::Write { .. }) && state.random.one_in(4);
         let early = if lands_early { Some(now + state.random.below(due_ns - now)) } else { None };
-        state
-            .in_flight
-            .insert(id, Operation { process, request, due_ns, error, completion: Rc::clone(&completion) });
+        let span = state.span(operation, blocks);
+        let operation =
+            Operation { process, request, span, due_ns, error, completion: Rc::clone(&completion) };
+        state.in_flight.insert(id, operation);
+        let delayed = state.merge(id);
         drop(state);
         if let Some(message) = message {
             self.trace_fault(format!("#{id} {message}"));
         }
         self.schedule(id, due_ns);
+        for (id, due_ns) in delayed {
+            self.reschedule(id, due_ns);
+        }
         if let Some(early) = early {
             let this = self.clone();
             self.inner.simulation.schedule(early, TimerAction::Call(Box::new(move || this.land_early(id))));

@@ -55,11 +55,28 @@ impl Request {
     }
 }
 
+/// What a request was submitted as. That decides with which others the kernel can merge it.
+#[derive(Debug, Clone)]
+pub(crate) struct Span {
+    pub(crate) operation: DiskOperation,
+    pub(crate) blocks: Range<u64>,
+    /// Whether it fails because of a bad block, in its own range or in that of a request that it was merged with.
+    pub(crate) has_bad_block: bool,
+}
+
+impl Span {
+    pub(crate) fn adjoins(&self, other: &Self) -> bool {
+        self.operation == other.operation
+            && (self.blocks.end == other.blocks.start || other.blocks.end == self.blocks.start)
+    }
+}
+
 /// An operation in flight.
 #[derive(Debug)]
 pub(crate) struct Operation {
     pub(crate) process: ProcessId,
     pub(crate) request: Request,
+    pub(crate) span: Span,
     /// Completion time. Timers for other times are stale and ignored.
     pub(crate) due_ns: u64,
     pub(crate) error: Option<String>,

@@ -9,7 +9,7 @@ use ashlar_io::{DiskError, DiskErrorKind, DiskGeometry, DiskOperation};
 
 use super::contents::{Content, Contents, interrupted_write};
 use super::fault::Faults;
-use super::operation::{IoResult, Operation, Request};
+use super::operation::{IoResult, Operation, Request, Span};
 use super::settings::{DeviceSettings, IoCounts, Latency};
 use crate::executor::nanos;
 use crate::fault_matrix::{Fault, Zone};
@@ -216,6 +216,53 @@ impl State {
             error = Some("unrecovered read error".to_owned());
         }
         RequestFault { error, message }
+    }
+
+    pub(super) fn span(&self, operation: DiskOperation, blocks: Range<u64>) -> Span {
+        let has_bad_block = match operation {
+            DiskOperation::Read => self.unreadable.range(blocks.clone()).next().is_some(),
+            DiskOperation::Write => self.unwritable.range(blocks.clone()).next().is_some(),
+            DiskOperation::Flush | DiskOperation::Discard => false,
+        };
+        Span { operation, blocks, has_bad_block }
+    }
+
+    /// Merges the new operation `id` with the run of adjacent ones in flight, as the kernel may. If one of them has a
+    /// bad block, all fail, together with the last. Returns those that this delays, with their new completion time.
+    pub(super) fn merge(&mut self, id: u64) -> Vec<(u64, u64)> {
+        if self.unreadable.is_empty() && self.unwritable.is_empty() {
+            return Vec::new();
+        }
+        let mut run = vec![id];
+        let mut visited = 0;
+        while let Some(member) = run.get(visited).map(|id| &self.in_flight[id]) {
+            for (other_id, other) in &self.in_flight {
+                if other.process == member.process
+                    && other.span.adjoins(&member.span)
+                    && !run.contains(other_id)
+                {
+                    run.push(*other_id);
+                }
+            }
+            visited += 1;
+        }
+        if !run.iter().any(|id| self.in_flight[id].span.has_bad_block) {
+            return Vec::new();
+        }
+        let due_ns = run.iter().map(|id| self.in_flight[id].due_ns).fold(0, u64::max);
+        let mut delayed = Vec::new();
+        for (id, operation) in self.in_flight.iter_mut().filter(|(id, _)| run.contains(id)) {
+            if !std::mem::replace(&mut operation.span.has_bad_block, true) {
+                operation.error = Some("merged with a request for a bad block".to_owned());
+                if let Request::Write { pieces, .. } = &mut operation.request {
+                    pieces.retain(|_| self.random.coin());
+                }
+            }
+            if operation.due_ns < due_ns {
+                delayed.push((*id, due_ns));
+            }
+        }
+        delayed
     }
 
     /// Redirects a write to another address in its zone, or drops it if none is found.
