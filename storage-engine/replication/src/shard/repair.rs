@@ -117,7 +117,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     return (lock, Ok(data));
                 }
                 Err(error) => {
-                    match error.bad_blocks(blocks) {
+                    match self.locate(member, &lock, extent, blocks, &error).await {
                         Some(blocks) => failed_reads.push(FailedRead { member: Rc::clone(member), blocks }),
                         None => self.member_failed(member, error.clone()),
                     }
@@ -129,6 +129,31 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return (lock, Err(self.no_replica_error(cause)));
         }
         self.read_per_block(lock, extent, blocks, failed_reads).await
+    }
+
+    /// Returns the blocks that have made a read of `range` fail with `error`, or `None` if the replica has failed. A
+    /// device error does not name its sector, so each block is then read by itself.
+    async fn locate(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        lock: &RangeLock,
+        extent: DeltaExtent,
+        range: Blocks,
+        error: &PeerError,
+    ) -> Option<Vec<u32>> {
+        if !matches!(error, PeerError::Device { .. }) || range.count() == 1 {
+            return error.bad_blocks(range);
+        }
+        let mut bad = Vec::new();
+        for block in range.singles() {
+            if let Err(single) =
+                Box::pin(self.read_from(member, lock, extent.scope(), extent.index, block)).await
+            {
+                let Some(blocks) = single.bad_blocks(block) else { return error.bad_blocks(range) };
+                bad.extend(blocks);
+            }
+        }
+        Some(bad)
     }
 
     /// Reads blocks and retries once, so that a transient error is not treated as corruption.
@@ -339,7 +364,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 self.lost.remove(extent, range);
                 return Verification::CLEAN;
             }
-            Err(error) => error.bad_blocks(range).unwrap_or_default(),
+            Err(error) => self.locate(&member, &lock, extent, range, &error).await.unwrap_or_default(),
         };
         let bad_blocks = self.with_data(&lock, extent, &failed).await.len() as u64;
         drop(lock);
