@@ -6,6 +6,7 @@ use std::future::Future;
 use std::ops::Range;
 
 use crate::Buffer;
+use crate::sync::FifoMutex;
 
 /// Power-fail atomicity of 4 KiB writes (PROTOCOL S2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +104,9 @@ pub struct DiskFull(pub String);
 ///
 /// Concurrent operations are unordered. Dropping a future detaches its operation: it may or may not take effect, and
 /// its buffer stays alive until the operation finishes.
+///
+/// Adjacent reads, or adjacent writes, that are in flight together may be merged into one request. A bad block then
+/// fails all of them.
 pub trait Disk: Clone + Debug + 'static {
     /// Buffer type for reads.
     type Buffer: Buffer;
@@ -148,4 +152,10 @@ pub trait Disk: Clone + Debug + 'static {
     /// Discards `blocks`, leaving their contents unspecified. This is a hint: a disk without discard support returns
     /// success.
     fn discard(&self, blocks: Range<u64>) -> impl Future<Output = Result<(), DiskError>>;
+
+    /// Returns the lock that keeps the retries through this handle and its clones from being merged with each other
+    /// (PROTOCOL S36). A disk that never merges requests has none.
+    fn retry_lock(&self) -> Option<&FifoMutex> {
+        None
+    }
 }

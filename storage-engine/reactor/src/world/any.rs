@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
@@ -158,6 +159,13 @@ impl Disk for AnyDisk {
         };
         timer.end(&result);
         result
+    }
+
+    fn retry_lock(&self) -> Option<&FifoMutex> {
+        match &self.backend {
+            Backend::File(disk) => disk.retry_lock(),
+            Backend::Memory(disk) => disk.retry_lock(),
+        }
     }
 
     async fn reserve(&self, blocks: Range<u64>) -> Result<(), DiskFull> {

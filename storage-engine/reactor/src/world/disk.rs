@@ -25,6 +25,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
@@ -53,6 +54,7 @@ struct FileDiskInner {
     geometry: DiskGeometry,
     /// That of [`Disk::write`].
     durability: Durability,
+    retry_lock: FifoMutex,
 }
 
 impl fmt::Debug for FileDisk {
@@ -75,7 +77,8 @@ impl FileDisk {
     pub(super) fn new(file: File, device: FileDevice) -> Self {
         let geometry = device.geometry();
         let durability = if geometry.volatile_cache { Durability::Cached } else { Durability::Through };
-        Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability }) }
+        let retry_lock = FifoMutex::new();
+        Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability, retry_lock }) }
     }
 
     /// Checks bounds and alignment, and returns the byte offset of `block`. An unchecked write past the end would
@@ -339,6 +342,10 @@ impl Disk for FileDisk {
         }
         // A concurrent flush on another core may have failed and consumed the kernel's error report.
         self.check_no_failed_flush(DiskOperation::Flush, 0)
+    }
+
+    fn retry_lock(&self) -> Option<&FifoMutex> {
+        Some(&self.inner.retry_lock)
     }
 
     async fn reserve(&self, blocks: Range<u64>) -> Result<(), DiskFull> {

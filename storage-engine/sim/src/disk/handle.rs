@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
 use super::contents::Content;
@@ -24,6 +25,7 @@ pub struct SimDisk {
     lock: DeviceLock,
     geometry: DiskGeometry,
     counts: Rc<RefCell<[Transfers; 2]>>,
+    retry_lock: Rc<FifoMutex>,
 }
 
 impl fmt::Debug for SimDisk {
@@ -35,7 +37,7 @@ impl fmt::Debug for SimDisk {
 impl SimDisk {
     pub(super) fn new(device: Device, lock: DeviceLock, geometry: DiskGeometry) -> Self {
         let counts = [DiskOperation::Read, DiskOperation::Write].map(|kind| (kind, Histogram::default(), 0));
-        Self { device, lock, geometry, counts: Rc::new(RefCell::new(counts)) }
+        Self { device, lock, geometry, counts: Rc::new(RefCell::new(counts)), retry_lock: Rc::default() }
     }
 
     /// Returns the latencies and bytes of the reads and of the writes through this handle and its clones.
@@ -110,6 +112,10 @@ impl Disk for SimDisk {
             return Ok(());
         }
         self.device.submit(*self.lock.process, Request::Flush { through: 0 }).await.map(drop)
+    }
+
+    fn retry_lock(&self) -> Option<&FifoMutex> {
+        Some(&self.retry_lock)
     }
 
     async fn reserve(&self, _: Range<u64>) -> Result<(), DiskFull> {

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use ashlar_io::{BLOCK_BYTES, DeviceId, Disk, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, DeviceId, DiskError, World};
 use futures_util::future::join;
 use smallvec::SmallVec;
 
@@ -127,8 +127,8 @@ pub(crate) async fn read_blocks<W: World>(
         let (mut result, mut buffer) = retry::read(world, disk, address, buffer).await;
         if result.is_err() {
             // The error must outlast a read that shows that the device works.
-            Box::pin(probe(world, disk)).await?;
-            (result, buffer) = disk.read(address, buffer).await;
+            Box::pin(retry::probe(world, disk)).await?;
+            (result, buffer) = Box::pin(retry::read_alone(disk, address, buffer)).await;
         }
         if result.is_err() {
             return Ok(Err(BadBlock::Unreadable));
@@ -136,19 +136,6 @@ pub(crate) async fn read_blocks<W: World>(
         bytes.extend_from_slice(&buffer);
     }
     Ok(Ok(bytes))
-}
-
-/// Fails unless some block at either end of the disk, where the superblocks are, is readable.
-async fn probe<W: World>(world: &W, disk: &W::Disk) -> Result<(), DiskError> {
-    let mut result = Ok(());
-    let end = disk.geometry().blocks;
-    for address in [0, 1, end - 2, end - 1] {
-        (result, _) = disk.read(address, world.spare_buffer(1)).await;
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
 }
 
 /// Reads a root slot of a lane.

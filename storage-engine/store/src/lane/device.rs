@@ -85,16 +85,22 @@ impl<W: World> LaneDevice<W> {
         tracing::warn!(%device, lane, block = bad.address, error = %bad.cause, "found a corrupt copy of metadata");
     }
 
-    /// Checks that the device responds by reading a root slot. Falls back to the other slot after a delay, so that one
-    /// bad sector or transient error is not mistaken for a dead device.
+    /// Checks that the device responds by reading a root. Falls back to its other copies after a delay, so that bad
+    /// sectors or a transient error are not mistaken for a dead device. A lane cannot open without any of them.
     pub(super) async fn probe(&self) -> Result<(), DiskError> {
-        let address = |slot| self.site.layout.root(self.site.lane, slot).first;
-        let (read, buffer) = self.disk.read(address(Slot::Even), self.world.spare_buffer(1)).await;
-        if read.is_ok() {
-            return read;
+        let LaneLocation { layout, lane, .. } = &self.site;
+        let [[first, third], [second, fourth]] =
+            Slot::BOTH.map(|slot| layout.copies(layout.root(*lane, slot).first));
+        let (mut read, mut buffer) = self.disk.read(first, self.world.spare_buffer(1)).await;
+        if read.is_err() {
+            self.world.sleep(PROBE_RETRY_DELAY).await;
         }
-        self.world.sleep(PROBE_RETRY_DELAY).await;
-        self.disk.read(address(Slot::Odd), buffer).await.0
+        for address in [second, third, fourth] {
+            if read.is_err() {
+                (read, buffer) = self.disk.read(address, buffer).await;
+            }
+        }
+        read
     }
 
     /// Classifies a read error by probing the device, and stops the lane if the whole device has failed.

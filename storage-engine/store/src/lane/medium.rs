@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskErrorKind, World};
-use futures_util::future::join_all;
 
 use super::copies::{BadCopy, CopyWriter};
 use super::retry;
@@ -224,12 +223,11 @@ impl<W: World> Medium<W> {
 
     /// Writes some blocks of `data`, which belongs at `first`, each by itself. Returns those that have failed.
     async fn write_singly(&self, first: u64, data: &DataOf<W>, addresses: Vec<u64>) -> Vec<u64> {
-        let writes = addresses.into_iter().map(async |address| {
+        let write = async |address: u64| {
             let offset = (address - first) as usize * BLOCK_BYTES;
-            let written = self.disk.write(address, data.slice(offset..offset + BLOCK_BYTES)).await;
-            written.is_err().then_some(address)
-        });
-        join_all(writes).await.into_iter().flatten().collect()
+            self.disk.write(address, data.slice(offset..offset + BLOCK_BYTES)).await
+        };
+        retry::find_bad_blocks(&self.disk, addresses, write).await
     }
 
     /// Performs a control write for a caller that has no block to spare.
@@ -241,6 +239,6 @@ impl<W: World> Medium<W> {
     pub(super) async fn rewrite(&self, address: u64) -> Result<(), DiskError> {
         let (read, buffer) = retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
         read?;
-        self.disk.write(address, buffer.freeze()).await
+        retry::write_alone::<W>(&self.disk, address, &buffer.freeze()).await
     }
 }

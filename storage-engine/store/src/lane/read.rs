@@ -14,6 +14,7 @@ use super::device::LaneDevice;
 use super::journal::Journal;
 use super::log::{Overlay, WriteLog};
 use super::metadata::LaneMetadata;
+use super::retry;
 use super::tables::Tables;
 use super::tables::extents::{ExtentInfo, ExtentState};
 use super::tables::io_guard::IoGuard;
@@ -163,7 +164,8 @@ impl<W: World> BlockReader<W> {
     }
 
     /// Repeats a failed read without the blocks that have no data in place. Zeroing a block does not write its sector,
-    /// so a bad one would otherwise fail every read across it, and no repair could change that.
+    /// so a bad one would otherwise fail every read across it, and no repair could change that. The bad sector may also
+    /// belong to another read, with which this one was merged (PROTOCOL S36).
     async fn read_around_holes(
         &self,
         extent: PhysicalExtent,
@@ -178,7 +180,7 @@ impl<W: World> BlockReader<W> {
             self.checksums.has_data(extent, block) != Some(false) && !overlay.contains(address)
         };
         let has_data = Vec::from_iter(blocks.singles().map(is_in_place));
-        if !matches!(error, LaneError::Disk(_)) || !has_data.contains(&false) {
+        if !matches!(error, LaneError::Disk(_)) {
             return Err(error);
         }
         let mut offset = 0;
@@ -186,7 +188,8 @@ impl<W: World> BlockReader<W> {
             if run[0] {
                 let address = self.device.site.layout.extent_block(extent, blocks.first() + offset as u32);
                 let (result, part) =
-                    self.device.disk.read(address, self.device.world.spare_buffer(run.len())).await;
+                    retry::read_alone(&self.device.disk, address, self.device.world.spare_buffer(run.len()))
+                        .await;
                 result.map_err(LaneError::Disk)?;
                 buffer[offset * BLOCK_BYTES..][..part.len()].copy_from_slice(&part);
             }

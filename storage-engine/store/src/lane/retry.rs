@@ -1,7 +1,14 @@
 //! Disk I/O with retries, so that transient errors do not stop a lane.
+//!
+//! The kernel merges adjacent requests that are in flight together, so a first attempt can fail because of a bad block
+//! that belongs to another request. Every later attempt therefore holds the disk's retry lock (PROTOCOL S36). It can
+//! still be merged with a first attempt, but that request then has to wait for the lock. A block counts as bad only if
+//! it fails [`ATTEMPTS_ALONE`] times while the lock is held without a break.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
+use ashlar_io::sync::FifoMutexGuard;
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, World};
 use futures_util::future::join_all;
 
@@ -10,6 +17,66 @@ use super::types::DataOf;
 /// Delay before each retry. The total is well below the 5 s allowed for detecting a dead device.
 const BACKOFFS: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
+
+/// The first of them may be merged with another request's first attempt.
+const ATTEMPTS_ALONE: usize = 2;
+
+/// Waits until no other retry is in flight. The holder must wait for nothing but the disk.
+async fn lock(disk: &impl Disk) -> Option<FifoMutexGuard<'_>> {
+    Some(disk.retry_lock()?.lock().await)
+}
+
+/// Reads into `buffer`, so that an error is due to these blocks or to the whole device.
+pub(super) async fn read_alone<D: Disk>(
+    disk: &D,
+    block: u64,
+    buffer: D::Buffer,
+) -> (Result<(), DiskError>, D::Buffer) {
+    let _guard = lock(disk).await;
+    let (mut result, mut buffer) = disk.read(block, buffer).await;
+    for _ in 1..ATTEMPTS_ALONE {
+        if result.is_err() {
+            (result, buffer) = disk.read(block, buffer).await;
+        }
+    }
+    (result, buffer)
+}
+
+/// Like [`read_alone`], for a write.
+pub(super) async fn write_alone<W: World>(
+    disk: &W::Disk,
+    block: u64,
+    data: &DataOf<W>,
+) -> Result<(), DiskError> {
+    let _guard = lock(disk).await;
+    let mut result = disk.write(block, data.clone()).await;
+    for _ in 1..ATTEMPTS_ALONE {
+        if result.is_err() {
+            result = disk.write(block, data.clone()).await;
+        }
+    }
+    result
+}
+
+/// Calls `transfer`, which reads or writes one block, for each of `addresses`. Returns those that fail, in order.
+pub(super) async fn find_bad_blocks(
+    disk: &impl Disk,
+    mut addresses: Vec<u64>,
+    transfer: impl AsyncFn(u64) -> Result<(), DiskError>,
+) -> Vec<u64> {
+    let _guard = lock(disk).await;
+    let attempt = async |address| transfer(address).await.is_err().then_some(address);
+    for _ in 0..ATTEMPTS_ALONE {
+        // Even blocks are not adjacent, and neither are odd ones. One at a time would take too long on a slow device.
+        let (even, odd): (Vec<u64>, Vec<u64>) =
+            addresses.drain(..).partition(|address| address.is_multiple_of(2));
+        for half in [even, odd] {
+            addresses.extend(join_all(half.into_iter().map(&attempt)).await.into_iter().flatten());
+        }
+    }
+    addresses.sort_unstable();
+    addresses
+}
 
 /// Writes `data`, retrying on error.
 pub(super) async fn write<W: World>(
@@ -36,6 +103,7 @@ pub(super) async fn retry_write<W: World>(
     for backoff in BACKOFFS {
         tracing::debug!(%error, "retrying failed write");
         world.sleep(backoff).await;
+        let _guard = lock(disk).await;
         match disk.write(block, data.clone()).await {
             Ok(()) => return Ok(()),
             Err(next_error) => error = next_error,
@@ -48,41 +116,66 @@ pub(super) async fn retry_write<W: World>(
 /// metadata, and their addresses are returned.
 ///
 /// # Errors
-/// Fails if neither any of the blocks nor a superblock can be read, which indicates a device failure.
+/// Fails if neither all of the blocks nor any superblock can be read, which indicates a device failure.
 pub(super) async fn read_lossy<W: World>(
     world: &W,
     disk: &W::Disk,
     first: u64,
     buffer: W::Buffer,
 ) -> Result<(W::Buffer, Vec<u64>), DiskError> {
-    let (result, mut buffer) = read(world, disk, first, buffer).await;
-    let Err(error) = result else { return Ok((buffer, Vec::new())) };
-    let read_one = |block| read(world, disk, block, world.spare_buffer(1));
-    let addresses = first..first + (buffer.len() / BLOCK_BYTES) as u64;
-    let mut singles = join_all(addresses.clone().map(read_one)).await;
-    if singles.iter().all(|(result, _)| result.is_err()) {
-        let superblocks = join_all([0, disk.geometry().blocks.saturating_sub(1)].map(read_one)).await;
-        if superblocks.iter().all(|(result, _)| result.is_err()) {
-            return Err(error);
-        }
-        // Giving up a block is final, so the error must outlast a read that shows that the device works.
-        singles = join_all(addresses.clone().map(read_one)).await;
+    match read(world, disk, first, buffer).await {
+        (Ok(()), buffer) => Ok((buffer, Vec::new())),
+        (Err(error), buffer) => Box::pin(read_singly(world, disk, first, buffer, error)).await,
     }
-    let mut unreadable = Vec::new();
-    for ((address, bytes), (result, single)) in
-        addresses.zip(buffer.chunks_exact_mut(BLOCK_BYTES)).zip(singles)
-    {
-        if result.is_ok() {
-            bytes.copy_from_slice(&single);
-        } else {
-            bytes.fill(0);
-            unreadable.push(address);
+}
+
+/// Continues [`read_lossy`] after the read of all blocks has failed with `error`.
+async fn read_singly<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    first: u64,
+    mut buffer: W::Buffer,
+    error: DiskError,
+) -> Result<(W::Buffer, Vec<u64>), DiskError> {
+    let addresses = Vec::from_iter(first..first + (buffer.len() / BLOCK_BYTES) as u64);
+    buffer.fill(0);
+    let buffer = RefCell::new(buffer);
+    let read_one = async |address: u64| {
+        let (result, single) = disk.read(address, world.spare_buffer(1)).await;
+        result?;
+        let offset = (address - first) as usize * BLOCK_BYTES;
+        buffer.borrow_mut()[offset..offset + BLOCK_BYTES].copy_from_slice(&single);
+        Ok(())
+    };
+    let mut unreadable = find_bad_blocks(disk, addresses, &read_one).await;
+    for backoff in BACKOFFS {
+        if !unreadable.is_empty() {
+            world.sleep(backoff).await;
+            unreadable = find_bad_blocks(disk, unreadable, &read_one).await;
         }
+    }
+    if !unreadable.is_empty() {
+        // Giving up a block is final, so the error must outlast a read that shows that the device works.
+        probe(world, disk).await.map_err(|_| error.clone())?;
+        unreadable = find_bad_blocks(disk, unreadable, &read_one).await;
     }
     if let Some(first) = unreadable.first() {
         tracing::warn!(%error, first, blocks = unreadable.len(), "skipping unreadable metadata blocks");
     }
-    Ok((buffer, unreadable))
+    Ok((buffer.into_inner(), unreadable))
+}
+
+/// Fails unless some block at either end of the disk, where the superblocks are, is readable.
+pub(super) async fn probe<W: World>(world: &W, disk: &W::Disk) -> Result<(), DiskError> {
+    let mut result = Ok(());
+    let end = disk.geometry().blocks;
+    for address in [0, 1, end.saturating_sub(2), end.saturating_sub(1)] {
+        (result, _) = read_alone(disk, address, world.spare_buffer(1)).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
 }
 
 /// Reads into `buffer`, retrying on error.
@@ -108,6 +201,7 @@ async fn retry_read<W: World>(
     for backoff in BACKOFFS {
         tracing::debug!(%error, "retrying failed read");
         world.sleep(backoff).await;
+        let _guard = lock(disk).await;
         let (result, returned) = disk.read(block, buffer).await;
         buffer = returned;
         match result {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::disk::Refusal;
+use ashlar_store::format::Slot;
 use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, SlabMap};
+use futures_util::future::join_all;
 
 use super::setup::{Crcs, Drive, OLD, Part, Setup, run_all, run_seed};
 use crate::lane::blocks;
@@ -48,6 +50,73 @@ fn unwritable_block_is_served_from_memory_and_then_lost_alone() {
         setup.reopen().await;
         assert!(setup.read(5).await.is_err(), "the old contents are served");
         assert_eq!([setup.read(4).await, setup.read(6).await], [Ok(NEW), Ok(NEW)]);
+    });
+}
+
+/// The writes around the bad block are in flight together, so the device merges them, and their retries (S36).
+#[test]
+fn unwritable_block_does_not_take_its_neighbors() {
+    for is_concurrent in [false, true] {
+        for drive in Drive::ALL {
+            run_seed(1, drive, Crcs::Distinct, async move |mut setup: Setup| {
+                setup.fixture.device.set_unwritable([setup.home + 5]);
+                if is_concurrent {
+                    setup.write_concurrently(blocks(0, 32), NEW).await;
+                } else {
+                    setup.write(blocks(0, 32), NEW).await;
+                }
+                setup.wait_until_idle().await;
+                setup.wait_until_idle().await;
+                assert_eq!(setup.lane.counters().unwritable_blocks, 1);
+                setup.fixture.lose_power();
+                setup.reopen().await;
+                assert_eq!(setup.read_from(extent(0), blocks(0, 5)).await, Ok(vec![NEW; 5]));
+                assert_eq!(setup.read_from(extent(0), blocks(6, 26)).await, Ok(vec![NEW; 26]));
+            });
+        }
+    }
+}
+
+#[test]
+fn unreadable_block_fails_no_concurrent_read_of_its_neighbors() {
+    run_all(async |setup: Setup| {
+        setup.fixture.device.make_unreadable(setup.home + 5);
+        let reads = join_all((0..16).map(|block| setup.read(block))).await;
+        let failed = Vec::from_iter((0..16).filter(|&block| reads[block] != Ok(OLD)));
+        assert_eq!(failed, [5]);
+    });
+}
+
+/// The successor of a journal block has its copy, so it must not count as unreadable too.
+#[test]
+fn unreadable_journal_block_does_not_take_its_neighbors() {
+    for offset in [-4, 1] {
+        run_seed(1, Drive::Protected, Crcs::Distinct, async move |mut setup: Setup| {
+            for block in 0..8 {
+                setup.write(blocks(block, 1), NEW).await;
+            }
+            let newest = setup.take_writes().into_iter().rfind(|write| write.part == Part::Record);
+            let newest = newest.expect("a record was written").address;
+            setup.fixture.lose_power();
+            setup.fixture.device.make_unreadable(newest.saturating_add_signed(offset));
+            setup.reopen().await;
+            assert_eq!(setup.read_from(extent(0), blocks(0, 8)).await, Ok(vec![NEW; 8]));
+        });
+    }
+}
+
+#[test]
+fn lane_keeps_running_with_one_readable_copy_of_its_root() {
+    run_seed(1, Drive::Protected, Crcs::Distinct, async |setup: Setup| {
+        let layout = setup.fixture.layout;
+        let roots = Slot::BOTH.map(|slot| layout.copies(layout.root(0, slot).first)).concat();
+        for &address in &roots[..3] {
+            setup.fixture.device.make_unreadable(address);
+        }
+        // A failed read probes the device.
+        setup.fixture.device.make_unreadable(setup.home);
+        assert!(matches!(setup.read(0).await, Err(LaneError::Disk(_))));
+        assert_eq!(setup.read(1).await, Ok(OLD));
     });
 }
 
