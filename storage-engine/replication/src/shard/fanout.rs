@@ -299,7 +299,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         }
         if matches!(update.kind, UpdateKind::Empty) {
             // A failed no-op needs no rollback, because the replicas have not diverged.
-            shard.finish(update.version);
+            shard.abandon(update.version);
             return FanoutOutcome::Failed(lock, error);
         }
         let accepted = self.members_with(|state| matches!(state, RequestState::Accepted));

@@ -9,6 +9,12 @@ use super::state::ShardState;
 use crate::member::Member;
 use crate::peer::{Peer, PeerError};
 
+/// Returns whether `member` is the last in-sync replica, and fails all requests until the volume is opened again.
+fn has_stopped<P>(member: &Member<P>) -> bool {
+    member.is_unremovable.get()
+        && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
+}
+
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Marks `version` as complete or permanently abandoned.
     pub(crate) fn finish(self: &Rc<Self>, version: Version) {
@@ -20,6 +26,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
+    /// Marks `version` as abandoned after even its no-op has failed.
+    pub(crate) fn abandon(self: &Rc<Self>, version: Version) {
+        if self.members.current().iter().any(|member| has_stopped(member)) {
+            // Nothing can be committed any more, and no host relies on this update. If it made the shard dirty, a
+            // volume without unflushed writes would report a loss (PROTOCOL R36).
+            self.versions.finish(version);
+        } else {
+            self.finish(version);
+        }
+    }
+
     /// Advances the commit watermark. All updates up to `version` must be durable on all replicas.
     pub(crate) fn commit(&self, version: Version) {
         let is_recovered = self.versions.covers_recovery(version);
@@ -27,10 +44,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return;
         }
         // An update that failed on the last in-sync replica is complete, but only joining replicas have it.
-        let has_stopped = |member: &Rc<Member<P>>| {
-            member.is_unremovable.get()
-                && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
-        };
         let has_diverged = |member: &Rc<Member<P>>| {
             has_stopped(member) || (member.is_ahead.get() && member.role().receives_writes())
         };
