@@ -15,7 +15,7 @@ use crate::devices::{Devices, Discovery, Pools, Prober};
 use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
 use crate::hotplug::{Attacher, DevicePoller, Recovery};
-use crate::lanes::{Lanes, PositionRecorder};
+use crate::lanes::{CacheFailures, Lanes, PositionRecorder};
 use crate::moves::{MoveTracker, Mover};
 use crate::placement::{Placement, SharedSpace};
 use crate::platform::{CoreStopped, Platform};
@@ -79,7 +79,10 @@ impl<P: Platform> Engine<P> {
             Rc::new(Discovery::new(platform.clone(), metadata.clone(), pools.clone(), devices.clone()));
         let placement = Rc::new(Placement::default());
         let positions = Rc::new(PositionRecorder::load(platform.clone(), metadata.clone()).await);
-        let lanes = Rc::new(Lanes::new(platform.clone(), positions.clone(), settings.index_bytes));
+        let (cache_failures, recorder) = CacheFailures::new(metadata.clone());
+        platform.spawn(recorder);
+        let lanes =
+            Rc::new(Lanes::new(platform.clone(), positions.clone(), cache_failures, settings.index_bytes));
         let backups = Rc::new(Backups::new(platform.clone(), metadata.clone(), devices.clone()));
         let move_tracker = Rc::new(MoveTracker::default());
         let mover = Rc::new(Mover::new(
@@ -206,6 +209,9 @@ impl<P: Platform> Engine<P> {
         let update = self.metadata.update(move |state| {
             for device in failed.iter().flatten().filter_map(|id| state.devices.get(id)) {
                 pools.remove(&device.pool);
+            }
+            for device in BTreeSet::from_iter(failed.into_iter().flatten()) {
+                state.record_cache_failure(device);
             }
             state.flushed_by.retain(|pool, _| state.pools.values().any(|known| known == pool));
             for pool in pools {

@@ -47,6 +47,8 @@ pub(crate) struct Drive {
     pub(crate) smart: Cell<Option<ashlar_io::Smart>>,
     /// Whether a node can tell if the drive has kept its write cache. True for half of all drives.
     pub(crate) has_cache_id: Cell<bool>,
+    /// Number of losses of the cache that have not changed the ID, as when the drive below a file system is reset.
+    pub(crate) hidden_resets: Cell<u64>,
     pub(crate) keys: Rc<Keys>,
 }
 
@@ -105,6 +107,7 @@ impl Drive {
             is_disowned: Cell::new(false),
             keys: Rc::clone(keys),
             smart: Cell::new(None),
+            hidden_resets: Cell::new(0),
             has_cache_id: Cell::new(id.0.as_u128().is_multiple_of(2)),
         }
     }

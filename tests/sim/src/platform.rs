@@ -270,7 +270,10 @@ impl Platform for SimPlatform {
 
     async fn cache_id(&self, locked: &LockedDrive) -> Option<String> {
         let drive = &self.node.drives.borrow()[locked.index];
-        drive.has_cache_id.get().then(|| drive.device.power_losses().to_string())
+        drive
+            .has_cache_id
+            .get()
+            .then(|| (drive.device.power_losses() - drive.hidden_resets.get()).to_string())
     }
 
     async fn drive_info(&self, locked: &LockedDrive) -> Option<DriveInfo> {

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Disk, DiskError, World};
+use ashlar_io::{Bug, Disk, DiskError, DiskErrorKind, World};
 use futures_util::task::AtomicWaker;
 
 use super::medium::{Access, Writability};
@@ -180,7 +180,11 @@ impl<W: World> FlushCoalescer<W> {
     async fn flush_disk(&self) -> Result<(), DiskError> {
         match self.writability.access {
             Access::ReadWrite => {
-                self.disk.flush().await.inspect_err(|_| self.writability.record_refusal(0..0))
+                // A flush that fails for lack of space has lost writes too.
+                self.disk
+                    .flush()
+                    .await
+                    .inspect_err(|_| self.writability.record_refusal(0..0, DiskErrorKind::Other))
             }
             Access::ReadOnly => Ok(()),
         }

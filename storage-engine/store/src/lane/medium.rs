@@ -11,6 +11,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -73,6 +74,17 @@ pub(super) struct Writability {
     refused: OnceLock<RefusedWrite>,
     /// Lets only one lane set `refused`, which could otherwise block.
     has_refused: AtomicBool,
+    /// Set by each refusal that a reset of the drive could explain, which is any but a lack of space.
+    may_be_reset: AtomicBool,
+    on_reset: OnceLock<ResetListener>,
+}
+
+struct ResetListener(Box<dyn Fn() + Send + Sync>);
+
+impl fmt::Debug for ResetListener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ResetListener")
+    }
 }
 
 impl Writability {
@@ -84,8 +96,22 @@ impl Writability {
         self.refused.get().cloned()
     }
 
+    pub(super) fn is_only_full(&self) -> bool {
+        self.refused.get().is_some() && !self.may_be_reset.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn on_reset(&self, listener: impl Fn() + Send + Sync + 'static) {
+        self.on_reset.get_or_init(|| ResetListener(Box::new(listener)));
+    }
+
     /// Keeps only the first refusal, because it may be the cause of the others.
-    pub(super) fn record_refusal(&self, blocks: Range<u64>) {
+    pub(super) fn record_refusal(&self, blocks: Range<u64>, kind: DiskErrorKind) {
+        if kind != DiskErrorKind::NoSpace
+            && !self.may_be_reset.swap(true, Ordering::Relaxed)
+            && let Some(ResetListener(listener)) = self.on_reset.get()
+        {
+            listener();
+        }
         if !self.has_refused.swap(true, Ordering::Relaxed) {
             self.refused.get_or_init(|| RefusedWrite { blocks });
         }
@@ -144,8 +170,8 @@ impl<W: World> Medium<W> {
     }
 
     /// Makes the node open the device read-only, because the lane cannot continue without these blocks.
-    pub(super) fn give_up(&self, blocks: Range<u64>) {
-        self.device.record_refusal(blocks);
+    pub(super) fn give_up(&self, blocks: Range<u64>, kind: DiskErrorKind) {
+        self.device.record_refusal(blocks, kind);
     }
 
     /// Like [`Medium::write`], for both copies of metadata. Returns the copy that has failed, if the other is left.
@@ -159,7 +185,10 @@ impl<W: World> Medium<W> {
             Written::Complete => Ok(()),
             Written::Incomplete(error) => Err(error),
         };
-        writer.write(copies, write).await.inspect_err(|error| self.give_up(addresses(error.block, data)))
+        writer
+            .write(copies, write)
+            .await
+            .inspect_err(|error| self.give_up(addresses(error.block, data), error.kind))
     }
 
     /// Continues a write whose first attempt has failed with `error`. Returns the addresses of the blocks that are
@@ -175,7 +204,7 @@ impl<W: World> Medium<W> {
         control: impl AsyncFnOnce() -> Result<(), DiskError>,
     ) -> Result<Vec<u64>, DiskError> {
         let isolated = self.isolate(address, data, error, control).await;
-        isolated.inspect_err(|_| self.device.record_refusal(addresses(address, data)))
+        isolated.inspect_err(|error| self.device.record_refusal(addresses(address, data), error.kind))
     }
 
     async fn isolate(
@@ -202,9 +231,9 @@ impl<W: World> Medium<W> {
             return Ok(failed);
         }
         if !self.world.bug(Bug::SkipControlWrite) {
-            if let Err(DiskError { block, .. }) = control().await {
+            if let Err(DiskError { block, kind, .. }) = control().await {
                 // `data` may also cover a bad block, so only this write can tell when the device has recovered.
-                self.device.record_refusal(block..block + 1);
+                self.device.record_refusal(block..block + 1, kind);
                 return Err(error);
             }
             failed = self.write_singly(first, data, failed).await;

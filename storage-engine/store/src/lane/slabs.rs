@@ -181,6 +181,16 @@ impl SlabMap {
         self.writability.refused()
     }
 
+    /// Returns whether lanes have stopped, and only because the storage behind the device is full. No flush has failed.
+    pub fn is_only_full(&self) -> bool {
+        self.writability.is_only_full()
+    }
+
+    /// Calls `listener` once, on a lane's core, when a write or flush fails in a way that can mean a lost cache.
+    pub fn on_possible_reset(&self, listener: impl Fn() + Send + Sync + 'static) {
+        self.writability.on_reset(listener);
+    }
+
     pub(super) fn owner(&self, slab: Slab) -> Owner {
         Owner::from_word(self.words[slab.0 as usize].load(Ordering::Acquire))
     }

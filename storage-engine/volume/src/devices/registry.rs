@@ -25,6 +25,8 @@ pub(crate) struct ReadOnly {
     pub(crate) since: Instant,
     /// The error of the write that it refuses, or `None` if the kernel has it marked as read-only.
     pub(crate) error: Option<DiskError>,
+    /// Whether a flush has succeeded before its lanes were opened, so that it has nothing left to lose.
+    pub(crate) is_flushed: bool,
 }
 
 impl fmt::Display for ReadOnly {

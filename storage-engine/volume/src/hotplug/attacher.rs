@@ -22,6 +22,9 @@ use crate::task::until;
 /// How long devices that are to be attached wait for the placement lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long the detachment of a full device waits for its last flush.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Keeps the lanes, the placement map, the device registry and the node state in agreement about each device.
 pub(crate) struct Attacher<P: Platform> {
     platform: P,
@@ -49,8 +52,14 @@ impl<P: Platform> Attacher<P> {
     pub(crate) async fn detach_device(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
         // Stop the lanes before locking, because the lock holder may be blocked on this device.
         self.lanes.stop(device, reason.clone()).await?;
+        let may_have_lost_writes = self.may_have_lost_writes(device).await?;
+        if may_have_lost_writes {
+            self.lanes.record_cache_failure(device);
+        }
         let mut map = self.placement.lock().await;
-        self.interrupt_replicas(&map, device);
+        if may_have_lost_writes {
+            self.interrupt_replicas(&map, device);
+        }
         map.detach(device);
         self.devices.remove(device);
         self.devices.notify_changed();
@@ -59,13 +68,23 @@ impl<P: Platform> Attacher<P> {
         self.lanes.update_budgets(&mut map).await
     }
 
+    /// Returns false if a device whose lanes have stopped has no volatile cache, or has flushed all of it.
+    async fn may_have_lost_writes(&self, id: DeviceId) -> Result<bool, CoreStopped> {
+        let Some(device) = self.devices.get(id) else { return Ok(false) };
+        if !self.devices.can_lose_writes(id) || self.platform.bug(Bug::TrustReopenedDevice) {
+            return Ok(false);
+        }
+        if device.is_unprotected {
+            return Ok(true);
+        }
+        let secured = until(self.platform.sleep(FLUSH_TIMEOUT), self.lanes.secure_cache(&device)).await;
+        Ok(secured.transpose()? != Some(true))
+    }
+
     /// Notes the replicas that may lose writes with the cache of a device that has failed (PROTOCOL R3).
     fn interrupt_replicas(&self, map: &PlacementMap, device: DeviceId) {
         let Some(failed) = self.devices.get(device) else { return };
         let Ok(state) = self.metadata.state() else { return };
-        if !self.devices.can_lose_writes(device) || self.platform.bug(Bug::TrustReopenedDevice) {
-            return;
-        }
         for segment in map.segments_on(device) {
             let stored =
                 state.segment_replicas(segment).iter().filter(|replica| replica.pool == failed.pool());
@@ -139,6 +158,10 @@ impl<P: Platform> Attacher<P> {
             device.read_only = read_only?;
             if let Some(cause) = &device.read_only {
                 tracing::error!(device = %device.id(), %cause, "device takes no writes; opening it read-only");
+                if !cause.is_flushed {
+                    let id = device.id();
+                    self.metadata.update(move |state| state.record_cache_failure(id)).await?;
+                }
             }
         }
         let opened = self.lanes.open(&devices).await;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{CoreId, DeviceId, DiskError, DiskOperation};
+use ashlar_io::{CoreId, DeviceId, DiskError, DiskErrorKind, DiskOperation};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{
     Access, LaneConfig, LaneError, LaneLocation, OpenError, RefusedWrite, ShardStage, SlabMap,
@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 
 use super::broadcast::stop_lanes;
 use super::budgets;
+use super::cache_failures::CacheFailures;
 use super::journal_positions::PositionRecorder;
 use crate::data_core::CorePlatform as _;
 use crate::devices::{Device, ReadOnly};
@@ -43,14 +44,20 @@ pub(crate) struct OpenedLanes {
 pub struct Lanes<P: Platform> {
     platform: P,
     positions: Rc<PositionRecorder<P>>,
+    cache_failures: CacheFailures,
     index_bytes: Option<u64>,
     /// The slab map with which each device was last opened for writing. It knows whether a write was refused.
     last_writable: RefCell<BTreeMap<DeviceId, Arc<SlabMap>>>,
 }
 
 impl<P: Platform> Lanes<P> {
-    pub(crate) fn new(platform: P, positions: Rc<PositionRecorder<P>>, index_bytes: Option<u64>) -> Self {
-        Self { platform, positions, index_bytes, last_writable: RefCell::default() }
+    pub(crate) fn new(
+        platform: P,
+        positions: Rc<PositionRecorder<P>>,
+        cache_failures: CacheFailures,
+        index_bytes: Option<u64>,
+    ) -> Self {
+        Self { platform, positions, cache_failures, index_bytes, last_writable: RefCell::default() }
     }
 
     /// Returns the memory that the snapshot indexes of all lanes may use together, in bytes.
@@ -61,14 +68,37 @@ impl<P: Platform> Lanes<P> {
     /// Finds out whether a device that is about to be opened takes no writes (PROTOCOL S35).
     pub(crate) async fn detect_read_only(&self, device: &Device<P>) -> Result<Option<ReadOnly>, CoreStopped> {
         let since = self.platform.now();
-        if self.platform.refresh_device(&device.handle).await.is_ok_and(|state| state.is_read_only) {
-            // Read-only lanes never flush, so this is the last chance for what is in the cache.
-            self.repeat(device, RefusedWrite::default()).await?;
-            return Ok(Some(ReadOnly { since, error: None }));
+        let mut error = None;
+        if !self.platform.refresh_device(&device.handle).await.is_ok_and(|state| state.is_read_only) {
+            // A device that cannot be read either has failed in some other way.
+            error = self.repeat_refused(device).await?.filter(|error| error.operation != DiskOperation::Read);
+            if error.is_none() {
+                return Ok(None);
+            }
         }
-        // A device that cannot be read either has failed in some other way.
-        let error = self.repeat_refused(device).await?.filter(|error| error.operation != DiskOperation::Read);
-        Ok(error.map(|error| ReadOnly { since, error: Some(error) }))
+        // Read-only lanes never flush, so this is the last chance for what is in the cache.
+        let is_flushed = self.repeat(device, RefusedWrite::default()).await?.is_none();
+        Ok(Some(ReadOnly { since, error, is_flushed }))
+    }
+
+    /// Returns whether a device whose lanes have been stopped is known to have every write that they acknowledged.
+    pub(crate) async fn secure_cache(&self, device: &Device<P>) -> Result<bool, CoreStopped> {
+        if let Some(read_only) = &device.read_only {
+            return Ok(read_only.is_flushed);
+        }
+        let is_only_full =
+            self.last_writable.borrow().get(&device.id()).is_some_and(|slabs| slabs.is_only_full());
+        if !is_only_full || self.repeat(device, RefusedWrite::default()).await?.is_some() {
+            return Ok(false);
+        }
+        // A device that was unplugged also reports a lack of space.
+        let state = self.platform.refresh_device(&device.handle).await;
+        Ok(state.is_ok_and(|state| state.blocks >= device.superblock.layout.device_blocks()))
+    }
+
+    /// Makes the cache ID of a device change, shortly.
+    pub(crate) fn record_cache_failure(&self, device: DeviceId) {
+        self.cache_failures.record(device);
     }
 
     /// Repeats the write that has last stopped the lanes of a device, if any has, and returns its error.
@@ -86,8 +116,16 @@ impl<P: Platform> Lanes<P> {
     ) -> Result<Option<DiskError>, CoreStopped> {
         let handle = device.handle.clone();
         let repeat = self.platform.run_on(CoreId::FIRST, move |core| async move {
-            let disk = core.platform.open_disk(&handle).ok()?;
-            write.repeat(core.world(), &disk).await.err()
+            match core.platform.open_disk(&handle) {
+                Ok(disk) => write.repeat(core.world(), &disk).await.err(),
+                // Like a failed read, this does not show that the device refuses writes, or that it takes them.
+                Err(error) => Some(DiskError {
+                    operation: DiskOperation::Read,
+                    block: 0,
+                    kind: DiskErrorKind::Other,
+                    cause: error.to_string(),
+                }),
+            }
         });
         repeat.await
     }
@@ -135,6 +173,10 @@ impl<P: Platform> Lanes<P> {
         };
         if access == Access::ReadWrite {
             self.last_writable.borrow_mut().insert(id, Arc::clone(&slabs));
+        }
+        if device.uses_cache {
+            let failures = self.cache_failures.clone();
+            slabs.on_possible_reset(move || failures.record(id));
         }
         let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
         let opening = LaneIndex::all().zip(&cores).map(|(index, core)| {

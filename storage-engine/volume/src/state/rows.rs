@@ -51,6 +51,7 @@ impl ChangedRows {
             evacuated_devices: scalar,
             scrubs: shared_map,
             flushed_by: map,
+            cache_failures: map,
         }
         Ok(())
     }

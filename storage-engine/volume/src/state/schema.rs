@@ -80,6 +80,9 @@ pub struct State {
     /// The latest processes that have flushed each pool before they stopped, oldest first (PROTOCOL R3).
     #[serde(default)]
     pub flushed_by: BTreeMap<PoolId, Vec<Instance>>,
+    /// How often each device has failed with a volatile cache. That is part of its cache ID (PROTOCOL R3).
+    #[serde(default)]
+    pub cache_failures: BTreeMap<DeviceId, u64>,
 }
 
 /// What a move does to one copy of a shard (PROTOCOL V4).
@@ -205,6 +208,13 @@ impl State {
             evacuated_devices: BTreeSet::new(),
             scrubs: OrdMap::new(),
             flushed_by: BTreeMap::new(),
+            cache_failures: BTreeMap::new(),
         }
+    }
+
+    /// Changes the cache ID of a device, so that no later process takes it for proof that all writes were kept.
+    pub(crate) fn record_cache_failure(&mut self, device: DeviceId) {
+        let failures = self.cache_failures.entry(device).or_default();
+        *failures = failures.wrapping_add(1);
     }
 }

@@ -94,6 +94,8 @@ scripts! {
     flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     write_loss::only_drive_is_reset: Setup { cache: Cache::Volatile, replicas: 1, ..PAIR },
     write_loss::flush_finds_the_reset: Setup { cache: Cache::Volatile, ..ONE_SHARD },
+    write_loss::restart_follows_the_reset: Setup { cache: Cache::Volatile, ..ONE_SHARD },
+    write_loss::refused_writes_lose_nothing: Setup { cache: Cache::Volatile, ..ONE_SHARD },
     write_loss::mirror_drive_is_reset: Setup { cache: Cache::Volatile, ..PAIR },
     write_loss::attachment_outlives_the_nodes: Setup { cache: Cache::Volatile, ..PAIR },
     write_loss::host_reboots_with_the_nodes: Setup { cache: Cache::Volatile, ..PAIR },

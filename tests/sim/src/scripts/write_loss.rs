@@ -3,6 +3,8 @@
 use ashlar_control::operator::Request;
 use ashlar_control::state::{EventKind, VolumeChange};
 use ashlar_io::World;
+use ashlar_sim::disk::Refusal;
+use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
 use futures_util::future::{join, join_all};
 
@@ -89,6 +91,55 @@ pub(super) async fn flush_finds_the_reset(h: &Harness) {
     let path = h.path(node);
     let ((), result) = join(reset_last(h, node), path.flush_once()).await;
     expect(h, usize::from(!matches!(result, Err(IoError::WritesLost))), 1).await;
+}
+
+/// The drive below a file is reset, and the process ends after it has noticed, but before it can report that.
+pub(super) async fn restart_follows_the_reset(h: &Harness) {
+    let drive = h.drive(0, 0);
+    drive.has_cache_id.set(true);
+    shut_down(&h.cluster, &h.cluster.machine(0)).await;
+    h.kill(0);
+    h.settle().await;
+    expect(h, 0, 0).await;
+    h.sleep_ms(IDLE_MS).await;
+    let node = write_all(h).await;
+    h.cluster.control_blocked.borrow_mut().insert(node);
+    drive.hidden_resets.set(1);
+    let flushes = drive.device.flushes();
+    let stop = async {
+        for _ in 0..IDLE_MS / 10 {
+            if drive.device.flushes() == flushes {
+                h.sleep_ms(10).await;
+            }
+        }
+        h.sleep_ms(100).await;
+        h.kill(node);
+    };
+    join(reset(h, node), stop).await;
+    h.cluster.control_blocked.take();
+    h.settle().await;
+    expect(h, 1, 1).await;
+}
+
+/// The only drive takes no writes for a while: first under unflushed writes because it is full, then without any.
+pub(super) async fn refused_writes_lose_nothing(h: &Harness) {
+    let drive = h.drive(0, 0);
+    h.sleep_ms(IDLE_MS).await;
+    for refusal in [Refusal::Holes, Refusal::Writes] {
+        let node = write_all(h).await;
+        if refusal == Refusal::Writes {
+            h.sleep_ms(IDLE_MS).await;
+        }
+        drive.device.set_refusal(Some(refusal));
+        let unwritten = u64::from(EXTENT_BLOCKS) + 500;
+        let result = h.path(node).write(unwritten..unwritten + 1, h.value()).await;
+        h.ensure(result.is_err(), "a refused write has succeeded").await;
+        h.sleep_ms(4 * IDLE_MS).await;
+        drive.device.set_refusal(None);
+        h.sleep_ms(8 * IDLE_MS).await;
+        h.settle().await;
+        expect(h, 0, 0).await;
+    }
 }
 
 /// A healthy mirror hides the reset of either drive, and a degraded one reports it.

@@ -85,10 +85,13 @@ impl<E: Environment> CacheReporter<E> {
         let cache_use = self.cache_use(pool, &local, &Vec::from_iter(devices.clone()));
         let cache_id = |device: DeviceId| {
             if self.node.bug(Bug::TrustLostCache) {
-                Some(String::new())
-            } else {
-                self.node.engine().devices().cache_id(device)
+                return Some(String::new());
             }
+            let id = self.node.engine().devices().cache_id(device)?;
+            Some(match local.cache_failures.get(&device) {
+                Some(failures) => format!("{id}/{failures}"),
+                None => id,
+            })
         };
         let attached =
             devices.clone().filter(|device| self.node.engine().devices().is_attached(*device)).collect();

@@ -89,7 +89,7 @@ impl<W: World> Journal<W> {
             }
             self.state.borrow_mut().mark_unwritable(block.sequence);
         }
-        self.medium.give_up(error.block..error.block + 1);
+        self.medium.give_up(error.block..error.block + 1, error.kind);
         Err(error.into())
     }
 }
