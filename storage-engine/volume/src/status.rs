@@ -283,6 +283,9 @@ impl<P: Platform> StatusReporter<P> {
                 status.non_atomic_writes = attached.superblock.non_atomic_writes;
                 status.is_volatile = Some(attached.is_volatile);
                 status.read_only_cause = attached.read_only.as_ref().map(ToString::to_string);
+                if attached.read_only.is_none() {
+                    status.unwritable_blocks = attached.unwritable_copies.len() as u64;
+                }
             }
             if let Some(capacity) = self.devices.device_capacity(id) {
                 status.free_bytes = capacity;

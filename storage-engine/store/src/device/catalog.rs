@@ -1,6 +1,8 @@
 //! Reads and writes the catalog: replication metadata stored on each device (PROTOCOL R4, R10).
 
-use ashlar_io::{DiskError, World};
+use std::cell::Cell;
+
+use ashlar_io::{DiskError, DiskErrorKind, World};
 
 use super::block_io::BlockIo;
 use crate::format::catalog::CatalogTooLarge;
@@ -15,6 +17,14 @@ pub struct Catalog {
     pub generation: u64,
     /// Payload, opaque to the store.
     pub bytes: Vec<u8>,
+}
+
+/// The outcome of a write that has reached at least one copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WrittenCatalog {
+    pub header: CatalogHeader,
+    /// The address at which the write of the other copy has failed, unless that was for lack of space.
+    pub unwritable: Option<u64>,
 }
 
 /// A catalog could not be read or written.
@@ -112,7 +122,7 @@ pub async fn write_catalog<W: World>(
     superblock: &Superblock,
     generation: u64,
     bytes: &[u8],
-) -> Result<CatalogHeader, CatalogError> {
+) -> Result<WrittenCatalog, CatalogError> {
     let image =
         CatalogImage::new(&superblock.layout, superblock.device, generation.saturating_add(1), bytes)?;
     write_image(&BlockIo::new(world, disk), &superblock.layout, &CopyWriter::default(), &image).await
@@ -129,7 +139,7 @@ pub async fn extend_catalog<W: World>(
     superblock: &Superblock,
     older: CatalogHeader,
     bytes: &[u8],
-) -> Result<CatalogHeader, CatalogError> {
+) -> Result<WrittenCatalog, CatalogError> {
     let Superblock { layout, device, .. } = superblock;
     let blocks = BlockIo::new(world, disk);
     let image = CatalogImage::extended(layout, *device, older, bytes)?;
@@ -148,12 +158,26 @@ async fn write_image<W: World>(
     layout: &Layout,
     writer: &CopyWriter,
     image: &CatalogImage,
-) -> Result<CatalogHeader, CatalogError> {
+) -> Result<WrittenCatalog, CatalogError> {
+    let unwritable = Cell::new(None);
     for (first, bytes) in [(image.body_address(), &image.body), (image.slot.first, &image.first)] {
+        let write = async |address| {
+            if blocks.write(address, bytes).await.is_ok() {
+                return Ok(());
+            }
+            // A transient error must not make the device count as failing.
+            let repeated = blocks.write(address, bytes).await;
+            if let Err(error) = &repeated
+                && error.kind != DiskErrorKind::NoSpace
+            {
+                unwritable.set(Some(error.block));
+            }
+            repeated
+        };
         if !bytes.is_empty() {
-            writer.write(layout.copies(first), async |address| blocks.write(address, bytes).await).await?;
+            writer.write(layout.copies(first), write).await?;
             blocks.flush().await?;
         }
     }
-    Ok(image.header)
+    Ok(WrittenCatalog { header: image.header, unwritable: unwritable.get() })
 }

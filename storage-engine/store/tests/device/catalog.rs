@@ -22,7 +22,7 @@ fn catalog_round_trips() {
         disk.power_loss(Survivors::None);
         disk.poke(superblock.layout.scratch_block() * 4096, b"probe");
         let read = run(read_catalog(&world(), &disk, &superblock)).expect("read back metadata");
-        assert_eq!(read.generation, written.generation);
+        assert_eq!(read.generation, written.header.generation);
         assert_eq!(read.bytes, content);
         generation = read.generation;
     }
@@ -40,7 +40,7 @@ fn crash_leaves_old_or_new_catalog() {
             let disk = disk.duplicate();
             disk.device().fail_after(operations);
             let new = bytes(210_000, 2);
-            let done = run(write_catalog(&world(), &disk, &superblock, old.generation, &new)).is_ok();
+            let done = run(write_catalog(&world(), &disk, &superblock, old.header.generation, &new)).is_ok();
             disk.power_loss(if seed == 0 { Survivors::None } else { Survivors::Random });
             let read = run(read_catalog(&world(), &disk, &superblock)).expect("one slot is valid");
             assert!(
@@ -61,7 +61,7 @@ fn extension_is_atomic_and_requires_its_base() {
     let write = |generation, bytes: &[u8]| {
         run(write_catalog(&world(), &disk, &superblock, generation, bytes)).expect("write catalog")
     };
-    let older = write(1, &bytes(5000, 1));
+    let older = write(1, &bytes(5000, 1)).header;
     let _ = write(2, b"newest");
     let extend = |disk: &_| run(extend_catalog(&world(), disk, &superblock, older, &bytes(9000, 2)));
     let extended = [bytes(5000, 1), vec![0; 8192 - 5000], bytes(9000, 2)].concat();

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use ashlar_io::CoreId;
-use ashlar_store::device::{CatalogError, extend_catalog, read_catalog, write_catalog};
+use ashlar_store::device::{CatalogError, WrittenCatalog, extend_catalog, read_catalog, write_catalog};
 use ashlar_store::format::CatalogHeader;
 
 use crate::data_core::CorePlatform as _;
@@ -32,7 +32,7 @@ pub(super) async fn write_update<P: Platform>(
     Device { superblock, handle, .. }: Device<P>,
     generation: Option<u64>,
     update: Update,
-) -> Option<Result<CatalogHeader, Box<dyn Error + Send + Sync>>> {
+) -> Option<Result<WrittenCatalog, Box<dyn Error + Send + Sync>>> {
     let write = platform.run_on(CoreId::FIRST, move |core| async move {
         let world = core.world();
         let disk = core.platform.open_disk(&handle)?;
@@ -45,7 +45,7 @@ pub(super) async fn write_update<P: Platform>(
             (Update::Rewrite(backup), None) => match read().await {
                 // Only a write heals unreadable slots. Both are written, since either may have a higher generation.
                 Err(CatalogError::BothBad { .. }) => {
-                    (write_catalog(world, &disk, &superblock, 0, &backup).await?.generation, backup)
+                    (write_catalog(world, &disk, &superblock, 0, &backup).await?.header.generation, backup)
                 }
                 found => (found?.generation, backup),
             },

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Bug, DeviceId, Instant};
+use ashlar_store::device::WrittenCatalog;
 use ashlar_store::format::CatalogHeader;
 use ashlar_store::format::catalog::CatalogTooLarge;
 use futures_util::FutureExt as _;
@@ -248,12 +249,16 @@ impl<P: Platform> Backups<P> {
             self.overflows.borrow_mut().remove(&id);
         }
         let generation = newer.as_ref().map(|newer| newer.header.generation);
-        match write_update(&self.platform, device, generation, update).await? {
+        let written = write_update(&self.platform, device, generation, update).await?;
+        if let Ok(WrittenCatalog { unwritable: Some(block), .. }) = written {
+            self.devices.update(id, |device| device.record_unwritable(block));
+        }
+        match written {
             Ok(_) if is_mark => {
                 self.marked.set(revision);
                 Some(LastWrite::Succeeded { revision, newer: None, older: None })
             }
-            Ok(header) => {
+            Ok(WrittenCatalog { header, .. }) => {
                 self.stored.set(revision);
                 let contents = SlotContents { state: Arc::clone(state), header, rewritten };
                 Some(LastWrite::Succeeded { revision, newer: Some(contents), older: newer })

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, PoolId, World};
+use ashlar_io::{CoreId, DeviceId, Disk as _, DiskErrorKind, DiskOperation, Instant, PoolId, World};
 use ashlar_store::device::{OpenError, open, restore};
 use ashlar_store::format::{BadSuperblock, Superblock};
 
@@ -223,10 +223,10 @@ impl<P: Platform> Discovery<P> {
         let rules = rules.clone();
         let claimed = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
-            let superblock = claim(core.world(), &disk, pool, &rules).await?;
-            Ok::<_, DeviceError>((superblock, disk.geometry().volatile_cache))
+            let claimed = claim(core.world(), &disk, pool, &rules).await?;
+            Ok::<_, DeviceError>((claimed, disk.geometry().volatile_cache))
         });
-        let (superblock, is_volatile) = claimed.await??;
+        let (Claimed { superblock, unwritable }, is_volatile) = claimed.await??;
         let cache_id =
             if is_volatile { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
         let drive = self.platform.drive_info(&handle).await;
@@ -241,6 +241,7 @@ impl<P: Platform> Discovery<P> {
             drive: None,
             read_only: None,
             has_unwritable_blocks: false,
+            unwritable_copies: BTreeSet::from_iter(unwritable),
             growth_error: None,
             handle,
         };
@@ -272,7 +273,8 @@ async fn claim<W: World>(
     disk: &W::Disk,
     pool: Option<PoolId>,
     ClaimRules { state, pools, removed }: &ClaimRules,
-) -> Result<Superblock, DeviceError> {
+) -> Result<Claimed, DeviceError> {
+    let mut unwritable = None;
     let opened = open(world, disk).await?;
     let needs_restoring = opened.needs_restoring();
     let mut superblock = opened.superblock;
@@ -289,7 +291,12 @@ async fn claim<W: World>(
     } else if !pools.contains(&superblock.pool) {
         return Err(DeviceError::OtherPool(id, state.pool_name(superblock.pool)));
     } else if needs_restoring {
-        match restore(world, disk, &superblock).await {
+        let mut restored = restore(world, disk, &superblock).await;
+        // A transient error must not make the device count as failing.
+        if restored.is_err() {
+            restored = restore(world, disk, &open(world, disk).await?.superblock).await;
+        }
+        match restored {
             Ok(restored) => {
                 tracing::warn!(device = %id, "repaired corrupt superblock copies");
                 superblock = restored;
@@ -297,6 +304,9 @@ async fn claim<W: World>(
             // The other copies suffice, but some may have a new generation (PROTOCOL S34).
             Err(error) => {
                 tracing::warn!(device = %id, %error, "failed to repair corrupt superblock copies");
+                if error.operation == DiskOperation::Write && error.kind != DiskErrorKind::NoSpace {
+                    unwritable = Some(error.block);
+                }
                 superblock = open(world, disk).await?.superblock;
             }
         }
@@ -309,5 +319,11 @@ async fn claim<W: World>(
             "ignoring configured pool: device already belongs to a different pool"
         );
     }
-    Ok(superblock)
+    Ok(Claimed { superblock, unwritable })
+}
+
+struct Claimed {
+    superblock: Superblock,
+    /// The address of a superblock copy that could not be repaired.
+    unwritable: Option<u64>,
 }

@@ -58,6 +58,8 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) read_only: Option<ReadOnly>,
     /// Whether its lanes have found blocks that cannot be written (PROTOCOL S34).
     pub(crate) has_unwritable_blocks: bool,
+    /// The addresses of the copies of its superblock and catalog that cannot be written. No lane knows of them.
+    pub(crate) unwritable_copies: BTreeSet<u64>,
     /// Why it does not use space that was added to its disk (PROTOCOL S31).
     pub(crate) growth_error: Option<String>,
     pub(crate) handle: DeviceOf<P>,
@@ -74,6 +76,15 @@ impl<P: Platform> Device<P> {
 
     fn can_lose_writes(&self) -> bool {
         self.uses_cache || self.is_unprotected
+    }
+
+    pub(crate) fn record_unwritable(&mut self, block: u64) {
+        if self.unwritable_copies.insert(block) {
+            tracing::error!(
+                device = %self.id(), block,
+                "failed to write a copy of the superblock or catalog; replace the device"
+            );
+        }
     }
 
     /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.

@@ -162,6 +162,7 @@ scripts! {
     refused_writes::unwritable_block_moves_to_new_drive: Setup { lanes: Some(1), ..ONE_SHARD },
     refused_writes::unwritable_block_is_read_from_mirror: MIRROR,
     refused_writes::unwritable_metadata_costs_nothing: Setup { lanes: Some(1), ..ONE_SHARD },
+    refused_writes::unwritable_superblock_or_catalog_is_reported: ONE_SHARD,
     refused_writes::read_only_drive_is_replaced: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
     refused_writes::read_only_replica_is_reported_once: PAIR,

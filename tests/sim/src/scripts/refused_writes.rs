@@ -8,6 +8,7 @@ use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::Access;
 use ashlar_sim::disk::Refusal;
 use ashlar_store::EXTENT_BLOCKS;
+use ashlar_store::format::Slot;
 use ashlar_store::lane::ShardStage;
 
 use super::moves::{add_drive, copies, fill, set_paused, start_removal, wait_for_removal};
@@ -116,6 +117,25 @@ pub(super) async fn unwritable_metadata_costs_nothing(h: &Harness) {
         h.verify().await;
     }
     drive.device.set_unwritable([]);
+    h.kill(0);
+}
+
+/// No lane writes the superblock or the catalog, but a dead copy of either marks the drive as failing too.
+pub(super) async fn unwritable_superblock_or_catalog_is_reported(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let blocks = if h.random().coin() {
+        vec![*h.random().pick(&drive.layout.superblocks())]
+    } else {
+        Vec::from(Slot::BOTH.map(|slot| drive.layout.catalog(slot).first))
+    };
+    let block = blocks[0];
+    drive.device.make_unreadable(block);
+    drive.device.set_unwritable(blocks);
+    h.crash(0);
+    h.start(0);
+    wait_for_condition(h, "cannot be written").await;
+    drive.device.set_unwritable([]);
+    drive.device.make_readable(block);
     h.kill(0);
 }
 
