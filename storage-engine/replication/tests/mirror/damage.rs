@@ -1,7 +1,8 @@
 //! Replicas that have lost metadata (PROTOCOL S23).
 
-use ashlar_io::{Buffer, SegmentIndex, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, SegmentIndex, World};
 use ashlar_replication::{LostRange, ShardError};
+use ashlar_sim::disk::Content;
 use ashlar_store::{Blocks, ExtentIndex, Layer, ShardIndex};
 
 use crate::mirror::devices;
@@ -73,6 +74,25 @@ fn damaged_replica_is_repaired_in_place() {
         assert_eq!(fixture.members().len(), 2);
         crash(&fixture, open);
         assert_eq!(contents(&fixture.open(&[0]).await).await, EXPECTED);
+    });
+}
+
+#[test]
+fn only_the_unreadable_block_of_a_read_counts_as_corrupt() {
+    run(1, devices(), async |fixture: Fixture| {
+        let open = fixture.open(&[0]).await;
+        let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
+        let range = Blocks::new(0, 8).expect("valid range");
+        let mut buffer = fixture.world.borrow().spare_buffer(8);
+        buffer.fill(1);
+        buffer[..BLOCK_BYTES].fill(2);
+        shard.write(ExtentIndex(0), range, buffer.freeze()).await.expect("write blocks");
+        let device = &fixture.devices[0];
+        let first = Content::new(vec![2; BLOCK_BYTES]);
+        let address = (0..device.disk_state().blocks).find(|&address| device.peek(address) == first);
+        device.make_unreadable(address.expect("the block was written"));
+        assert!(shard.read(ExtentIndex(0), range).await.is_err());
+        assert_eq!(shard.counters().repaired.get(), 0);
     });
 }
 
