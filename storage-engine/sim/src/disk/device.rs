@@ -301,7 +301,7 @@ impl Device {
         let failed = state.interrupt(|_| true);
         drop(state);
         for operation in failed {
-            operation.completion.complete(Err(error(&operation.request, "device has failed")));
+            operation.completion.complete(Err(error(&operation.span, "device has failed")));
         }
     }
 

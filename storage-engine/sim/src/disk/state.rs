@@ -99,9 +99,9 @@ pub(super) struct State {
 
 const NO_SPACE: &str = "no space left";
 
-pub(super) fn error(request: &Request, cause: &str) -> DiskError {
+pub(super) fn error(span: &Span, cause: &str) -> DiskError {
     let kind = if cause == NO_SPACE { DiskErrorKind::NoSpace } else { DiskErrorKind::Other };
-    DiskError { operation: request.operation(), block: request.blocks().start, kind, cause: cause.to_owned() }
+    DiskError { operation: span.operation, block: span.blocks.start, kind, cause: cause.to_owned() }
 }
 
 impl State {
@@ -351,7 +351,7 @@ impl State {
     }
 
     pub(super) fn finish(&mut self, operation: Operation) -> IoResult {
-        let failed = operation.error.as_deref().map(|cause| error(&operation.request, cause));
+        let failed = operation.error.as_deref().map(|cause| error(&operation.span, cause));
         let mut data = Vec::new();
         match operation.request {
             Request::Read { blocks, early } => {
