@@ -8,9 +8,9 @@ use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, H
 use ashlar_proto::SERVER_NAME;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::{CipherSuite, RootCertStore};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use uuid::Uuid;
 
@@ -60,14 +60,19 @@ fn pki(keyring: &Keyring) -> Pki {
     Pki::from_keyring(keyring.clone()).expect("build TLS configurations")
 }
 
-/// Returns whether `client` accepts `server` in a handshake.
-async fn accepts(client: impl Into<Arc<ClientConfig>>, server: &Keyring) -> bool {
+/// Returns the cipher suite of a handshake, or `None` if `client` rejects `server`.
+async fn handshake(client: impl Into<Arc<ClientConfig>>, server: &Keyring) -> Option<CipherSuite> {
     let (client_io, server_io) = tokio::io::duplex(1 << 16);
     let name = ServerName::try_from(SERVER_NAME).expect("parse server name");
     let client = TlsConnector::from(client.into()).connect(name, client_io);
     let server = TlsAcceptor::from(pki(server).server().expect("node has a certificate")).accept(server_io);
     let (client_result, _server_result) = tokio::join!(client, server);
-    client_result.is_ok()
+    let stream = client_result.ok()?;
+    Some(stream.get_ref().1.negotiated_cipher_suite()?.suite())
+}
+
+async fn accepts(client: impl Into<Arc<ClientConfig>>, server: &Keyring) -> bool {
+    handshake(client, server).await.is_some()
 }
 
 fn der(ca: &CaKey) -> CertificateDer<'static> {
@@ -81,6 +86,18 @@ fn api_client(ca: &CaKey) -> ClientConfig {
     let builder =
         ClientConfig::builder_with_provider(crypto::provider()).with_safe_default_protocol_versions();
     builder.expect("select TLS versions").with_root_certificates(roots).with_no_client_auth()
+}
+
+#[tokio::test]
+async fn only_data_links_use_aes_128() {
+    let ca = &generate_cas(1)[0];
+    let server = node(1, ca, &[]);
+    let client = pki(&node(2, ca, &[]));
+    let link = client.link().expect("node has a certificate");
+    let member = client.client().expect("node has a certificate");
+    assert_eq!(handshake(link, &server).await, Some(CipherSuite::TLS13_AES_128_GCM_SHA256));
+    assert_eq!(handshake(member, &server).await, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
+    assert_eq!(handshake(api_client(ca), &server).await, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{
     ServerConfig, SignatureScheme, version,
 };
 
-use super::crypto::{fingerprint, provider};
+use super::crypto::{fingerprint, link_provider, provider};
 use super::error::PkiError;
 use super::keyring::Keyring;
 use super::trust::{Trust, is_signed_by};
@@ -149,15 +149,20 @@ impl TlsConfigs {
         let server = server.with_client_cert_verifier(Arc::<Verifier>::clone(&verifier));
         let mut server = server.with_single_cert(all.clone(), key.clone_key())?;
         server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_LINK].map(Vec::from).into();
-        let client =
-            ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
-        let client = client.dangerous().with_custom_certificate_verifier(verifier);
-        let mut client = client.with_client_auth_cert(all, key)?;
-        // All nodes have the same server name, so a ticket would mostly be offered to the wrong one.
-        client.resumption = Resumption::disabled();
-        client.alpn_protocols = vec![ALPN_MEMBER.to_vec()];
-        let mut link = client.clone();
-        link.alpn_protocols = vec![ALPN_LINK.to_vec()];
+        let client_config = |provider, protocol: &[u8]| {
+            let client =
+                ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&version::TLS13])?;
+            let client =
+                client.dangerous().with_custom_certificate_verifier(Arc::<Verifier>::clone(&verifier));
+            let mut client = client.with_client_auth_cert(all.clone(), key.clone_key())?;
+            // All nodes have the same server name, so a ticket would mostly be offered to the wrong one.
+            client.resumption = Resumption::disabled();
+            client.alpn_protocols = vec![protocol.to_vec()];
+            Ok::<_, TlsError>(client)
+        };
+        let client = client_config(provider(), ALPN_MEMBER)?;
+        // The server follows the client's order of cipher suites.
+        let link = client_config(link_provider(), ALPN_LINK)?;
         Ok(Some(Self { server: Arc::new(server), client: Arc::new(client), link: Arc::new(link) }))
     }
 }
