@@ -4,6 +4,7 @@
 //! full, and also repeat further predecessors, newest first. The copies follow the records.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -16,6 +17,12 @@ const COPIES_MAX: usize = 32;
 
 /// Space that a copy takes besides its records.
 pub(super) const COPY_HEADER_BYTES: usize = size_of::<RawCopy>();
+
+/// Space for copies in a block that has no records.
+const COPIES_BYTES_MAX: usize = 2 * RECORD_BYTES + COPY_HEADER_BYTES;
+
+/// Size of the buffer of [`RecentBlocks`]. The space beyond the copies themselves makes moving them rare.
+const BUFFER_BYTES: usize = 4 * COPIES_BYTES_MAX;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -31,7 +38,7 @@ struct RawCopy {
 pub fn repeats_all(record_bytes: &[usize]) -> bool {
     let copies = record_bytes.len().saturating_sub(1);
     let bytes = record_bytes.iter().sum::<usize>() + copies * COPY_HEADER_BYTES;
-    copies <= COPIES_MAX && bytes <= 2 * RECORD_BYTES + COPY_HEADER_BYTES
+    copies <= COPIES_MAX && bytes <= COPIES_BYTES_MAX
 }
 
 /// Decodes the copies in the block `sequence`, newest first. Stops at the first one that is malformed. The predecessor
@@ -60,15 +67,22 @@ pub(super) fn decode<'a>(
     })
 }
 
+/// The copies of the newest consecutive blocks of a journal, encoded and in order, so that a block takes them with one
+/// `memcpy`. A new copy goes in front of the others, which move to the end of the buffer when there is no room for it.
 #[derive(Debug)]
-struct RecentBlock {
-    raw: RawCopy,
-    records: Vec<u8>,
+pub struct RecentBlocks {
+    buffer: Vec<u8>,
+    /// The part of `buffer` that has the copies.
+    copies: Range<usize>,
+    /// The size of each copy in bytes, oldest first.
+    sizes: VecDeque<usize>,
 }
 
-/// The newest consecutive blocks of a journal.
-#[derive(Debug, Default)]
-pub struct RecentBlocks(VecDeque<RecentBlock>);
+impl Default for RecentBlocks {
+    fn default() -> Self {
+        Self { buffer: vec![0; BUFFER_BYTES], copies: BUFFER_BYTES..BUFFER_BYTES, sizes: VecDeque::new() }
+    }
+}
 
 impl RecentBlocks {
     /// Adds a block that recovery has read.
@@ -78,38 +92,88 @@ impl RecentBlocks {
 
     /// Forgets all blocks, because the next one is unknown.
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.copies.start = self.copies.end;
+        self.sizes.clear();
     }
 
-    /// Adds the newest block, reusing the memory of the oldest.
-    pub(super) fn push(&mut self, header: &JournalHeader, crc: u32, bytes: &[u8]) {
-        let oldest = if self.0.len() == COPIES_MAX { self.0.pop_back() } else { None };
-        let mut records = oldest.map_or_else(|| Vec::with_capacity(RECORD_BYTES), |oldest| oldest.records);
-        records.clear();
-        records.extend_from_slice(bytes);
+    /// Adds the newest block, and forgets those that no later block can repeat.
+    #[inline]
+    pub(super) fn push(&mut self, header: &JournalHeader, crc: u32, records: &[u8]) {
+        let size = COPY_HEADER_BYTES + records.len();
+        while self.sizes.len() == COPIES_MAX || self.copies.len() + size > COPIES_BYTES_MAX {
+            self.copies.end -= self.sizes.pop_front().expect("a block has room for one copy");
+        }
+        if self.copies.start < size {
+            let start = BUFFER_BYTES - self.copies.len();
+            self.buffer.copy_within(self.copies.clone(), start);
+            self.copies = start..BUFFER_BYTES;
+        }
         let raw = RawCopy {
-            length: (bytes.len() as u16).into(),
+            length: (records.len() as u16).into(),
             crc: crc.into(),
             incarnation: header.incarnation.into(),
             first_record: header.first_record.into(),
             landed: header.landed.into(),
         };
-        self.0.push_front(RecentBlock { raw, records });
+        self.copies.start -= size;
+        self.sizes.push_back(size);
+        let (head, body) = self.buffer[self.copies.start..][..size].split_at_mut(COPY_HEADER_BYTES);
+        head.copy_from_slice(raw.as_bytes());
+        body.copy_from_slice(records);
     }
 
     /// Encodes as many copies as fit in `out`, and returns their length.
+    #[inline]
     pub(super) fn encode(&self, out: &mut [u8]) -> usize {
-        let mut used = 0;
-        for RecentBlock { raw, records } in &self.0 {
-            let Some(copy) = out.get_mut(used..used + COPY_HEADER_BYTES + records.len()) else {
-                debug_assert!(used > 0, "a block has room for its predecessor");
+        let mut length = self.copies.len();
+        for oldest in &self.sizes {
+            if length <= out.len() {
                 break;
-            };
-            let (head, body) = copy.split_at_mut(COPY_HEADER_BYTES);
-            head.copy_from_slice(raw.as_bytes());
-            body.copy_from_slice(records);
-            used += copy.len();
+            }
+            length -= oldest;
         }
-        used
+        debug_assert!(length > 0 || self.sizes.is_empty(), "a block has room for its predecessor");
+        out[..length].copy_from_slice(&self.buffer[self.copies.start..][..length]);
+        length
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_repeats_the_newest_predecessors_that_fit() {
+        let mut recent = RecentBlocks::default();
+        let mut pushed: Vec<Vec<u8>> = Vec::new();
+        for sequence in 1..2_000 {
+            // Runs of small blocks reach the limit in number, and large ones the limit in bytes.
+            let length =
+                if sequence % 200 < 100 { sequence % 60 } else { sequence * 97 % (RECORD_BYTES + 1) };
+            let mut out = vec![0; COPIES_BYTES_MAX - length];
+            let encoded = recent.encode(&mut out);
+            let mut rest = &out[..encoded];
+            let mut room = out.len();
+            for records in pushed.iter().rev().take(COPIES_MAX) {
+                let Some(left) = room.checked_sub(COPY_HEADER_BYTES + records.len()) else { break };
+                room = left;
+                let (raw, body) = RawCopy::ref_from_prefix(rest).expect("find the copy");
+                assert_eq!(&body[..raw.length.get().into()], records);
+                rest = &body[records.len()..];
+            }
+            assert!(rest.is_empty(), "block {sequence} has too many copies");
+
+            let header = JournalHeader {
+                sequence: sequence as u64,
+                incarnation: 1,
+                predecessor: 0,
+                first_record: 0,
+                acked_through: 0,
+                landed: 0,
+            };
+            let records = vec![sequence as u8; length];
+            recent.push(&header, 0, &records);
+            pushed.push(records);
+        }
     }
 }
