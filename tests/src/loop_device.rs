@@ -65,6 +65,14 @@ impl LoopDevice {
         fs::write(self.attribute("queue/write_cache"), "write through")
     }
 
+    /// Undoes [`LoopDevice::without_cache`], which the kernel would keep for the next user of the device number.
+    ///
+    /// # Errors
+    /// If the sysfs write fails.
+    pub fn with_cache(&self) -> io::Result<()> {
+        fs::write(self.attribute("queue/write_cache"), "write back")
+    }
+
     /// Raises the device's request queue depth to 2048.
     ///
     /// # Errors
@@ -102,6 +110,7 @@ impl Drop for LoopDevice {
     fn drop(&mut self) {
         // Cleanup is best effort.
         if self.path != Path::new("") {
+            let _ = self.with_cache();
             let _ = Command::new("losetup").arg("--detach").arg(&self.path).status();
         }
         let _ = fs::remove_file(&self.file);

@@ -1,19 +1,21 @@
-//! User-space instructions per 4 KiB request, which callgrind counts on the only data core of each node.
+//! User-space instructions per request, which callgrind counts on the only data core of each daemon.
 //!
+//! The devices are loop devices, because a write to a memory device completes at once and is hardly ever suspended.
 //! The profiles of the primary are kept in `target/bench/callgrind`, for `callgrind_annotate` or KCachegrind.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{io, thread};
 
 use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::command::succeed;
+use ashlar_tests::loop_device::LoopDevice;
 use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools};
 use tempfile::TempDir;
 
 use crate::counts::{SHARED_CPU, total};
-use crate::cpu_cost::MEMORY_DEVICES;
 use crate::report::{Goal, row};
 use crate::{Settings, threads};
 
@@ -23,13 +25,95 @@ const PROFILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/bench/cal
 const CORES: &str = "count = 1\npin = false\nspin_us = 0";
 /// Small, because everything is slow under Valgrind. In a smaller volume, many writes in flight would overlap.
 const VOLUME_MIB: u64 = 64;
+/// The devices are sparse. Their size determines that of the journal, and so how rare checkpoints are.
+const DEVICE_MIB: u64 = 256 << 10;
 
-/// Instructions per request, on all nodes together.
-#[derive(Debug)]
-struct Costs {
-    write: f64,
-    read: f64,
+/// Where the two replicas of each volume are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Placement {
+    Local,
+    /// The devices of the other placements have no volatile cache.
+    LocalWithCaches,
+    TwoNodes,
 }
+
+/// What a case runs its load on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Plain,
+    /// A volume with a snapshot, after all its blocks have been overwritten once.
+    WithSnapshot,
+    /// Two volumes on the same devices, each with the full load.
+    Competing,
+    Encrypted,
+}
+
+/// Random requests from one host queue.
+#[derive(Debug, Clone, Copy)]
+struct Load {
+    operation: &'static str,
+    kib: u32,
+    depth: u32,
+}
+
+impl Load {
+    const fn writes(depth: u32) -> Self {
+        Self { operation: "write", kib: 4, depth }
+    }
+
+    const fn reads(depth: u32) -> Self {
+        Self { operation: "read", kib: 4, depth }
+    }
+
+    /// Runs the load on all `volumes` at the same time.
+    fn run(self, volumes: &[Endpoint], seconds: u64) {
+        let Self { operation, kib, depth } = self;
+        let arguments = format!(
+            "--cpus {SHARED_CPU} --rw {operation} --size {kib}k --depth {depth} --warmup 0s --time {seconds}s"
+        );
+        thread::scope(|scope| {
+            for volume in volumes {
+                scope.spawn(|| volume.perf(&arguments));
+            }
+        });
+    }
+}
+
+/// A row of the table.
+#[derive(Debug)]
+struct Case {
+    name: &'static str,
+    subject: Subject,
+    load: Load,
+    /// The largest acceptable ratio to the baseline.
+    goal: f64,
+}
+
+const fn case(name: &'static str, subject: Subject, load: Load, goal: f64) -> Case {
+    Case { name, subject, load, goal }
+}
+
+const LOCAL: &[Case] = &[
+    case("local write, depth 1", Subject::Plain, Load::writes(1), 0.78),
+    case("local write, depth 128", Subject::Plain, Load::writes(128), 0.8),
+    case("local read, depth 1", Subject::Plain, Load::reads(1), 1.03),
+    case("local read, depth 128", Subject::Plain, Load::reads(128), 1.03),
+    case("local write of 128 KiB, depth 8", Subject::Plain, Load { kib: 128, ..Load::writes(8) }, 1.03),
+    case("local write with a snapshot, depth 128", Subject::WithSnapshot, Load::writes(128), 0.9),
+    case("local write beside a competing volume, depth 128", Subject::Competing, Load::writes(128), 0.9),
+    case("encrypted write, depth 128", Subject::Encrypted, Load::writes(128), 1.03),
+];
+
+const LOCAL_WITH_CACHES: &[Case] = &[
+    case("write with volatile caches, depth 1", Subject::Plain, Load::writes(1), 1.03),
+    case("write with volatile caches, depth 128", Subject::Plain, Load::writes(128), 1.03),
+];
+
+const TWO_NODES: &[Case] = &[
+    case("write to two nodes, depth 1", Subject::Plain, Load::writes(1), 0.89),
+    case("write to two nodes, depth 128", Subject::Plain, Load::writes(128), 0.89),
+    case("read on two nodes, depth 128", Subject::Plain, Load::reads(128), 1.03),
+];
 
 /// A copy of a build whose `ashlard` runs under callgrind.
 #[derive(Debug)]
@@ -65,6 +149,10 @@ impl Callgrind {
 
     fn build(&self) -> Build {
         Build(self.directory.path().to_owned())
+    }
+
+    fn keyring(&self) -> PathBuf {
+        self.directory.path().join("keyring")
     }
 
     /// Returns the option that tells Valgrind and `vgdb` where their pipes are.
@@ -111,80 +199,127 @@ impl Callgrind {
         }
     }
 
-    /// Returns the instructions per request of the kind `rw`, on all `servers` together.
-    fn cost(&self, settings: &Settings, servers: &[&Server], volume: &Endpoint, rw: &str) -> f64 {
+    /// Returns the instructions per request on all `servers` together. The first is the primary of `volumes`.
+    fn cost(&self, settings: &Settings, servers: &[&Server], volumes: &[Endpoint], case: &Case) -> f64 {
         let primary = servers[0];
-        primary.wait_until_healthy("db");
-        let load = format!("--cpus {SHARED_CPU} --rw {rw} --depth 128 --warmup 0s");
-        volume.perf(&format!("{load} --time 2s"));
+        case.load.run(volumes, 2);
 
         // Unlike the report of `ashlar perf`, this includes the requests that are in flight when its time is up.
-        let label = format!("operation=\"{rw}\"");
+        let label = format!("operation=\"{}\"", case.load.operation);
         let requests_before = total(primary, "ashlar_volume_operations_total", &label);
         for server in servers {
             self.monitor(server, "zero");
         }
-        volume.perf(&format!("{load} --time {}s", settings.rounds * settings.seconds));
+        case.load.run(volumes, settings.rounds * settings.seconds);
         let executed: f64 = servers.iter().map(|server| self.instructions(server)).sum();
+        self.save_profile(primary, &case.name.replace(',', "").replace(' ', "-"));
         let requests = total(primary, "ashlar_volume_operations_total", &label) - requests_before;
-        assert!(
-            total(primary, "ashlar_volume_replicas", "state=\"in_sync\"") == 2.0,
-            "the volume became degraded during the measurement"
-        );
-        self.save_profile(primary, rw);
+        let in_sync = primary.series("ashlar_volume_replicas", "state=\"in_sync\"");
+        assert!(in_sync.iter().all(|replicas| *replicas == 2.0), "a volume became degraded: {in_sync:?}");
         executed / requests
     }
 
-    /// Measures a volume whose primary is the first of `servers`.
-    fn measure(&self, settings: &Settings, servers: &[&Server], volume: &Endpoint) -> Costs {
-        volume.fill(VOLUME_MIB);
+    /// Returns the cost of each case. The first of `servers` is the primary of `plain`, which is named `db`.
+    fn measure(
+        &self,
+        settings: &Settings,
+        servers: &[&Server],
+        plain: &Endpoint,
+        cases: &[&Case],
+    ) -> Vec<f64> {
+        plain.fill(VOLUME_MIB);
+        let subjects = Vec::from_iter(cases.iter().map(|case| self.prepare(servers[0], plain, case.subject)));
         for server in servers {
             self.monitor(server, "instrumentation on");
         }
         // Valgrind now translates all code again, which can stall a node until its replica is evicted.
-        volume.perf(&format!("--cpus {SHARED_CPU} --rw write --depth 128 --warmup 0s --time 5s"));
-        let write = self.cost(settings, servers, volume, "write");
-        let read = self.cost(settings, servers, volume, "read");
-        Costs { write, read }
+        Load::writes(128).run(std::slice::from_ref(plain), 3);
+        servers[0].wait_until_healthy("db");
+        let runs = cases.iter().zip(&subjects);
+        runs.map(|(case, volumes)| self.cost(settings, servers, volumes, case)).collect()
     }
-}
 
-fn local_mirror(settings: &Settings, callgrind: &Callgrind) -> Costs {
-    let tables = format!("{NO_GRAY_FAILURE_DETECTION}{}", pools(2, &MEMORY_DEVICES));
-    let server = Server::start_cluster(&callgrind.build(), CORES, &tables);
-    let volume = server.create_mirror("db", &format!("{VOLUME_MIB}m"));
-    callgrind.measure(settings, &[&server], &volume)
-}
-
-fn two_nodes(settings: &Settings, callgrind: &Callgrind) -> Costs {
-    let tables = MEMORY_DEVICES.map(|device| format!("{NO_GRAY_FAILURE_DETECTION}{}", pools(1, &[device])));
-    let pair = Pair::start(&callgrind.build(), CORES, tables, &format!("{VOLUME_MIB}m"));
-    callgrind.measure(settings, &[&pair.primary, &pair.secondary], &pair.volume)
-}
-
-fn report(placement: &str, rw: &str, count: f64, baseline: Option<f64>) {
-    let figure = format!("{placement}, depth 128: user-space instructions per {rw}");
-    match baseline {
-        Some(baseline) => {
-            let details = format!("{count:.0} ÷ {baseline:.0}");
-            row(&format!("{figure} ÷ baseline"), count / baseline, Goal::AtMost(1.03), &details);
+    /// Returns the filled volumes of a case, and creates them unless they are `plain`.
+    fn prepare(&self, server: &Server, plain: &Endpoint, subject: Subject) -> Vec<Endpoint> {
+        let create = |name: &str, options: &str| {
+            let options = format!("--size {VOLUME_MIB}m --failure-domain device {options}");
+            let volume = server.create_volume(name, &options);
+            volume.fill(VOLUME_MIB);
+            volume
+        };
+        match subject {
+            Subject::Plain => vec![plain.clone()],
+            Subject::Competing => vec![plain.clone(), create("neighbor", "")],
+            Subject::WithSnapshot => {
+                let volume = create("layered", "");
+                succeed(&mut server.cli("snapshot create layered@first"));
+                volume.fill(VOLUME_MIB);
+                vec![volume]
+            }
+            Subject::Encrypted => {
+                let key = succeed(server.cli("key generate").arg(self.keyring()));
+                succeed(&mut server.cli(&format!("key activate {key}")));
+                vec![create("secret", "--encrypted")]
+            }
         }
-        None => row(&figure, count.round(), Goal::None, ""),
     }
 }
 
-fn compare(settings: &Settings, placement: &str, measure: fn(&Settings, &Callgrind) -> Costs) {
-    let profiles = Path::new(PROFILES).join(placement.replace(' ', "-"));
-    let baseline = settings.baseline.clone().map(|directory| {
-        let callgrind = Callgrind::wrap(&Build(directory), &profiles.join("baseline"));
-        measure(settings, &callgrind)
-    });
-    let costs = measure(settings, &Callgrind::wrap(&Build::current(), &profiles));
-    report(placement, "write", costs.write, baseline.as_ref().map(|baseline| baseline.write));
-    report(placement, "read", costs.read, baseline.as_ref().map(|baseline| baseline.read));
+/// Starts the daemons of `build` on new devices, and returns the cost of each case.
+fn measure(
+    settings: &Settings,
+    build: &Build,
+    profiles: &Path,
+    placement: Placement,
+    cases: &[&Case],
+) -> io::Result<Vec<f64>> {
+    let devices = [LoopDevice::sparse(DEVICE_MIB)?, LoopDevice::sparse(DEVICE_MIB)?];
+    for device in &devices {
+        match placement {
+            Placement::LocalWithCaches => device.with_cache()?,
+            Placement::Local | Placement::TwoNodes => device.without_cache()?,
+        }
+    }
+    let paths = devices.each_ref().map(|device| build.format(device.path(), ""));
+    let callgrind = Callgrind::wrap(build, profiles);
+    let size = format!("{VOLUME_MIB}m");
+    if placement == Placement::TwoNodes {
+        let tables = paths.map(|path| format!("{NO_GRAY_FAILURE_DETECTION}{}", pools(1, &[path])));
+        let pair = Pair::start(&callgrind.build(), CORES, tables, &size);
+        return Ok(callgrind.measure(settings, &[&pair.primary, &pair.secondary], &pair.volume, cases));
+    }
+    let keyring = callgrind.keyring();
+    let tables =
+        format!("{NO_GRAY_FAILURE_DETECTION}{}[encryption]\nkeyring = {keyring:?}\n", pools(2, &paths));
+    let server = Server::start_cluster(&callgrind.build(), CORES, &tables);
+    let volume = server.create_mirror("db", &size);
+    Ok(callgrind.measure(settings, &[&server], &volume, cases))
 }
 
-pub(crate) fn run(settings: &Settings) {
-    compare(settings, "local mirror", local_mirror);
-    compare(settings, "two nodes", two_nodes);
+fn compare(settings: &Settings, placement: Placement, cases: &[Case]) -> io::Result<()> {
+    let cases = Vec::from_iter(cases.iter().filter(|case| case.name.contains(&settings.only)));
+    if cases.is_empty() {
+        return Ok(());
+    }
+    let profiles = Path::new(PROFILES);
+    let counts = measure(settings, &Build::current(), profiles, placement, &cases)?;
+    let Some(baseline) = settings.baseline.clone().map(Build) else {
+        for (case, count) in cases.iter().zip(counts) {
+            row(&format!("{}: instructions", case.name), count.round(), Goal::None, "");
+        }
+        return Ok(());
+    };
+    let baseline_counts = measure(settings, &baseline, &profiles.join("baseline"), placement, &cases)?;
+    for ((case, count), baseline_count) in cases.iter().zip(counts).zip(baseline_counts) {
+        let figure = format!("{}: instructions ÷ baseline", case.name);
+        let details = format!("{count:.0} ÷ {baseline_count:.0}");
+        row(&figure, count / baseline_count, Goal::AtMost(case.goal), &details);
+    }
+    Ok(())
+}
+
+pub(crate) fn run(settings: &Settings) -> io::Result<()> {
+    compare(settings, Placement::Local, LOCAL)?;
+    compare(settings, Placement::LocalWithCaches, LOCAL_WITH_CACHES)?;
+    compare(settings, Placement::TwoNodes, TWO_NODES)
 }

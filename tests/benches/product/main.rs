@@ -36,7 +36,7 @@ use clap::{Parser, ValueEnum, value_parser};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Suite {
-    /// User-space instructions per read and write, against the baseline if there is one
+    /// User-space instructions per read and write, against the baseline if there is one (needs root)
     Instructions,
     /// System calls, wakeups, journal blocks and Flush commands, against the baseline (needs root)
     Counts,
@@ -93,6 +93,9 @@ struct Settings {
     /// Duration of each saturating load of the network suite
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     saturation_seconds: u64,
+    /// Limits the instructions suite to the rows that contain this text
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    only: String,
     /// Directory with the binaries of the baseline
     #[arg(long, env = "ASHLAR_BASELINE_DIR")]
     baseline: Option<PathBuf>,
@@ -137,7 +140,7 @@ fn main() -> ExitCode {
         if settings.suites.is_empty() { Suite::value_variants() } else { settings.suites.as_slice() };
     for suite in suites {
         let run = || match suite {
-            Suite::Instructions => instructions::run(&settings),
+            Suite::Instructions => report::or_skipped("instructions", instructions::run(&settings)),
             Suite::Counts => report::or_skipped("counts per write", counts::run(&settings)),
             Suite::Md => md::run(&settings),
             Suite::ReferenceServer => {
