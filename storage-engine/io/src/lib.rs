@@ -19,6 +19,7 @@ pub mod sync;
 pub mod trace;
 
 use std::future::Future;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 pub use buffer::{BLOCK_BYTES, Buffer, Data};
@@ -53,6 +54,16 @@ pub trait World: Clone + 'static {
     /// Like [`Self::spawn`], but may create the future directly in the task's memory, which saves copying a large one.
     fn spawn_with<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
         self.spawn(create());
+    }
+
+    /// Like [`Self::spawn_with`], but runs the task up to its first wait before returning. Tasks that are spawned this
+    /// way therefore start in order.
+    fn spawn_now<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        let mut task = Box::pin(create());
+        // The task replaces the waker when it is polled again.
+        if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            self.spawn(task);
+        }
     }
 
     /// Yields to other ready tasks. Long-running work calls this periodically.

@@ -383,6 +383,12 @@ impl RangeLock {
         });
     }
 
+    /// Records that the member in `slot` has responded, while the owner keeps waiting for another one.
+    #[inline]
+    pub(crate) fn remove_pending(&self, slot: MemberSlot) {
+        self.with_entry(|entry| entry.pending_members = entry.pending_members & !MemberSet::from(slot));
+    }
+
     /// Returns since when the owner has been waiting for the member in `slot`, or `None` if it was not waiting for it.
     pub(crate) fn waiting_since(&self, slot: MemberSlot) -> Option<Instant> {
         self.with_entry(|entry| entry.pending_members.contains(slot).then_some(entry.started))

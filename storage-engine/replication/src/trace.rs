@@ -39,17 +39,20 @@ struct Span {
 
 impl Traced {
     /// Starts a stage, or returns `None` if the update is not sampled.
-    #[inline]
-    pub(crate) fn begin<W: World, D>(world: &W, shard: ShardId, update: &Update<D>) -> Option<Self> {
+    #[inline(always)]
+    pub(crate) fn begin<W: World, D>(world: &W, shard: &ShardId, update: &Update<D>) -> Option<Self> {
         // Repair and resync writes reuse the version of another update, so they are never traced.
         let is_sampled = world.is_traced(update.version.sequence) && update.origin == Origin::Shard;
-        is_sampled.then(|| {
-            Self(Box::new(Span {
-                change: id(shard, update.version),
-                started: world.now(),
-                bytes: bytes(update),
-            }))
-        })
+        if is_sampled { Some(Self::new(world, shard, update)) } else { None }
+    }
+
+    #[cold]
+    fn new<W: World, D>(world: &W, shard: &ShardId, update: &Update<D>) -> Self {
+        Self(Box::new(Span {
+            change: id(*shard, update.version),
+            started: world.now(),
+            bytes: bytes(update),
+        }))
     }
 
     /// Records the span as `stage`.

@@ -92,6 +92,11 @@ impl World for ReactorWorld {
         crate::core::with(|core| core.spawn(create));
     }
 
+    #[inline(always)]
+    fn spawn_now<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        crate::spawn_now_with(create);
+    }
+
     fn yield_now(&self) -> impl Future<Output = ()> {
         crate::next_iteration()
     }

@@ -243,12 +243,12 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>> {
         #[inline(always)]
         async move {
-            let traced = Traced::begin(&self.world, self.id, update);
+            let traced = Traced::begin(&self.world, &self.id, update);
             let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
-            let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
             let started = self.world.now();
-            if let Some(permit) = &mut permit {
-                permit.await;
+            let mut permit = None;
+            if update.origin == Origin::Shard {
+                permit.insert(self.enqueue(Cost::write(blocks))).await;
             }
             let applied = if let UpdateKind::Write { blocks, checksums, data } = &update.kind {
                 debug_assert_eq!(

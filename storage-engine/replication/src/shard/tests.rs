@@ -1,6 +1,8 @@
 //! Tests of shard ordering, failure handling and repair.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -30,6 +32,27 @@ fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: 
         completed_at.set(Some(task_world.now().as_ns()));
     });
     done
+}
+
+#[test]
+fn only_the_last_response_resumes_a_write() {
+    run(async |world| {
+        let mirror = Mirror::new(&world, 3);
+        let volume = mirror.open().await;
+        let shard = shard(&volume);
+        for (peer, delay) in mirror.peers.iter().zip([MS, 2 * MS, 3 * MS]) {
+            peer.delay.set(delay);
+        }
+        let data = data(&world, 1, 7).await;
+        let mut writing = pin!(shard.write(ExtentIndex(0), blocks(0, 1), data));
+        let mut polls = 0;
+        let counting = poll_fn(|context| {
+            polls += 1;
+            writing.as_mut().poll(context)
+        });
+        counting.await.expect("write block");
+        assert_eq!(polls, 2);
+    });
 }
 
 #[test]

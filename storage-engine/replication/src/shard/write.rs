@@ -36,7 +36,7 @@ use ashlar_store::{Blocks, ExtentIndex, Version};
 
 use super::error::ShardError;
 use super::fanout::{Fanout, FanoutOutcome, Recipients};
-use super::request::{Job, SharedJob};
+use super::request::{Job, Requests};
 use super::state::{Shard, ShardState};
 use super::undo::WhenFull;
 use crate::history::DeltaExtent;
@@ -55,8 +55,7 @@ pub(crate) struct CompletedUpdate {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Assigns the next version to `kind`. `lock` must be exclusive. The caller must await the fanout immediately, so
-    /// that updates are sent in version order.
+    /// Assigns the next version to `kind`, and sends it. `lock` must be exclusive.
     #[inline(always)]
     fn start_update(
         self: &Rc<Self>,
@@ -70,8 +69,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         debug_assert!(self.demoted_by().is_none(), "a demoted primary starts no update");
         let version = self.versions.assign();
         // An update is large, so it is moved to its final place before anything borrows it.
-        let job = self.share(Job::Update(Update { extent, delta, version, origin, kind }));
-        let update = job.replicated().expect("the update has the shard's next version");
+        let requests = self.share(Job::Update(Update { extent, delta, version, origin, kind }));
+        let update = requests.job.replicated().expect("the update has the shard's next version");
         if let UpdateKind::Write { .. } = &update.kind {
             self.mark_present(extent);
         }
@@ -82,8 +81,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.damage.mark_seen(extent, blocks);
         }
         lock.invalidate_readers();
-        *traced = Traced::begin(&self.world, self.id, update);
-        Fanout::start(self, lock, job, Recipients::All)
+        *traced = Traced::begin(&self.world, &self.id, update);
+        Fanout::start(self, lock, requests, Recipients::All)
     }
 
     /// Returns the error of an update once its blocks are restored.
@@ -207,11 +206,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn roll_back(
         self: Rc<Self>,
         lock: RangeLock,
-        job: SharedJob<W>,
+        failed: Rc<Requests<W, P>>,
         accepted: MemberSet,
         without_space: MemberSet,
     ) {
-        let update = job.replicated().expect("only replicated updates are rolled back");
+        let update = failed.job.replicated().expect("only replicated updates are rolled back");
         let Update { extent, delta, version, .. } = *update;
         assert!(version > self.versions.complete(), "a failed update is incomplete until its rollback");
         debug_assert!(
