@@ -125,6 +125,7 @@ impl IoBuf {
         self.class == HEAP
     }
 
+    #[inline]
     pub(crate) fn pointer(&self) -> *mut u8 {
         self.address.as_ptr()
     }
@@ -143,6 +144,7 @@ impl IoBuf {
 
     /// Returns the index of the registered region containing the buffer, for fixed reads and writes on the current
     /// core.
+    #[inline]
     pub(crate) fn fixed_index(&self) -> Option<u16> {
         if self.is_on_heap() {
             return None;
@@ -158,6 +160,7 @@ fn heap_layout(pages: u32) -> Layout {
     Layout::from_size_align(pages as usize * ALIGNMENT, ALIGNMENT).expect("the size is at most 4 GiB")
 }
 
+#[inline]
 fn class_for(len: usize) -> Option<usize> {
     CLASS_BYTES.iter().position(|&bytes| len <= bytes)
 }

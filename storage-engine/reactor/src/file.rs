@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use io_uring::{opcode, squeue, types};
 
@@ -159,16 +159,18 @@ impl File {
     }
 
     /// Builds a submission entry using the fixed file slot if there is one, or else the descriptor.
+    #[inline(always)]
     fn entry(&self, build: impl FnOnce(types::Fd) -> squeue::Entry) -> squeue::Entry {
-        match self.shared.slot {
+        let (fd, flags) = match self.shared.slot {
             // With FIXED_FILE, the descriptor field holds the slot index.
-            Some(slot) => build(types::Fd(slot as i32)).flags(squeue::Flags::FIXED_FILE),
-            None => build(types::Fd(self.shared.fd.as_raw_fd())),
-        }
+            Some(slot) => (slot as i32, squeue::Flags::FIXED_FILE),
+            None => (self.shared.fd.as_raw_fd(), squeue::Flags::empty()),
+        };
+        build(types::Fd(fd)).flags(flags)
     }
 
     /// Returns the guard and the submission flags of a new transfer (see [`INLINE_FILE_TRANSFERS_MAX`]).
-    #[inline]
+    #[inline(always)]
     fn begin_transfer(&self) -> (TransferGuard, squeue::Flags) {
         let file = Rc::clone(&self.shared);
         if self.shared.is_block_device {
@@ -183,6 +185,7 @@ impl File {
     }
 
     /// Reads `buffer.len()` bytes at `offset`. A short read occurs only at the end of the file.
+    #[inline(always)]
     pub fn read_at(&self, buffer: IoBuf, offset: u64) -> Transfer<IoBuf> {
         let (guard, submission) = self.begin_transfer();
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move
@@ -226,17 +229,23 @@ impl File {
         let (guard, submission) = self.begin_transfer();
         // SAFETY: `StableBytes` guarantees that the bytes do not move while the operation owns the buffer.
         Transfer(unsafe {
-            Op::submit((buffer, guard), no_cleanup, |(buffer, _)| {
-                let (pointer, len) = buffer.stable_bytes();
-                self.entry(|fd| match buffer.registered_region() {
-                    Some(region) => opcode::WriteFixed::new(fd, pointer, len, region)
-                        .offset(offset)
-                        .rw_flags(flags)
-                        .build(),
-                    None => opcode::Write::new(fd, pointer, len).offset(offset).rw_flags(flags).build(),
-                })
-                .flags(submission)
-            })
+            Op::submit(
+                (buffer, guard),
+                no_cleanup,
+                #[inline(always)]
+                |(buffer, _)| {
+                    let (pointer, len) = buffer.stable_bytes();
+                    let region = buffer.registered_region();
+                    self.entry(|fd| match region {
+                        Some(region) => opcode::WriteFixed::new(fd, pointer, len, region)
+                            .offset(offset)
+                            .rw_flags(flags)
+                            .build(),
+                        None => opcode::Write::new(fd, pointer, len).offset(offset).rw_flags(flags).build(),
+                    })
+                    .flags(submission)
+                },
+            )
         })
     }
 
@@ -294,9 +303,10 @@ impl<B> fmt::Debug for Transfer<B> {
 impl<B> Future for Transfer<B> {
     type Output = (io::Result<usize>, B);
 
+    #[inline(always)]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let done = Pin::new(&mut self.0).poll(context);
-        done.map(|(completion, (buffer, _))| (completion.value().map(|bytes| bytes as usize), buffer))
+        let (completion, (buffer, _)) = ready!(Pin::new(&mut self.0).poll(context));
+        Poll::Ready((completion.value().map(|bytes| bytes as usize), buffer))
     }
 }
 

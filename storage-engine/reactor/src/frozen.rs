@@ -56,10 +56,12 @@ unsafe impl Sync for FrozenBuf {}
 
 // SAFETY: this reference keeps the buffer alive, and no mutable access is possible.
 unsafe impl StableBytes for FrozenBuf {
+    #[inline]
     fn stable_bytes(&self) -> (*const u8, u32) {
         (self.buffer.pointer().wrapping_add(self.start as usize).cast_const(), self.len)
     }
 
+    #[inline]
     fn registered_region(&self) -> Option<u16> {
         self.buffer.fixed_index()
     }
@@ -119,13 +121,10 @@ impl FrozenBuf {
 }
 
 impl Clone for FrozenBuf {
-    #[inline]
+    #[inline(always)]
     fn clone(&self) -> Self {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
-        assert!(
-            before < REF_COUNT_MAX,
-            "buffer reference count reached {before}: references are being leaked"
-        );
+        assert!(before < REF_COUNT_MAX, "too many references to a buffer: they are being leaked");
         // SAFETY: this duplicates the `IoBuf`, but all references only read it and only the last one drops it.
         let buffer = unsafe { ptr::read(&raw const self.buffer) };
         Self { buffer, ref_count: self.ref_count, start: self.start, len: self.len }
@@ -146,11 +145,11 @@ impl Drop for FrozenBuf {
 impl Deref for FrozenBuf {
     type Target = [u8];
 
-    #[inline]
+    #[inline(always)]
     fn deref(&self) -> &[u8] {
-        let range = self.start as usize..(self.start + self.len) as usize;
-        // Always in bounds: slicing only shrinks the range.
-        &self.buffer[range]
+        let (address, len) = self.stable_bytes();
+        // SAFETY: `freeze` starts with the whole buffer, which is initialized, and slicing only shrinks the range.
+        unsafe { std::slice::from_raw_parts(address, len as usize) }
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
+    #[inline]
     pub(crate) fn value(self) -> io::Result<u32> {
         u32::try_from(self.result).map_err(|_| io::Error::from_raw_os_error(-self.result))
     }
@@ -23,17 +24,29 @@ impl Completion {
 /// Releases the descriptor or buffer delivered by a completion whose future was dropped.
 pub(crate) type Cleanup = fn(Completion);
 
+/// What becomes of the completions of an operation.
 pub(crate) enum Slot {
-    Vacant { next: u32 },
-    Waiting { waker: Option<Waker> },
-    Done(Completion),
-    Stream { waker: Option<Waker>, arrived: VecDeque<Completion>, ended: bool },
-    Orphan { _resource: Box<dyn Any>, cleanup: Cleanup },
+    /// The only one waits in [`Entry::completion`]. Also the state of a vacant entry, so that the common operations
+    /// never change it.
+    Single,
+    Stream {
+        arrived: VecDeque<Completion>,
+        ended: bool,
+    },
+    /// The future was dropped.
+    Orphan {
+        _resource: Box<dyn Any>,
+        cleanup: Cleanup,
+    },
 }
 
-struct Entry {
+pub(crate) struct Entry {
     generation: u32,
-    slot: Slot,
+    /// The next vacant entry, while this one is vacant.
+    next_free: u32,
+    pub(crate) completion: Option<Completion>,
+    pub(crate) waker: Option<Waker>,
+    pub(crate) slot: Slot,
 }
 
 /// Identifies an operation in the table. The generation guards against a late completion for a reused slot.
@@ -73,60 +86,87 @@ impl OpTable {
         self.live
     }
 
+    /// Adds an operation with [`Slot::Single`].
     #[inline(always)]
-    pub(crate) fn insert(&mut self, slot: Slot) -> Key {
+    pub(crate) fn insert(&mut self) -> Key {
         self.live += 1;
-        if self.free == FREE_LIST_END {
-            let index = self.entries.len() as u32;
-            self.entries.push(Entry { generation: 0, slot });
-            return Key { index, generation: 0 };
-        }
         let index = self.free;
-        let entry = &mut self.entries[index as usize];
-        let Slot::Vacant { next } = std::mem::replace(&mut entry.slot, slot) else {
-            unreachable!("the free list has only vacant slots");
-        };
-        self.free = next;
+        let Some(entry) = self.entries.get(index as usize) else { return self.grow() };
+        self.free = entry.next_free;
         Key { index, generation: entry.generation }
     }
 
+    #[cold]
+    fn grow(&mut self) -> Key {
+        let index = self.entries.len() as u32;
+        let entry = Entry {
+            generation: 0,
+            next_free: FREE_LIST_END,
+            completion: None,
+            waker: None,
+            slot: Slot::Single,
+        };
+        self.entries.push(entry);
+        Key { index, generation: 0 }
+    }
+
+    /// Frees an entry that has no completion and no waker, and whose slot is [`Slot::Single`].
     #[inline(always)]
-    pub(crate) fn remove(&mut self, key: Key) -> Slot {
+    fn vacate(&mut self, key: Key) {
         let entry = &mut self.entries[key.index as usize];
         entry.generation = (entry.generation + 1) & GENERATION_MASK;
-        let slot = std::mem::replace(&mut entry.slot, Slot::Vacant { next: self.free });
+        entry.next_free = self.free;
         self.free = key.index;
         self.live -= 1;
+    }
+
+    pub(crate) fn remove(&mut self, key: Key) -> Slot {
+        let entry = &mut self.entries[key.index as usize];
+        entry.completion = None;
+        entry.waker = None;
+        let slot = std::mem::replace(&mut entry.slot, Slot::Single);
+        self.vacate(key);
         slot
     }
 
-    pub(crate) fn get(&mut self, key: Key) -> Option<&mut Slot> {
-        let entry = self.entries.get_mut(key.index as usize)?;
-        (entry.generation == key.generation).then_some(&mut entry.slot)
+    #[inline(always)]
+    pub(crate) fn get(&mut self, key: Key) -> Option<&mut Entry> {
+        self.entries.get_mut(key.index as usize).filter(|entry| entry.generation == key.generation)
+    }
+
+    /// Removes an operation with [`Slot::Single`] if it has completed.
+    #[inline(always)]
+    pub(crate) fn take_completion(&mut self, key: Key) -> Option<Completion> {
+        let entry = self.get(key).expect("an operation is not polled after its completion");
+        let completion = entry.completion?;
+        entry.completion = None;
+        self.vacate(key);
+        Some(completion)
+    }
+
+    /// Sets the waker of an operation that has not completed.
+    #[inline(always)]
+    pub(crate) fn register(&mut self, key: Key, waker: Waker) {
+        self.entries[key.index as usize].waker = Some(waker);
     }
 
     #[inline(always)]
     pub(crate) fn complete(&mut self, key: Key, completion: Completion) -> Outcome {
         let more = cqueue::more(completion.flags);
-        let Some(slot) = self.get(key) else { return Outcome::Nothing };
-        match slot {
-            Slot::Waiting { waker } => {
-                let waker = waker.take();
-                *slot = Slot::Done(completion);
-                waker.map_or(Outcome::Nothing, Outcome::Wake)
-            }
-            Slot::Stream { waker, arrived, ended } => {
+        let Some(entry) = self.get(key) else { return Outcome::Nothing };
+        match &mut entry.slot {
+            Slot::Single => entry.completion = Some(completion),
+            Slot::Stream { arrived, ended } => {
                 arrived.push_back(completion);
                 *ended |= !more;
-                waker.take().map_or(Outcome::Nothing, Outcome::Wake)
             }
             Slot::Orphan { cleanup, .. } => {
                 let cleanup = *cleanup;
                 let resource = if more { None } else { Some(self.remove(key)) };
-                Outcome::CleanUp(cleanup, resource)
+                return Outcome::CleanUp(cleanup, resource);
             }
-            Slot::Done(_) | Slot::Vacant { .. } => Outcome::Nothing,
         }
+        entry.waker.take().map_or(Outcome::Nothing, Outcome::Wake)
     }
 }
 
@@ -159,13 +199,13 @@ mod tests {
     #[test]
     fn late_completion_for_reused_slot_is_ignored() {
         let mut table = OpTable::new();
-        let first = table.insert(Slot::Waiting { waker: None });
+        let first = table.insert();
         table.remove(first);
-        let second = table.insert(Slot::Waiting { waker: None });
+        let second = table.insert();
         assert_eq!(first.index, second.index);
         let late = Completion { result: 7, flags: 0 };
         assert!(matches!(table.complete(first, late), Outcome::Nothing));
-        assert!(matches!(table.get(second), Some(Slot::Waiting { .. })));
+        assert!(table.take_completion(second).is_none());
     }
 
     #[test]
@@ -178,7 +218,8 @@ mod tests {
     #[test]
     fn orphan_keeps_resource_until_final_completion() {
         let mut table = OpTable::new();
-        let key = table.insert(Slot::Orphan { _resource: Box::new(5u8), cleanup: |_| {} });
+        let key = table.insert();
+        table.get(key).expect("find entry").slot = Slot::Orphan { _resource: Box::new(5u8), cleanup: |_| {} };
         let more = Completion { result: 1, flags: 2 };
         assert!(matches!(table.complete(key, more), Outcome::CleanUp(_, None)));
         assert_eq!(table.live(), 1);

@@ -4,15 +4,16 @@
 //! dropped early, the operation is canceled and the table keeps the resource until the final completion. This prevents
 //! reuse of memory that the kernel may still write to, and of a descriptor that a submission still references.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use io_uring::{opcode, squeue};
 
 use crate::core::{self, Core};
-use crate::op_table::{Cleanup, Completion, Key, Slot};
+use crate::op_table::{Cleanup, Completion, Entry, Key, Slot};
 use crate::sys;
 
 pub(crate) fn no_cleanup(_: Completion) {}
@@ -37,73 +38,86 @@ impl<T: 'static> Op<T> {
     /// # Safety
     /// Every address in the entry must stay valid while `resource` is alive, even if it is moved. Addresses may point
     /// to heap memory that `resource` owns, but not into `resource` itself.
+    #[inline(always)]
     pub(crate) unsafe fn submit(
         resource: T,
         cleanup: Cleanup,
         build: impl FnOnce(&T) -> squeue::Entry,
     ) -> Self {
-        core::with(|core| {
-            let key = core.ops.borrow_mut().insert(Slot::Waiting { waker: None });
-            // SAFETY: by this function's contract; the table keeps the resource if the future is dropped.
-            unsafe { core.push(build(&resource).user_data(key.user_data())) };
-            Self { key, resource: Some(resource), cleanup }
-        })
+        // SAFETY: by this function's contract; the table keeps the resource if the future is dropped.
+        let key = unsafe { start(build(&resource)) };
+        Self { key, resource: Some(resource), cleanup }
     }
+}
+
+/// Adds an operation to the current core's table, and queues its entry.
+///
+/// # Safety
+/// See [`Core::push`].
+unsafe fn start(entry: squeue::Entry) -> Key {
+    core::with(|core| {
+        let key = core.ops.borrow_mut().insert();
+        // SAFETY: by this function's contract.
+        unsafe { core.push(entry.user_data(key.user_data())) };
+        key
+    })
+}
+
+/// Removes an operation from the current core's table if it has completed.
+#[inline(always)]
+fn take_completion(key: Key) -> Option<Completion> {
+    core::with(
+        #[inline(always)]
+        |core| core.ops.borrow_mut().take_completion(key),
+    )
+}
+
+fn register(key: Key, waker: &Waker) {
+    let waker = waker.clone();
+    core::with(|core| core.ops.borrow_mut().register(key, waker));
 }
 
 impl<T: 'static> Future for Op<T> {
     type Output = (Completion, T);
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+    #[inline(always)]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(completion) = take_completion(self.key) else {
+            register(self.key, context.waker());
+            return Poll::Pending;
+        };
         // `T` is never pinned through `Op`, so moving it out is fine.
-        let this = self.get_mut();
-        core::with(|core| {
-            let mut ops = core.ops.borrow_mut();
-            match ops.get(this.key) {
-                Some(Slot::Waiting { waker }) => {
-                    if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-                        *waker = Some(context.waker().clone());
-                    }
-                    return Poll::Pending;
-                }
-                Some(Slot::Done(completion)) => {
-                    let completion = *completion;
-                    if let Some(resource) = this.resource.take() {
-                        ops.remove(this.key);
-                        return Poll::Ready((completion, resource));
-                    }
-                }
-                _ => {}
-            }
-            unreachable!("operation polled after completion")
-        })
+        Poll::Ready((completion, self.resource.take().expect("an operation completes once")))
     }
 }
 
 impl<T: 'static> Unpin for Op<T> {}
 
 impl<T: 'static> Drop for Op<T> {
+    #[inline(always)]
     fn drop(&mut self) {
-        let Some(resource) = self.resource.take() else { return };
+        if self.resource.is_some() {
+            self.abandon();
+        }
+    }
+}
+
+impl<T: 'static> Op<T> {
+    /// Cancels the operation, or cleans up after it if it has completed.
+    #[cold]
+    fn abandon(&mut self) {
+        let resource: Box<dyn Any> = Box::new(self.resource.take());
         core::with(|core| {
-            let done = {
-                let mut ops = core.ops.borrow_mut();
-                match ops.get(self.key) {
-                    Some(Slot::Done(completion)) => {
-                        let completion = *completion;
-                        ops.remove(self.key);
-                        Some(completion)
-                    }
-                    Some(slot) => {
-                        *slot = Slot::Orphan { _resource: Box::new(resource), cleanup: self.cleanup };
-                        None
-                    }
-                    None => return,
-                }
-            };
-            match done {
-                Some(completion) => (self.cleanup)(completion),
-                None => cancel(core, self.key),
+            let mut ops = core.ops.borrow_mut();
+            let Some(entry) = ops.get(self.key) else { return };
+            if let Some(completion) = entry.completion {
+                ops.remove(self.key);
+                drop(ops);
+                (self.cleanup)(completion);
+            } else {
+                entry.slot = Slot::Orphan { _resource: resource, cleanup: self.cleanup };
+                drop(ops);
+                cancel(core, self.key);
             }
         });
     }
@@ -126,20 +140,21 @@ impl<T: 'static> StreamOp<T> {
         cleanup: Cleanup,
         build: impl FnOnce(&T) -> squeue::Entry,
     ) -> Self {
+        // SAFETY: by this function's contract; the table keeps the resource if the stream is dropped.
+        let key = unsafe { start(build(&resource)) };
         core::with(|core| {
-            let slot = Slot::Stream { waker: None, arrived: VecDeque::new(), ended: false };
-            let key = core.ops.borrow_mut().insert(slot);
-            // SAFETY: by this function's contract; the table keeps the resource if the stream is dropped.
-            unsafe { core.push(build(&resource).user_data(key.user_data())) };
-            Self { key, resource: Some(resource), cleanup }
-        })
+            let mut ops = core.ops.borrow_mut();
+            let entry = ops.get(key).expect("completions are reaped only between tasks");
+            entry.slot = Slot::Stream { arrived: VecDeque::new(), ended: false };
+        });
+        Self { key, resource: Some(resource), cleanup }
     }
 
     /// Polls for the next completion. Yields `None` after the final one.
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Completion>> {
         core::with(|core| {
             let mut ops = core.ops.borrow_mut();
-            let Some(Slot::Stream { waker, arrived, ended }) = ops.get(self.key) else {
+            let Some(Entry { waker, slot: Slot::Stream { arrived, ended }, .. }) = ops.get(self.key) else {
                 return Poll::Ready(None);
             };
             if let Some(completion) = arrived.pop_front() {
@@ -162,9 +177,9 @@ impl<T: 'static> Drop for StreamOp<T> {
         core::with(|core| {
             let (arrived, ended) = {
                 let mut ops = core.ops.borrow_mut();
-                let Some(slot) = ops.get(self.key) else { return };
+                let Some(Entry { slot, .. }) = ops.get(self.key) else { return };
                 let orphan = Slot::Orphan { _resource: Box::new(resource), cleanup: self.cleanup };
-                let Slot::Stream { arrived, ended, .. } = std::mem::replace(slot, orphan) else { return };
+                let Slot::Stream { arrived, ended } = std::mem::replace(slot, orphan) else { return };
                 if ended {
                     ops.remove(self.key);
                 }

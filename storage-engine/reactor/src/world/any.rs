@@ -1,6 +1,6 @@
 //! A disk that dispatches to a file or memory backend and records metrics.
 
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use ashlar_io::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 use super::device::FileDevice;
 use super::disk::FileDisk;
 use super::memory::MemoryDisk;
-use super::metrics::{Counters, DiskCounts};
+use super::metrics::{Counters, DiskCounts, OperationTimer};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
 use crate::numa::NumaNode;
@@ -84,18 +84,47 @@ enum Either<F, M> {
     Memory(M),
 }
 
-impl<T, F, M> Future for Either<F, M>
+/// The output of a read or write.
+trait Outcome {
+    fn result(&self) -> &Result<(), DiskError>;
+}
+
+impl Outcome for Result<(), DiskError> {
+    #[inline(always)]
+    fn result(&self) -> &Self {
+        self
+    }
+}
+
+impl Outcome for (Result<(), DiskError>, IoBuf) {
+    #[inline(always)]
+    fn result(&self) -> &Result<(), DiskError> {
+        &self.0
+    }
+}
+
+/// A read or write that records its latency. An async block would store the operation twice.
+struct Timed<'a, F, M> {
+    timer: OperationTimer<'a>,
+    operation: Either<F, M>,
+}
+
+impl<T, F, M> Future for Timed<'_, F, M>
 where
+    T: Outcome,
     F: Future<Output = T> + Unpin,
     M: Future<Output = T> + Unpin,
 {
     type Output = T;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        match self.get_mut() {
+    #[inline(always)]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let output = ready!(match &mut self.operation {
             Either::File(operation) => Pin::new(operation).poll(context),
             Either::Memory(operation) => Pin::new(operation).poll(context),
-        }
+        });
+        self.timer.end(output.result());
+        Poll::Ready(output)
     }
 }
 
@@ -109,33 +138,24 @@ impl Disk for AnyDisk {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn read(&self, block: u64, buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
         let timer = self.counters.begin(DiskOperation::Read, buffer.len());
-        let mut reading = match &self.backend {
+        let operation = match &self.backend {
             Backend::File(disk) => Either::File(disk.read(block, buffer)),
             Backend::Memory(disk) => Either::Memory(disk.read(block, buffer)),
         };
-        // An async block would store the operation twice.
-        poll_fn(move |context| {
-            let (result, buffer) = ready!(Pin::new(&mut reading).poll(context));
-            timer.end(&result);
-            Poll::Ready((result, buffer))
-        })
+        Timed { timer, operation }
     }
 
     #[inline(always)]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
         let timer = self.counters.begin(DiskOperation::Write, data.len());
-        let mut writing = match &self.backend {
+        let operation = match &self.backend {
             Backend::File(disk) => Either::File(disk.write(block, data)),
             Backend::Memory(disk) => Either::Memory(disk.write(block, data)),
         };
-        poll_fn(move |context| {
-            let result = ready!(Pin::new(&mut writing).poll(context));
-            timer.end(&result);
-            Poll::Ready(result)
-        })
+        Timed { timer, operation }
     }
 
     async fn write_fua(&self, block: u64, data: FrozenBuf) -> Result<(), DiskError> {

@@ -16,9 +16,9 @@
 //! Discard punches a hole in a file, and sends Deallocate to a drive. It is a hint and is ignored where unsupported.
 
 use std::fmt;
-use std::future::{Future, poll_fn};
+use std::future::{self, Future};
 use std::io;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -81,50 +81,26 @@ impl FileDisk {
         Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability, retry_lock }) }
     }
 
-    /// Checks bounds and alignment, and returns the byte offset of `block`. An unchecked write past the end would
-    /// extend a file.
-    fn offset(&self, operation: DiskOperation, block: u64, len: usize) -> Result<u64, DiskError> {
-        check_bounds(self.inner.device.blocks(), operation, block, len)?;
-        Ok(block * BLOCK)
-    }
-
+    /// Submits a read or write, unless it is invalid. An unchecked write past the end would extend a file.
     #[inline(always)]
-    fn submit_write(
-        &self,
-        block: u64,
-        data: FrozenBuf,
-        durability: Durability,
-    ) -> impl Future<Output = Result<(), DiskError>> {
-        let len = data.len();
-        let offset = self.offset(DiskOperation::Write, block, len);
-        let checked = offset.and_then(|offset| {
-            self.check_no_failed_flush(DiskOperation::Write, block)?;
-            Ok(offset)
-        });
-        let mut writing = match checked {
-            Ok(offset) => TransferState::Submitted(self.inner.file.write_frozen_at(data, offset, durability)),
-            Err(error) => TransferState::Rejected(Some((error, data))),
+    fn start<T: Direction>(&self, direction: T, block: u64, buffer: T::Buffer) -> DiskTransfer<'_, T> {
+        let len = buffer.len();
+        let checked = check_bounds(self.inner.device.blocks(), T::OPERATION, block, len);
+        let state = match checked.and_then(|()| T::check(self, block)) {
+            Ok(()) => TransferState::Submitted(direction.submit(&self.inner.file, buffer, block * BLOCK)),
+            Err(error) => TransferState::Failing(Box::pin(future::ready((Err(error), buffer)))),
         };
-        poll_fn(move |context| {
-            let request = Request { operation: DiskOperation::Write, block, len };
-            let resubmit = move |file: &File, data| file.write_frozen_at(data, block * BLOCK, durability);
-            writing.poll(self, request, resubmit, context).map(|(result, _)| match result {
-                // Its data may have been in the cache when the flush of another write failed.
-                Ok(()) => self.check_no_failed_flush(DiskOperation::Write, block),
-                Err(error) => Err(self.write_failed(error)),
-            })
-        })
+        DiskTransfer { disk: self, direction, block, len: len as u32, state }
     }
 
     /// Treats a failed write as a failed flush if it may have been one: the kernel emulates Force Unit Access with a
     /// flush where the drive lacks it.
     #[cold]
-    fn write_failed(&self, error: DiskError) -> DiskError {
+    fn record_failed_write(&self, error: &DiskError) {
         let has_cache = self.inner.device.state.has_cache.load(Ordering::Relaxed);
         if has_cache && self.inner.durability == Durability::Through {
-            self.record_failed_flush(&error);
+            self.record_failed_flush(error);
         }
-        error
     }
 
     fn record_failed_flush(&self, error: &dyn fmt::Display) {
@@ -141,26 +117,29 @@ impl FileDisk {
         timer::sleep(SHORTAGE_BACKOFF).await;
     }
 
-    /// Repeats a transfer that has failed with `error`, until it no longer fails for lack of resources.
-    #[cold]
-    fn repeat<B: 'static>(
-        &self,
-        mut error: io::Error,
-        mut buffer: B,
-        resubmit: impl Fn(&File, B) -> Transfer<B> + 'static,
-    ) -> RepeatedTransfer<B> {
-        let disk = self.clone();
-        Box::pin(async move {
-            loop {
-                disk.wait_for_resources(&error).await;
-                let (result, returned) = resubmit(&disk.inner.file, buffer).await;
-                match result {
-                    Err(next) if is_shortage(&next) => error = next,
-                    result => return (result, returned),
-                }
-                buffer = returned;
-            }
-        })
+    /// Concludes a transfer whose first attempt was not complete. Repeats it while it fails for lack of resources.
+    async fn finish_failed<T: Direction>(
+        self,
+        direction: T,
+        block: u64,
+        mut result: io::Result<usize>,
+        mut buffer: T::Buffer,
+    ) -> (Result<(), DiskError>, T::Buffer) {
+        while let Err(error) = &result
+            && is_shortage(error)
+        {
+            self.wait_for_resources(error).await;
+            (result, buffer) = direction.submit(&self.inner.file, buffer, block * BLOCK).await;
+        }
+        let request = Request { operation: T::OPERATION, block, len: buffer.len() };
+        if result.as_ref().is_ok_and(|done| *done == request.len) {
+            return (T::check(&self, block), buffer);
+        }
+        let error = transfer_error(self.inner.device.kind(), request, result);
+        if T::OPERATION == DiskOperation::Write {
+            self.record_failed_write(&error);
+        }
+        (Err(error), buffer)
     }
 
     /// Repeats a flush that has failed with `error`, for as long as the kernel could not start it.
@@ -179,6 +158,7 @@ impl FileDisk {
         Err(error)
     }
 
+    #[inline(always)]
     fn check_no_failed_flush(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
         if self.inner.device.state.flush_failed.load(Ordering::Relaxed) {
             return Err(disk_error(
@@ -192,7 +172,7 @@ impl FileDisk {
 }
 
 /// Checks that a transfer consists of whole blocks and fits in a disk of `blocks` blocks.
-#[inline]
+#[inline(always)]
 pub(super) fn check_bounds(
     blocks: u64,
     operation: DiskOperation,
@@ -226,15 +206,6 @@ struct Request {
     len: usize,
 }
 
-/// Converts an I/O result, treating a short transfer as an error.
-#[inline]
-fn check_complete(disk: &FileDisk, request: Request, result: io::Result<usize>) -> Result<(), DiskError> {
-    match result {
-        Ok(done) if done == request.len => Ok(()),
-        result => Err(transfer_error(disk.inner.device.kind(), request, result)),
-    }
-}
-
 #[cold]
 fn transfer_error(kind: FileKind, request: Request, result: io::Result<usize>) -> DiskError {
     let Request { operation, block, len } = request;
@@ -258,41 +229,114 @@ fn transfer_error(kind: FileKind, request: Request, result: io::Result<usize>) -
     }
 }
 
-/// A transfer that waits for resources.
-type RepeatedTransfer<B> = Pin<Box<dyn Future<Output = (io::Result<usize>, B)>>>;
+/// What distinguishes reads from writes.
+trait Direction: Copy + Unpin + 'static {
+    const OPERATION: DiskOperation;
+    type Buffer: Deref<Target = [u8]> + 'static;
+    type Output;
 
-/// A read or write that was either submitted or rejected by validation.
-enum TransferState<B: 'static> {
-    Submitted(Transfer<B>),
-    Repeated(RepeatedTransfer<B>),
-    Rejected(Option<(DiskError, B)>),
+    fn submit(self, file: &File, buffer: Self::Buffer, offset: u64) -> Transfer<Self::Buffer>;
+
+    /// Returns whether the disk allows the transfer. Called before it is submitted, and again when it has completed.
+    fn check(disk: &FileDisk, block: u64) -> Result<(), DiskError>;
+
+    fn output(result: Result<(), DiskError>, buffer: Self::Buffer) -> Self::Output;
 }
 
-impl<B> TransferState<B> {
-    fn poll(
-        &mut self,
-        disk: &FileDisk,
-        request: Request,
-        resubmit: impl Fn(&File, B) -> Transfer<B> + 'static,
-        context: &mut Context<'_>,
-    ) -> Poll<(Result<(), DiskError>, B)> {
-        match self {
-            TransferState::Submitted(transfer) => match ready!(Pin::new(transfer).poll(context)) {
-                (Err(error), buffer) if is_shortage(&error) => {
-                    *self = TransferState::Repeated(disk.repeat(error, buffer, resubmit));
-                    context.waker().wake_by_ref();
-                    Poll::Pending
+#[derive(Clone, Copy)]
+struct Read;
+
+impl Direction for Read {
+    const OPERATION: DiskOperation = DiskOperation::Read;
+    type Buffer = IoBuf;
+    type Output = (Result<(), DiskError>, IoBuf);
+
+    #[inline(always)]
+    fn submit(self, file: &File, buffer: IoBuf, offset: u64) -> Transfer<IoBuf> {
+        file.read_at(buffer, offset)
+    }
+
+    #[inline(always)]
+    fn check(_: &FileDisk, _: u64) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn output(result: Result<(), DiskError>, buffer: IoBuf) -> Self::Output {
+        (result, buffer)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Write(Durability);
+
+impl Direction for Write {
+    const OPERATION: DiskOperation = DiskOperation::Write;
+    type Buffer = FrozenBuf;
+    type Output = Result<(), DiskError>;
+
+    #[inline(always)]
+    fn submit(self, file: &File, data: FrozenBuf, offset: u64) -> Transfer<FrozenBuf> {
+        file.write_frozen_at(data, offset, self.0)
+    }
+
+    /// The data of a completed write may have been in the cache when the flush of another write failed.
+    #[inline(always)]
+    fn check(disk: &FileDisk, block: u64) -> Result<(), DiskError> {
+        disk.check_no_failed_flush(DiskOperation::Write, block)
+    }
+
+    #[inline(always)]
+    fn output(result: Result<(), DiskError>, _: FrozenBuf) -> Self::Output {
+        result
+    }
+}
+
+/// The rest of a transfer that is invalid, or whose first attempt was not complete.
+type FailingTransfer<B> = Pin<Box<dyn Future<Output = (Result<(), DiskError>, B)>>>;
+
+enum TransferState<B: 'static> {
+    Submitted(Transfer<B>),
+    Failing(FailingTransfer<B>),
+}
+
+/// A read or write. It is a named future, because only those can be forced to become part of their caller's code.
+struct DiskTransfer<'a, T: Direction> {
+    disk: &'a FileDisk,
+    direction: T,
+    block: u64,
+    /// In bytes.
+    len: u32,
+    state: TransferState<T::Buffer>,
+}
+
+impl<T: Direction> DiskTransfer<'_, T> {
+    #[cold]
+    fn begin_failing(&mut self, result: io::Result<usize>, buffer: T::Buffer) {
+        let rest = self.disk.clone().finish_failed(self.direction, self.block, result, buffer);
+        self.state = TransferState::Failing(Box::pin(rest));
+    }
+}
+
+impl<T: Direction> Future for DiskTransfer<'_, T> {
+    type Output = T::Output;
+
+    #[inline(always)]
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T::Output> {
+        let this = self.get_mut();
+        loop {
+            match &mut this.state {
+                TransferState::Submitted(transfer) => match ready!(Pin::new(transfer).poll(context)) {
+                    (Ok(done), buffer) if done == this.len as usize => {
+                        return Poll::Ready(T::output(T::check(this.disk, this.block), buffer));
+                    }
+                    (result, buffer) => this.begin_failing(result, buffer),
+                },
+                TransferState::Failing(rest) => {
+                    let (result, buffer) = ready!(rest.as_mut().poll(context));
+                    return Poll::Ready(T::output(result, buffer));
                 }
-                (result, buffer) => Poll::Ready((check_complete(disk, request, result), buffer)),
-            },
-            TransferState::Repeated(transfer) => {
-                let (result, buffer) = ready!(transfer.as_mut().poll(context));
-                Poll::Ready((check_complete(disk, request, result), buffer))
             }
-            TransferState::Rejected(rejected) => match rejected.take() {
-                Some((error, buffer)) => Poll::Ready((Err(error), buffer)),
-                None => unreachable!("transfer polled after completion"),
-            },
         }
     }
 }
@@ -304,26 +348,18 @@ impl Disk for FileDisk {
         self.inner.geometry
     }
 
+    #[inline(always)]
     fn read(&self, block: u64, buffer: IoBuf) -> impl Future<Output = (Result<(), DiskError>, IoBuf)> {
-        let len = buffer.len();
-        let mut reading = match self.offset(DiskOperation::Read, block, len) {
-            Ok(offset) => TransferState::Submitted(self.inner.file.read_at(buffer, offset)),
-            Err(error) => TransferState::Rejected(Some((error, buffer))),
-        };
-        poll_fn(move |context| {
-            let request = Request { operation: DiskOperation::Read, block, len };
-            let resubmit = move |file: &File, buffer| file.read_at(buffer, block * BLOCK);
-            reading.poll(self, request, resubmit, context)
-        })
+        self.start(Read, block, buffer)
     }
 
     #[inline(always)]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        self.submit_write(block, data, self.inner.durability)
+        self.start(Write(self.inner.durability), block, data)
     }
 
     fn write_fua(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
-        self.submit_write(block, data, Durability::Through)
+        self.start(Write(Durability::Through), block, data)
     }
 
     async fn flush(&self) -> Result<(), DiskError> {

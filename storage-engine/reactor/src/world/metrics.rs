@@ -39,14 +39,14 @@ pub struct DiskCounts {
 pub(super) struct OperationTimer<'a> {
     counters: &'a Counters,
     operation: DiskOperation,
-    bytes: usize,
+    bytes: u32,
     start: Instant,
 }
 
 impl Counters {
     #[inline]
     pub(super) fn begin(&self, operation: DiskOperation, bytes: usize) -> OperationTimer<'_> {
-        OperationTimer { counters: self, operation, bytes, start: crate::now() }
+        OperationTimer { counters: self, operation, bytes: bytes as u32, start: crate::now() }
     }
 
     pub(super) fn counts(&self) -> Vec<DiskCounts> {
@@ -64,16 +64,21 @@ impl Counters {
 impl OperationTimer<'_> {
     #[inline(always)]
     pub(super) fn end(&self, result: &Result<(), DiskError>) {
+        self.record(result.is_err());
+    }
+
+    fn record(&self, has_failed: bool) {
+        let bytes = self.bytes as usize;
         let elapsed = crate::now().since(self.start);
         match self.operation {
-            DiskOperation::Read => stages::record(Stage::Device, Direction::Read, self.bytes, elapsed),
-            DiskOperation::Write => stages::record(Stage::Device, Direction::Write, self.bytes, elapsed),
+            DiskOperation::Read => stages::record(Stage::Device, Direction::Read, bytes, elapsed),
+            DiskOperation::Write => stages::record(Stage::Device, Direction::Write, bytes, elapsed),
             _ => {}
         }
         if let Some(counters) = self.counters.0.get(self.operation as usize) {
             counters.latency.record(elapsed);
-            counters.bytes.set(counters.bytes.get().wrapping_add(self.bytes as u64));
-            counters.failed.set(counters.failed.get() + u64::from(result.is_err()));
+            counters.bytes.set(counters.bytes.get().wrapping_add(self.bytes.into()));
+            counters.failed.set(counters.failed.get() + u64::from(has_failed));
         }
     }
 }
