@@ -38,7 +38,7 @@ use crate::net::provided::ProvidedBuffers;
 use crate::op_table::{Completion, Key, OpTable};
 use crate::remote::Remote;
 use crate::spin::Spin;
-use crate::task::{QueueEnd, TaskFuture, TaskId, Tasks};
+use crate::task::{QueueEnd, Runnable, TaskFuture, TaskId, Tasks};
 use crate::timer_heap::Timers;
 
 /// `user_data` of completions that are discarded.
@@ -220,16 +220,22 @@ impl Core {
     ///
     /// # Safety
     /// All memory and descriptors that the entry references must stay valid until it completes.
+    #[inline]
     pub(crate) unsafe fn push(&self, entry: squeue::Entry) {
         let mut ring = self.ring.borrow_mut();
         add(&self.counts.submissions, 1);
         // SAFETY: by this function's contract.
         while unsafe { ring.submission().push(&entry) }.is_err() {
-            add(&self.counts.enters, 1);
-            // Submitting drains the full queue. EBUSY, EAGAIN, ENOMEM and EINTR are transient.
-            if let Err(error) = ring.submit() {
-                assert!(is_transient(&error), "core {}: io_uring submission failed: {error}", self.id);
-            }
+            self.submit_full_queue(&ring);
+        }
+    }
+
+    #[cold]
+    fn submit_full_queue(&self, ring: &IoUring) {
+        add(&self.counts.enters, 1);
+        // EBUSY, EAGAIN, ENOMEM and EINTR are transient.
+        if let Err(error) = ring.submit() {
+            assert!(is_transient(&error), "core {}: io_uring submission failed: {error}", self.id);
         }
     }
 
@@ -254,8 +260,7 @@ impl Core {
 
     fn queue_task(&self, future: TaskFuture) {
         let mut tasks = self.tasks.borrow_mut();
-        let id = tasks.insert();
-        tasks.suspend(id, future);
+        let id = tasks.insert(future).id;
         tasks.wake(id, QueueEnd::Back);
     }
 
@@ -263,26 +268,36 @@ impl Core {
     #[inline(always)]
     pub(crate) fn spawn_now<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
         let future = TaskFuture::new(&self.allocations, create);
-        let id = self.tasks.borrow_mut().insert();
-        self.poll_task(id, future);
+        let task = self.tasks.borrow_mut().insert(future);
+        // SAFETY: the task is new.
+        unsafe { self.poll_task(task) };
     }
 
-    fn poll_task(&self, id: TaskId, mut future: TaskFuture) {
+    /// # Safety
+    /// See [`Runnable::poll`].
+    #[inline(always)]
+    unsafe fn poll_task(&self, task: Runnable) {
         add(&self.counts.polls, 1);
+        let id = task.id;
         // SAFETY: the functions of `WAKER` are thread-safe and never dereference the data.
         let waker = unsafe { Waker::new(id.to_waker_data(), &WAKER) };
-        if future.poll(&waker).is_pending() {
-            return self.tasks.borrow_mut().suspend(id, future);
+        // SAFETY: by this function's contract.
+        if unsafe { task.poll(&waker) }.is_ready() {
+            self.remove_task(id);
         }
-        self.tasks.borrow_mut().remove(id);
-        future.release(&self.allocations);
+    }
+
+    fn remove_task(&self, id: TaskId) {
+        let future = self.tasks.borrow_mut().remove(id);
+        future.expect("a task completes once").release(&self.allocations);
     }
 
     /// Polls up to `budget` ready tasks and returns the unused budget.
     fn run_tasks(&self, mut budget: usize) -> usize {
         while budget > 0 {
-            let Some((id, future)) = self.tasks.borrow_mut().next_ready() else { break };
-            self.poll_task(id, future);
+            let Some(task) = self.tasks.borrow_mut().next_ready() else { break };
+            // SAFETY: the task is in the table. Only the event loop calls this function, so no poll is in progress.
+            unsafe { self.poll_task(task) };
             budget -= 1;
         }
         budget
@@ -292,7 +307,9 @@ impl Core {
     fn run_ready(&self) {
         let mut budget = self.run_tasks(TASKS_PER_ITERATION);
         self.drain_remote();
-        budget = self.run_tasks(budget);
+        if self.tasks.borrow().has_ready() {
+            budget = self.run_tasks(budget);
+        }
         // The first round runs even without budget, so that a saturated core does not starve these tasks.
         while !self.drain_waiters.borrow().is_empty() {
             add(&self.drains, 1);
@@ -320,7 +337,9 @@ impl Core {
         if self.counts.iterations.get().is_multiple_of(IDLE_SENDER_ITERATIONS) {
             self.remote.inbox.deactivate_idle_senders();
         }
-        self.calls.receive(self);
+        if self.remote.inbox.has_messages() {
+            self.calls.receive(self);
+        }
         if self.calls.has_received() {
             // The core may have stalled since it read the clock. A forwarded read or flush must not be checked against
             // a lease at a time before it arrived (PROTOCOL R12).
@@ -483,7 +502,9 @@ impl Core {
         while let Some(waker) = self.timers.borrow_mut().pop_due(self.now()) {
             self.due_timers.borrow_mut().push(waker);
         }
-        self.wake_to_front(&self.due_timers);
+        if !self.due_timers.borrow().is_empty() {
+            self.wake_to_front(&self.due_timers);
+        }
     }
 
     /// Empties `wakers` so that their tasks run next, in order. Returns their number.
@@ -587,20 +608,17 @@ static WAKER: RawWakerVTable = RawWakerVTable::new(|data| RawWaker::new(data, &W
 /// Wakes a task from any thread.
 fn wake(data: *const ()) {
     let id = TaskId::from_waker_data(data);
-    let wake_locally = |core: &Core| {
-        let is_local = core.remote.key == id.core();
-        if is_local {
-            core.tasks.borrow_mut().wake(id, core.wake_to.get());
-        }
-        is_local
-    };
-    if try_with(wake_locally) != Some(true) {
+    if try_with(|core| core.tasks.borrow_mut().wake(id, core.wake_to.get())) != Some(true) {
         wake_remotely(id);
     }
 }
 
 #[cold]
 fn wake_remotely(id: TaskId) {
+    let has_finished = try_with(|core| core.remote.key == id.core()) == Some(true);
+    if has_finished {
+        return;
+    }
     let peer = try_with(|core| core.peers.iter().find(|peer| peer.key == id.core()).cloned());
     let Some(remote) = peer.flatten().or_else(|| Remote::find(id.core())) else { return };
     remote.push_woken(id);

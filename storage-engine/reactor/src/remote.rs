@@ -133,6 +133,7 @@ impl Remote {
         while self.pop_control_closure().is_some() {}
     }
 
+    #[inline]
     pub(crate) fn pop_control_closure(&self) -> Option<Closure> {
         pop(&self.control_inbox)
     }
@@ -201,6 +202,7 @@ impl Remote {
 }
 
 /// Avoids the memory fence that popping from an empty queue executes.
+#[inline(always)]
 fn pop<T>(queue: &SegQueue<T>) -> Option<T> {
     if queue.is_empty() { None } else { queue.pop() }
 }

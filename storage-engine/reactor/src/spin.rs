@@ -51,6 +51,9 @@ impl Spin {
 
     /// Adjusts the budget based on how long the core slept after polling found no work.
     pub(crate) fn record_sleep(&mut self, time: Duration) {
+        if self.max_budget.is_zero() {
+            return;
+        }
         if time <= self.max_budget {
             self.grow_budget();
         } else if self.budget / 2 >= SPIN_MIN {

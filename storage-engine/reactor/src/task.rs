@@ -49,9 +49,11 @@ impl TaskId {
         (self.0 >> GENERATION_BITS) % (1 << SLOT_BITS)
     }
 
+    /// Returns the ID of the next task in the same slot.
     #[inline]
-    fn generation(self) -> u16 {
-        self.0 as u16
+    fn successor(self) -> Self {
+        let generation = (self.0 as u16).wrapping_add(1);
+        Self(self.0 >> GENERATION_BITS << GENERATION_BITS | usize::from(generation))
     }
 }
 
@@ -76,18 +78,29 @@ impl TaskFuture {
         Self { future, allocation }
     }
 
-    #[inline]
-    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<()> {
-        // SAFETY: we own the future, which stays at its address until `release` drops it.
-        unsafe { Pin::new_unchecked(self.future.as_mut()) }.poll(&mut Context::from_waker(waker))
-    }
-
     /// Drops the future and recycles its memory.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn release(self, cache: &AllocationCache) {
         // SAFETY: the future is initialized, and `self` is consumed.
         unsafe { self.future.drop_in_place() };
         cache.recycle(std::mem::ManuallyDrop::into_inner(self.allocation));
+    }
+}
+
+/// The right to poll a task once. Its future stays in the table meanwhile.
+pub(crate) struct Runnable {
+    pub(crate) id: TaskId,
+    future: NonNull<dyn Future<Output = ()>>,
+}
+
+impl Runnable {
+    /// # Safety
+    /// The task must not have been removed from its table, and no other poll of it may be in progress.
+    #[inline(always)]
+    pub(crate) unsafe fn poll(mut self, waker: &Waker) -> Poll<()> {
+        // SAFETY: by this function's contract the access is exclusive, and the future stays at its address until
+        // `TaskFuture::release` drops it.
+        unsafe { Pin::new_unchecked(self.future.as_mut()) }.poll(&mut Context::from_waker(waker))
     }
 }
 
@@ -98,11 +111,11 @@ pub(crate) enum QueueEnd {
     Back,
 }
 
-#[derive(Default)]
 struct Slot {
-    /// `None` while the slot is vacant or its task is being polled.
+    /// `None` while the slot is vacant.
     future: Option<TaskFuture>,
-    generation: u16,
+    /// The slot's current or next task.
+    id: TaskId,
     queued: bool,
 }
 
@@ -127,61 +140,62 @@ impl Tasks {
         !self.run_queue.is_empty()
     }
 
-    /// Adds a task whose future the caller holds.
-    #[inline]
-    pub(crate) fn insert(&mut self) -> TaskId {
-        let index = self.vacant.pop().unwrap_or_else(|| {
-            assert!(self.slots.len() < 1 << SLOT_BITS, "task table is full: tasks are being leaked");
-            self.slots.push(Slot::default());
-            self.slots.len() - 1
-        });
+    /// Adds a task without queuing it.
+    #[inline(always)]
+    pub(crate) fn insert(&mut self, future: TaskFuture) -> Runnable {
+        let index = self.vacant.pop().unwrap_or_else(|| self.grow());
         let slot = &mut self.slots[index];
+        let runnable = Runnable { id: slot.id, future: future.future };
         slot.queued = false;
-        TaskId::new(self.core, index, slot.generation)
+        slot.future = Some(future);
+        runnable
     }
 
-    /// Stores the future of a task until its next poll.
-    #[inline]
-    pub(crate) fn suspend(&mut self, id: TaskId, future: TaskFuture) {
-        self.slots[id.slot()].future = Some(future);
+    #[cold]
+    fn grow(&mut self) -> usize {
+        let index = self.slots.len();
+        assert!(index < 1 << SLOT_BITS, "task table is full: tasks are being leaked");
+        self.slots.push(Slot { future: None, id: TaskId::new(self.core, index, 0), queued: false });
+        index
     }
 
-    /// Removes a task whose future the caller holds.
+    /// Removes a task that has completed, and returns its future.
     #[inline]
-    pub(crate) fn remove(&mut self, id: TaskId) {
-        self.slots[id.slot()].generation = id.generation().wrapping_add(1);
+    pub(crate) fn remove(&mut self, id: TaskId) -> Option<TaskFuture> {
+        let slot = &mut self.slots[id.slot()];
+        slot.id = id.successor();
         self.vacant.push(id.slot());
+        slot.future.take()
     }
 
-    #[inline]
+    #[inline(always)]
     fn slot(&mut self, id: TaskId) -> Option<&mut Slot> {
-        self.slots.get_mut(id.slot()).filter(|slot| slot.generation == id.generation())
+        self.slots.get_mut(id.slot()).filter(|slot| slot.id == id)
     }
 
-    /// Queues a task unless it is already queued or has finished.
-    #[inline]
-    pub(crate) fn wake(&mut self, id: TaskId, end: QueueEnd) {
-        let Some(slot) = self.slot(id) else { return };
-        if slot.queued {
-            return;
+    /// Queues a task unless it is already queued. Returns false if it has finished or belongs to another core.
+    #[inline(always)]
+    pub(crate) fn wake(&mut self, id: TaskId, end: QueueEnd) -> bool {
+        let Some(slot) = self.slot(id) else { return false };
+        if !std::mem::replace(&mut slot.queued, true) {
+            match end {
+                QueueEnd::Front => self.run_queue.push_front(id),
+                QueueEnd::Back => self.run_queue.push_back(id),
+            }
         }
-        slot.queued = true;
-        match end {
-            QueueEnd::Front => self.run_queue.push_front(id),
-            QueueEnd::Back => self.run_queue.push_back(id),
-        }
+        true
     }
 
-    /// Takes the future of the next ready task.
-    #[inline]
-    pub(crate) fn next_ready(&mut self) -> Option<(TaskId, TaskFuture)> {
+    /// Dequeues the next ready task.
+    #[inline(always)]
+    pub(crate) fn next_ready(&mut self) -> Option<Runnable> {
         loop {
             let id = self.run_queue.pop_front()?;
             if let Some(slot) = self.slot(id)
-                && let Some(future) = slot.future.take()
+                && let Some(task) = &slot.future
             {
                 slot.queued = false;
-                return Some((id, future));
+                return Some(Runnable { id, future: task.future });
             }
         }
     }
@@ -199,15 +213,17 @@ mod tests {
     #[test]
     fn waker_of_finished_task_does_not_wake_the_next_task_in_its_slot() {
         let mut tasks = Tasks::new(CoreKey(7));
-        let finished = tasks.insert();
-        tasks.remove(finished);
-        let next = tasks.insert();
+        let cache = AllocationCache::default();
+        let finished = tasks.insert(TaskFuture::new(&cache, || async {})).id;
+        tasks.remove(finished).expect("find future").release(&cache);
+        let next = tasks.insert(TaskFuture::new(&cache, || async {})).id;
         assert_eq!(next.core(), CoreKey(7));
         assert_eq!(next.slot(), finished.slot());
-        tasks.wake(finished, QueueEnd::Back);
+        assert!(!tasks.wake(finished, QueueEnd::Back));
         assert!(!tasks.has_ready());
         tasks.wake(next, QueueEnd::Back);
         tasks.wake(next, QueueEnd::Back);
         assert_eq!(tasks.run_queue, [next]);
+        tasks.remove(next).expect("find future").release(&cache);
     }
 }

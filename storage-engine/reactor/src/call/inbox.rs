@@ -120,11 +120,18 @@ impl Inbox {
         active.filter(|sender| self.has_messages_from(*sender))
     }
 
+    #[inline]
     pub(crate) fn has_messages(&self) -> bool {
-        self.ready_senders().next().is_some()
+        self.has_active_senders() && self.ready_senders().next().is_some()
+    }
+
+    #[inline]
+    fn has_active_senders(&self) -> bool {
+        self.active.iter().any(|bits| bits.load(SeqCst) != 0)
     }
 
     /// Stops polling the queues that are empty. Called only by the receiver.
+    #[inline]
     pub(crate) fn deactivate_idle_senders(&self) {
         for (word, bits) in self.active.iter().enumerate().filter(|(_, bits)| bits.load(SeqCst) != 0) {
             let busy = senders(word, bits.swap(0, SeqCst)).filter(|sender| self.has_messages_from(*sender));

@@ -77,8 +77,9 @@ impl Calls {
     }
 
     /// Publishes all batches, and fails the calls to stopped cores.
+    #[inline]
     pub(crate) fn publish(&self, core: &Core) {
-        loop {
+        while !self.unpublished.borrow().is_empty() || !self.undeliverable.borrow().is_empty() {
             for receiver in self.unpublished.borrow_mut().drain(..) {
                 self.publish_to(core, receiver);
             }
