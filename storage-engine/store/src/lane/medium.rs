@@ -159,13 +159,28 @@ impl<W: World> Medium<W> {
     ///
     /// # Errors
     /// Fails if the device as a whole refuses writes.
-    pub(super) async fn write(&self, address: u64, data: &DataOf<W>) -> Result<Written, DiskError> {
-        if self.is_read_only() {
-            return Ok(Written::Complete);
+    #[inline]
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    pub(super) fn write(
+        &self,
+        address: u64,
+        data: &DataOf<W>,
+    ) -> impl Future<Output = Result<Written, DiskError>> {
+        #[inline(always)]
+        async move {
+            if self.is_read_only() {
+                return Ok(Written::Complete);
+            }
+            match self.disk.write(address, data.clone()).await {
+                Ok(()) => Ok(Written::Complete),
+                Err(error) => Box::pin(self.retry(address, data, error)).await,
+            }
         }
-        let Err(error) = self.disk.write(address, data.clone()).await else { return Ok(Written::Complete) };
+    }
+
+    async fn retry(&self, address: u64, data: &DataOf<W>, error: DiskError) -> Result<Written, DiskError> {
         let control = async || self.rewrite_scratch().await;
-        let unwritable = Box::pin(self.write_around(address, data, error.clone(), control)).await?;
+        let unwritable = self.write_around(address, data, error.clone(), control).await?;
         Ok(if unwritable.is_empty() { Written::Complete } else { Written::Incomplete(error) })
     }
 

@@ -1,4 +1,4 @@
-//! The background tasks of a lane, for which it waits when it closes.
+//! The tasks of a lane: background tasks, for which it waits when it closes, and the workers of its write path.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -54,5 +54,78 @@ impl<W: World> BackgroundTasks<W> {
         while self.running.get() > 0 {
             self.finished.notified().await;
         }
+    }
+}
+
+/// Tasks that repeat one kind of job, and stay in between. There are as many as have ever been busy at once.
+#[derive(Default)]
+pub(super) struct Workers {
+    idle: Notify,
+    /// Jobs for which a worker has been woken.
+    assigned: Cell<u32>,
+    is_retained: Cell<bool>,
+}
+
+/// Ends the idle workers when it is dropped.
+pub(super) struct RetainedWorkers<'a>(&'a Workers);
+
+impl Workers {
+    /// Lets workers stay. At other times each ends after its job, because it would keep the lane alive.
+    pub(super) fn retain(&self) -> RetainedWorkers<'_> {
+        self.is_retained.set(true);
+        RetainedWorkers(self)
+    }
+
+    /// Gives a job to an idle worker. Returns false if there is none, and the caller must spawn one.
+    #[inline]
+    pub(super) fn assign(&self) -> bool {
+        let has_worker = self.idle.notify_waiter();
+        self.assigned.update(|jobs| jobs + u32::from(has_worker));
+        has_worker
+    }
+
+    /// Waits for the calling worker's next job. Returns false if the worker must end.
+    #[inline]
+    pub(super) async fn next_job(&self) -> bool {
+        if !self.is_retained.get() {
+            return false;
+        }
+        self.idle.notified().await;
+        let Some(left) = self.assigned.get().checked_sub(1) else { return false };
+        self.assigned.set(left);
+        true
+    }
+}
+
+impl Drop for RetainedWorkers<'_> {
+    fn drop(&mut self) {
+        self.0.is_retained.set(false);
+        self.0.idle.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[test]
+    fn release_ends_idle_workers_but_loses_no_job() {
+        let mut context = Context::from_waker(Waker::noop());
+        let workers = Workers::default();
+        let retained = workers.retain();
+        assert!(!workers.assign(), "there is no worker yet");
+        let mut first = pin!(workers.next_job());
+        let mut second = pin!(workers.next_job());
+        assert_eq!(first.as_mut().poll(&mut context), Poll::Pending);
+        assert_eq!(second.as_mut().poll(&mut context), Poll::Pending);
+
+        assert!(workers.assign());
+        drop(retained);
+        assert_eq!(first.poll(&mut context), Poll::Ready(true));
+        assert_eq!(second.poll(&mut context), Poll::Ready(false));
+        assert_eq!(pin!(workers.next_job()).poll(&mut context), Poll::Ready(false));
     }
 }

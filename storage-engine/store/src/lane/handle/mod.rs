@@ -284,6 +284,8 @@ impl<W: World> Lane<W> {
 impl<W: World> Inner<W> {
     /// Periodically flushes, journals pending watermarks, trims the caches and releases slabs.
     async fn tick(self: Rc<Self>) {
+        // This task runs until the lane closes or stops, and so should they.
+        let _workers = (self.base.journal.writers.retain(), self.base.log.retain_workers());
         let mut ticks = 0;
         while !self.base.tasks.is_closing() && self.base.journal.check().is_ok() {
             self.base.device.world.sleep(TICK).await;

@@ -17,10 +17,10 @@ use crate::lane::types::{DataOf, LaneLocation};
 const BLOCKS_IN_FLIGHT: usize = 4;
 
 /// The device counts as saturated if recent journal writes took this many times longer than the fastest.
-const SATURATION_FACTOR: u32 = 8;
+const SATURATION_FACTOR: u64 = 8;
 
 /// Number of journal writes over which the latency is averaged, so that a short burst of speed does not end saturation.
-const LATENCY_SAMPLES: u32 = 8;
+const LATENCY_SAMPLES: u64 = 8;
 
 /// Minimum number of data writes in flight for which a block waits on a saturated device. Shallow queues never wait.
 const SATURATED_WRITES_MIN: u32 = 4;
@@ -41,56 +41,80 @@ pub(super) struct SealedBlock<D> {
 
 impl<W: World> Journal<W> {
     /// Schedules a block write if one is due.
-    #[inline]
+    #[inline(always)]
     pub(super) fn schedule_write(self: &Rc<Self>) {
-        if !self.write_scheduled.get() && self.should_write() {
+        if !self.write_scheduled.get() {
+            self.start_writer();
+        }
+    }
+
+    #[inline(never)]
+    fn start_writer(self: &Rc<Self>) {
+        if !self.should_write() {
+            return;
+        }
+        self.write_scheduled.set(true);
+        if !self.writers.assign() {
             self.spawn_writer();
         }
     }
 
     #[inline(never)]
     fn spawn_writer(self: &Rc<Self>) {
-        self.write_scheduled.set(true);
-        let journal = Rc::clone(self);
-        self.world.spawn(async move {
-            journal.collect_writes().await;
-            journal.write_scheduled.set(false);
-            if !journal.should_write() {
+        self.world.spawn(Rc::clone(self).run_writer());
+    }
+
+    /// Seals and writes one block for each job.
+    async fn run_writer(self: Rc<Self>) {
+        loop {
+            self.collect_writes().await;
+            self.write_scheduled.set(false);
+            if self.should_write() {
+                let block = self.seal();
+                // The next block may be due as well.
+                self.schedule_write();
+                let started = self.world.now();
+                match self.write_block(&block).await {
+                    Ok((Written::Complete, is_fua)) => {
+                        self.record_latency(self.world.now().as_ns().saturating_sub(started.as_ns()));
+                        self.block_written(block.sequence, is_fua);
+                    }
+                    Ok((Written::Incomplete(error), _)) => Box::pin(self.bridge(block.sequence, error)).await,
+                    Err(error) => self.stop(&format!("failed to write journal: {error}")),
+                }
+            }
+            if !self.writers.next_job().await {
                 return;
             }
-            let block = journal.seal();
-            // The next block may be due as well.
-            journal.schedule_write();
-            let started = journal.world.now();
-            match journal.write_block(&block).await {
-                Ok((Written::Complete, is_fua)) => {
-                    journal.record_latency(journal.world.now().since(started));
-                    journal.block_written(block.sequence, is_fua);
-                }
-                Ok((Written::Incomplete(error), _)) => Box::pin(journal.bridge(block.sequence, error)).await,
-                Err(error) => journal.stop(&format!("failed to write journal: {error}")),
-            }
-        });
+        }
     }
 
     /// Writes a block, after its anchor if it has one. Also returns whether the write has used Force Unit Access.
     #[inline]
-    pub(super) async fn write_block(
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    pub(super) fn write_block(
         &self,
         block: &SealedBlock<DataOf<W>>,
-    ) -> Result<(Written, bool), DiskError> {
-        if let Some((anchor, address)) = self.anchor_for(block.sequence) {
-            let mut buffer = self.world.spare_buffer(1);
-            anchor.encode(&mut buffer, self.site.device, address);
-            // Without it, recovery still searches beyond the newest block that it finds.
-            _ = self.medium.write(address, &buffer.freeze()).await?;
+    ) -> impl Future<Output = Result<(Written, bool), DiskError>> {
+        #[inline(always)]
+        async move {
+            if let Some((anchor, address)) = self.anchor_for(block.sequence) {
+                self.write_anchor(anchor, address).await?;
+            }
+            let address = self.site.layout.journal_block(self.site.lane, block.sequence);
+            // A failed write is retried without Force Unit Access, so that its waiters flush.
+            if block.wants_fua && self.disk.write_fua(address, block.data.clone()).await.is_ok() {
+                return Ok((Written::Complete, true));
+            }
+            Ok((self.medium.write(address, &block.data).await?, false))
         }
-        let address = self.site.layout.journal_block(self.site.lane, block.sequence);
-        // A failed write is retried without Force Unit Access, so that its waiters flush.
-        if block.wants_fua && self.disk.write_fua(address, block.data.clone()).await.is_ok() {
-            return Ok((Written::Complete, true));
-        }
-        Ok((self.medium.write(address, &block.data).await?, false))
+    }
+
+    async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
+        let mut buffer = self.world.spare_buffer(1);
+        anchor.encode(&mut buffer, self.site.device, address);
+        // Without it, recovery still searches beyond the newest block that it finds.
+        self.medium.write(address, &buffer.freeze()).await.map(drop)
     }
 
     /// Returns the anchor to write with a block, and its address. The block waits for it, so that the journal cannot
@@ -122,6 +146,7 @@ impl<W: World> Journal<W> {
         }
     }
 
+    #[inline]
     fn should_write(&self) -> bool {
         let state = self.state.borrow();
         let Some(block) = state.queue.front() else { return false };
@@ -211,11 +236,11 @@ impl<W: World> Journal<W> {
         SealedBlock { sequence, data: buffer.freeze(), wants_fua }
     }
 
-    fn record_latency(&self, latency: Duration) {
-        self.min_latency.update(|min| min.min(latency));
-        self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
-        self.saturated
-            .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
+    fn record_latency(&self, latency_ns: u64) {
+        self.min_latency_ns.update(|min| min.min(latency_ns));
+        self.mean_latency_ns.update(|mean| mean - mean / LATENCY_SAMPLES + latency_ns / LATENCY_SAMPLES);
+        let threshold_ns = self.min_latency_ns.get().saturating_mul(SATURATION_FACTOR);
+        self.saturated.set(self.mean_latency_ns.get() > threshold_ns);
     }
 
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).

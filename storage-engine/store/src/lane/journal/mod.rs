@@ -21,18 +21,18 @@ mod watermarks;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
-use std::task::Poll;
-use std::time::Duration;
+use std::task::{Context, Poll};
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Disk, World};
 
-use self::progress::{Progress, Ticket};
+use self::progress::{BlockState, Progress, Ticket};
 use self::state::JournalState;
 use super::flush::FlushCoalescer;
 use super::medium::Medium;
+use super::tasks::Workers;
 use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, RecentBlocks, Record};
@@ -110,11 +110,14 @@ pub(super) struct Journal<W: World> {
     early_bytes: usize,
     state: RefCell<JournalState<W::Buffer>>,
     marks: RefCell<Option<Weak<dyn MarkSource<W::Buffer>>>>,
+    /// Each writes one block at a time.
+    pub(super) writers: Workers,
+    /// Whether a writer is about to seal a block.
     write_scheduled: Cell<bool>,
     /// Lowest latency of a journal write so far.
-    min_latency: Cell<Duration>,
+    min_latency_ns: Cell<u64>,
     /// Exponential moving average of that latency.
-    mean_latency: Cell<Duration>,
+    mean_latency_ns: Cell<u64>,
     saturated: Cell<bool>,
     /// Notified when the tail advances.
     pub(super) freed: Notify,
@@ -175,9 +178,10 @@ impl<W: World> Journal<W> {
             early_bytes,
             state: RefCell::new(state),
             marks: RefCell::new(None),
+            writers: Workers::default(),
             write_scheduled: Cell::new(false),
-            min_latency: Cell::new(Duration::MAX),
-            mean_latency: Cell::default(),
+            min_latency_ns: Cell::new(u64::MAX),
+            mean_latency_ns: Cell::default(),
             saturated: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
@@ -417,10 +421,11 @@ impl<W: World> Journal<W> {
     }
 
     /// Appends pending commit watermarks as the last records of the current block.
+    #[inline]
     fn append_marks(&self, state: &mut JournalState<W::Buffer>) {
-        let Some(marks) = self.marks() else { return };
         let JournalState { queue, progress, .. } = state;
         let Some(block) = queue.back_mut() else { return };
+        let Some(marks) = self.marks() else { return };
         for _ in 0..marks.append(&mut block.builder) {
             let record = progress.push(&block.state);
             Ticket { record, block: Rc::clone(&block.state) }.done();
@@ -464,16 +469,12 @@ impl<W: World> Journal<W> {
     }
 
     /// Waits until a record and all before it are on the device (S5).
-    pub(super) fn wait_durable(&self, ticket: &Ticket) -> impl Future<Output = Result<(), LaneError>> {
-        let mut waiter = None;
-        poll_fn(move |context| {
-            if ticket.block.durable.get() {
-                return Poll::Ready(Ok(()));
-            }
-            self.check()?;
-            ticket.block.register(&mut waiter, context.waker());
-            Poll::Pending
-        })
+    #[inline(always)]
+    pub(super) fn wait_durable<'a>(
+        &'a self,
+        ticket: &'a Ticket,
+    ) -> impl Future<Output = Result<(), LaneError>> {
+        Durable { journal: self, block: &ticket.block, waiter: None }
     }
 
     /// Returns the sequence number of the oldest live block.
@@ -510,5 +511,26 @@ impl<W: World> Journal<W> {
     pub(super) fn incarnation_from(&self, tail: u64) -> u32 {
         let state = self.state.borrow();
         if tail >= state.incarnation_start { state.incarnation } else { state.oldest_incarnation }
+    }
+}
+
+/// The future of [`Journal::wait_durable`]. Unlike a `poll_fn`, it can be forced to become part of its caller's code.
+struct Durable<'a, W: World> {
+    journal: &'a Journal<W>,
+    block: &'a BlockState,
+    waiter: Option<usize>,
+}
+
+impl<W: World> Future for Durable<'_, W> {
+    type Output = Result<(), LaneError>;
+
+    #[inline(always)]
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        if self.block.durable.get() {
+            return Poll::Ready(Ok(()));
+        }
+        self.journal.check()?;
+        self.block.register(&mut self.waiter, context.waker());
+        Poll::Pending
     }
 }

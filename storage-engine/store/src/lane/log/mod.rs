@@ -44,7 +44,7 @@ use super::flush::{FlushCoalescer, FlushSequence};
 use super::journal::Journal;
 use super::journal::progress::Ticket;
 use super::stranded::StrandedBlocks;
-use super::tasks::POLL_INTERVAL;
+use super::tasks::{POLL_INTERVAL, RetainedWorkers, Workers};
 use super::types::{DataOf, LaneError};
 use super::write_load::WriteLoad;
 use crate::format::PhysicalExtent;
@@ -138,8 +138,11 @@ pub(super) struct WriteLog<W: World> {
     backlog: RefCell<Backlog<DataOf<W>>>,
     /// The in-place writes of the current batch that have not started.
     queue: RefCell<VecDeque<Placement<DataOf<W>>>>,
-    /// Tasks that are working on `queue`.
-    writers: Cell<u32>,
+    /// The task that starts and ends batches.
+    batcher: Workers,
+    /// The tasks that work on `queue`, and how many of them are doing so.
+    writers: Workers,
+    busy_writers: Cell<u32>,
     writers_finished: Notify,
     /// The entries before this one are written back even if they are few.
     due_before: Cell<EntryNumber>,
@@ -172,7 +175,9 @@ impl<W: World> WriteLog<W> {
             has_stranded: Cell::new(false),
             backlog: RefCell::default(),
             queue: RefCell::default(),
-            writers: Cell::new(0),
+            batcher: Workers::default(),
+            writers: Workers::default(),
+            busy_writers: Cell::new(0),
             writers_finished: Notify::new(),
             due_before: Cell::default(),
             is_writing_back: Cell::new(false),
@@ -181,6 +186,11 @@ impl<W: World> WriteLog<W> {
             waiters: Cell::new(0),
             progressed: Notify::new(),
         })
+    }
+
+    /// See [`Workers::retain`].
+    pub(super) fn retain_workers(&self) -> [RetainedWorkers<'_>; 2] {
+        [self.batcher.retain(), self.writers.retain()]
     }
 
     /// Returns whether the log has any extent.
@@ -317,8 +327,8 @@ impl<W: World> WriteLog<W> {
             return;
         }
         if durable_at <= self.flushes.sequence() {
-            if self.is_write_back_due() && !self.is_writing_back.replace(true) {
-                self.device.world.spawn(Rc::clone(self).write_back());
+            if self.is_write_back_due() && !self.is_writing_back.replace(true) && !self.batcher.assign() {
+                self.spawn_batcher();
             }
             return;
         }
@@ -344,8 +354,21 @@ impl<W: World> WriteLog<W> {
         }
     }
 
+    #[inline(never)]
+    fn spawn_batcher(self: &Rc<Self>) {
+        let log = Rc::clone(self);
+        self.device.world.spawn(async move {
+            loop {
+                log.write_back().await;
+                if !log.batcher.next_job().await {
+                    return;
+                }
+            }
+        });
+    }
+
     /// Writes batches in place as long as durable entries are due.
-    async fn write_back(self: Rc<Self>) {
+    async fn write_back(self: &Rc<Self>) {
         while self.is_write_back_due() {
             let now = self.flushes.sequence();
             let batch = self.backlog.borrow_mut().begin_batch(now, &mut self.queue.borrow_mut());
@@ -390,17 +413,30 @@ impl<W: World> WriteLog<W> {
         } else {
             (DEPTH_PER_WRITE * self.load.depth_with(0).max(1)).min(DEPTH_MAX)
         };
-        self.writers.set(depth.min(self.queue.borrow().len() as u32));
-        // Unlike a set of futures, tasks need no allocation.
-        for _ in 0..self.writers.get() {
-            self.device.world.spawn(Rc::clone(self).write_in_place());
+        self.busy_writers.set(depth.min(self.queue.borrow().len() as u32));
+        for _ in 0..self.busy_writers.get() {
+            if !self.writers.assign() {
+                self.spawn_writer();
+            }
         }
-        while self.writers.get() > 0 {
+        while self.busy_writers.get() > 0 {
             self.writers_finished.notified().await;
         }
     }
 
-    async fn write_in_place(self: Rc<Self>) {
+    fn spawn_writer(self: &Rc<Self>) {
+        let log = Rc::clone(self);
+        self.device.world.spawn(async move {
+            loop {
+                log.write_in_place().await;
+                if !log.writers.next_job().await {
+                    return;
+                }
+            }
+        });
+    }
+
+    async fn write_in_place(&self) {
         // A closure, so that the borrow ends before the write.
         let next = || self.queue.borrow_mut().pop_front();
         while self.journal.check().is_ok()
@@ -411,8 +447,8 @@ impl<W: World> WriteLog<W> {
                 Box::pin(self.retry_write_back(placement, error)).await;
             }
         }
-        self.writers.update(|count| count - 1);
-        if self.writers.get() == 0 {
+        self.busy_writers.update(|count| count - 1);
+        if self.busy_writers.get() == 0 {
             self.writers_finished.notify_all();
         }
     }
