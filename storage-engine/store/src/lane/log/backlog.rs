@@ -51,6 +51,14 @@ struct Entry<D> {
     end: Position,
     /// `None` while the record or the copy is being written.
     write: Option<LoggedWrite<D>>,
+    /// Whether a later entry has replaced any of its blocks.
+    is_replaced: bool,
+}
+
+impl<D> Entry<D> {
+    fn placement(&self) -> &Placement<D> {
+        &self.write.as_ref().expect("a batch has only acknowledged entries").placement
+    }
 }
 
 /// The oldest entries, which are written in place together.
@@ -67,7 +75,7 @@ pub(super) struct Backlog<D> {
     blocks: u32,
     /// The newest acknowledged entry for each device address.
     newest: FxHashMap<u64, EntryNumber>,
-    /// The same within the current batch. A field only so that its memory is reused.
+    /// The same within a batch that has replaced entries. A field only so that its memory is reused.
     newest_in_batch: FxHashMap<u64, usize>,
     /// When the recent write-backs are past the volatile cache, by device address.
     unflushed: FxHashMap<u64, FlushSequence>,
@@ -105,7 +113,7 @@ impl<D: Data> Backlog<D> {
     /// Adds an entry whose copy is about to be written.
     pub(super) fn push(&mut self, blocks: u32, end: Position) -> EntryNumber {
         let number = self.next_number();
-        self.entries.push_back(Entry { blocks, end, write: None });
+        self.entries.push_back(Entry { blocks, end, write: None, is_replaced: false });
         self.blocks += blocks;
         number
     }
@@ -115,6 +123,9 @@ impl<D: Data> Backlog<D> {
         for address in write.placement.addresses() {
             let replaced = self.newest.insert(address, number);
             debug_assert!(replaced < Some(number), "overlapping writes are serialized");
+            if let Some(replaced) = replaced {
+                self.entries[(replaced.0 - self.oldest.0) as usize].is_replaced = true;
+            }
         }
         let entry = &mut self.entries[(number.0 - self.oldest.0) as usize];
         assert!(entry.write.is_none(), "each entry is acknowledged once");
@@ -155,22 +166,36 @@ impl<D: Data> Backlog<D> {
         now: FlushSequence,
         writes: &mut VecDeque<Placement<D>>,
     ) -> Option<Batch> {
-        self.newest_in_batch.clear();
         let mut entries = 0;
         let mut blocks = 0;
+        let mut has_replaced = false;
         for entry in &self.entries {
             let Some(write) = &entry.write else { break };
             if write.durable_at > now || blocks >= BATCH_BLOCKS {
                 break;
             }
-            for address in write.placement.addresses() {
-                self.newest_in_batch.insert(address, entries);
-            }
             entries += 1;
             blocks += entry.blocks;
+            has_replaced |= entry.is_replaced;
         }
-        for (index, entry) in self.entries.iter().enumerate().take(entries) {
-            let placement = &entry.write.as_ref().expect("a batch has only acknowledged entries").placement;
+        if has_replaced {
+            self.append_newest(entries, writes);
+        } else {
+            writes.extend(self.entries.range(..entries).map(|entry| entry.placement().clone()));
+        }
+        (entries > 0).then_some(Batch { entries })
+    }
+
+    /// Appends the parts of the oldest `entries` entries that no other of them replaces.
+    fn append_newest(&mut self, entries: usize, writes: &mut VecDeque<Placement<D>>) {
+        let placements = self.entries.range(..entries).map(Entry::placement).enumerate();
+        self.newest_in_batch.clear();
+        for (index, placement) in placements.clone() {
+            for address in placement.addresses() {
+                self.newest_in_batch.insert(address, index);
+            }
+        }
+        for (index, placement) in placements {
             let is_newest = |address: &u64| self.newest_in_batch[address] == index;
             let mut addresses = placement.addresses();
             while let Some(start) = addresses.find(is_newest) {
@@ -178,7 +203,6 @@ impl<D: Data> Backlog<D> {
                 writes.push_back(placement.slice(start..end));
             }
         }
-        (entries > 0).then_some(Batch { entries })
     }
 
     /// Returns the number that follows those of all records in a batch.
@@ -196,15 +220,15 @@ impl<D: Data> Backlog<D> {
         durable_at: FlushSequence,
     ) -> Position {
         self.unflushed.retain(|_, durable_at| *durable_at > now);
-        if durable_at > now {
-            self.unflushed.extend(self.newest_in_batch.keys().map(|address| (*address, durable_at)));
-        }
         let end = self.entries[batch.entries - 1].end;
         for entry in self.entries.drain(..batch.entries) {
             let write = entry.write.expect("a batch has only acknowledged entries");
             for address in write.placement.addresses() {
-                if self.newest.get(&address) == Some(&self.oldest) {
+                if !entry.is_replaced || self.newest.get(&address) == Some(&self.oldest) {
                     self.newest.remove(&address);
+                }
+                if durable_at > now {
+                    self.unflushed.insert(address, durable_at);
                 }
             }
             write.ticket.done();
