@@ -253,6 +253,12 @@ impl PackMap {
         Some(run.map_or(Tag::FREE, |run| run.tag))
     }
 
+    /// Returns whether `run` is a run of the map, or a part of one.
+    pub fn contains(&self, run: CellRun) -> bool {
+        let stored = self.runs(run.first..run.first + 1).next();
+        stored.and_then(|stored| stored.within(run.cells())) == Some(run)
+    }
+
     /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored. Returns the runs in
     /// and next to `cells`, before and after the change.
     pub fn fill(&mut self, cells: Range<u32>, tag: Tag) -> [CellRuns; 2] {

@@ -1,6 +1,7 @@
 //! Tests the encoding of pack maps, their summaries and layer records.
 
 use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
+use ashlar_store::format::pack::CellRun;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
@@ -173,7 +174,11 @@ proptest! {
         let mut cells = vec![Tag::FREE; PACK_CELLS as usize];
         for (first, count, kind, shift) in fills {
             let tag = tag([TagKind::Absent, TagKind::Zero, TagKind::Data][kind], blocks(first + shift, count));
-            map.fill(first..first + count, tag);
+            let is_contained = map.contains(CellRun { first, tag });
+            let [old, new] = map.fill(first..first + count, tag);
+            if tag.kind == TagKind::Data && first + count <= PACK_CELLS {
+                prop_assert_eq!(is_contained, old == new);
+            }
             let filled = cells[first as usize..].iter_mut().take(count as usize);
             for (old, new) in filled.zip(tag.per_cell()) {
                 *old = new;

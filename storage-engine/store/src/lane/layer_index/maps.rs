@@ -10,6 +10,8 @@ use rustc_hash::FxHashMap;
 
 use super::LayerIndex;
 use crate::checksum::Checksum;
+use crate::format::TagKind;
+use crate::format::pack::CellRun;
 use crate::format::shard::ShardSlot;
 use crate::format::{BadBlock, CellSummary, MapRef, PackMap, PhysicalExtent, Slot, Tag};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, ShardId};
@@ -87,6 +89,11 @@ impl<W: World> LayerIndex<W> {
         }
         let mut tables = self.tables.borrow_mut();
         let Some(extent) = tables.find(id) else { return };
+        // An overwrite keeps the tags of its cells.
+        let run = CellRun { first: cells.first(), tag };
+        if tag.kind == TagKind::Data && tables.maps.get(extent).is_some_and(|map| map.contains(run)) {
+            return;
+        }
         let shard = tables.info(extent).shard;
         let cells = cells.first()..cells.end();
         debug_assert!(!self.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
