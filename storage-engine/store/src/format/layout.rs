@@ -460,6 +460,7 @@ impl Layout {
     ///
     /// # Panics
     /// If the device has no such lane.
+    #[inline]
     pub const fn journal_block(&self, lane: u32, sequence: u64) -> u64 {
         let journal = self.journal(lane);
         journal.first + sequence % journal.blocks

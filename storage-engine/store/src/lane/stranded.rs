@@ -43,11 +43,16 @@ impl<W: World> StrandedBlocks<W> {
     }
 
     /// Must precede every write in place, which makes the data of these blocks outdated.
-    #[inline]
+    #[inline(always)]
     pub(super) fn forget(&self, addresses: Range<u64>) {
         if !self.is_empty() {
-            self.blocks.borrow_mut().retain(|address, _| !addresses.contains(address));
+            self.remove(addresses);
         }
+    }
+
+    #[cold]
+    fn remove(&self, addresses: Range<u64>) {
+        self.blocks.borrow_mut().retain(|address, _| !addresses.contains(address));
     }
 
     /// Keeps one block, in a buffer of its own so that it holds none of the pool.

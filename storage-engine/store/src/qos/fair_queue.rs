@@ -261,7 +261,7 @@ impl State {
         debug_assert!(self.limit > 0, "an empty queue admits a request");
     }
 
-    #[inline]
+    #[inline(always)]
     fn flow(&mut self, id: FlowId) -> &mut Flow {
         if self.flows.get(self.last_flow).is_none_or(|flow| flow.id != id) {
             self.find_flow(id);

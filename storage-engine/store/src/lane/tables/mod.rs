@@ -227,7 +227,7 @@ impl Tables {
     ///
     /// # Panics
     /// See [`Tables::info`].
-    #[inline]
+    #[inline(always)]
     pub(super) fn modify(&mut self, extent: PhysicalExtent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
