@@ -16,6 +16,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::device::{self as store_device, Depth};
+use ashlar_store::format::journal;
 use ashlar_store::{ExtentId, ExtentIndex, Version};
 
 use crate::device::{
@@ -124,7 +125,7 @@ fn seal(image: &mut Image, address: u64) -> Vec<u32> {
         overwrite(block, crc_at, &crc32c::crc32c(Input(&body).take(len)).to_le_bytes());
     }
     overwrite(block, 4, &[0; 4]);
-    let crc = crc32c::crc32c(block);
+    let crc = if block[3] == b'J' { journal::crc(block) } else { crc32c::crc32c(block) };
     overwrite(block, 4, &crc.to_le_bytes());
     vec![crc]
 }

@@ -172,7 +172,7 @@ struct RawHeader {
 }
 
 /// Computes a block's CRC with the CRC field treated as zero.
-fn crc(block: &[u8]) -> u32 {
+pub(super) fn crc(block: &[u8]) -> u32 {
     let head = crc32c::crc32c(&block[..CRC_BYTES.start]);
     let head = crc32c::crc32c_append(head, &[0; 4]);
     crc32c::crc32c_append(head, &block[CRC_BYTES.end..])
@@ -183,6 +183,19 @@ fn crc(block: &[u8]) -> u32 {
 /// # Panics
 /// If `block` is not 4096 bytes.
 pub fn seal(block: &mut [u8], kind: BlockKind, location: BlockLocation, generation: u64) -> u32 {
+    // The CRC field is still zero, so one pass gives the same result as `crc`.
+    seal_with(block, kind, location, generation, crc32c::crc32c)
+}
+
+/// Like [`seal`], for a kind of block that defines its own CRC. `crc` is called while the CRC field is zero.
+#[inline]
+pub(super) fn seal_with(
+    block: &mut [u8],
+    kind: BlockKind,
+    location: BlockLocation,
+    generation: u64,
+    crc: impl FnOnce(&[u8]) -> u32,
+) -> u32 {
     assert_eq!(block.len(), BLOCK_BYTES, "a {kind} is one block");
     let mut header = RawHeader {
         magic: kind.magic(),
@@ -192,8 +205,7 @@ pub fn seal(block: &mut [u8], kind: BlockKind, location: BlockLocation, generati
         generation: generation.into(),
     };
     block[..HEADER_BYTES].copy_from_slice(header.as_bytes());
-    // The CRC field is still zero, so one pass gives the same result as `crc`.
-    header.crc = crc32c::crc32c(block).into();
+    header.crc = crc(block).into();
     block[CRC_BYTES].copy_from_slice(header.crc.as_bytes());
     header.crc.get()
 }
@@ -203,7 +215,17 @@ pub fn seal(block: &mut [u8], kind: BlockKind, location: BlockLocation, generati
 /// # Errors
 /// Returns the first failed check, in this order: length, magic, CRC, address, device.
 pub fn open(block: &[u8], kind: BlockKind, location: BlockLocation) -> Result<Header, BadBlock> {
-    let (device, header) = open_any_device(block, kind, location.address)?;
+    open_with(block, kind, location, crc)
+}
+
+/// Like [`open`], for a kind of block that defines its own CRC.
+pub(super) fn open_with(
+    block: &[u8],
+    kind: BlockKind,
+    location: BlockLocation,
+    crc: fn(&[u8]) -> u32,
+) -> Result<Header, BadBlock> {
+    let (device, header) = verify(block, kind, location.address, crc)?;
     if device != location.device {
         return Err(BadBlock::Device { found: device });
     }
@@ -215,6 +237,15 @@ pub fn open(block: &[u8], kind: BlockKind, location: BlockLocation) -> Result<He
 /// # Errors
 /// See [`open`].
 pub fn open_any_device(block: &[u8], kind: BlockKind, address: u64) -> Result<(DeviceId, Header), BadBlock> {
+    verify(block, kind, address, crc)
+}
+
+fn verify(
+    block: &[u8],
+    kind: BlockKind,
+    address: u64,
+    crc: fn(&[u8]) -> u32,
+) -> Result<(DeviceId, Header), BadBlock> {
     if block.len() != BLOCK_BYTES {
         return Err(BadBlock::Length(block.len()));
     }

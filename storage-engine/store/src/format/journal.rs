@@ -7,7 +7,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::block::{self, BadBlock, BlockKind, BlockLocation, DeviceId, HEADER_BYTES, bad_field};
-use super::journal_copies::{self, COPY_HEADER_BYTES, RecentBlocks};
+use super::journal_copies::{self, COPY_HEADER_BYTES, Copies, RecentBlocks};
 use super::layout::Layout;
 use super::record::{BadRecord, Record, WRITE_BYTES};
 
@@ -106,7 +106,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     /// # Panics
     /// If the device has no such lane.
     pub fn seal(mut self, header: &JournalHeader, layout: &Layout, device: DeviceId, lane: u32) -> (B, u32) {
-        let crc = self.finish(header, 0, layout, device, lane);
+        let crc = self.finish(header, Copies::default(), layout, device, lane);
         (self.block, crc)
     }
 
@@ -123,8 +123,8 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         lane: u32,
     ) -> (B, u32) {
         let end = RECORDS_OFFSET + self.used;
-        let copy_bytes = recent.encode(&mut self.block[end..]);
-        let crc = self.finish(header, copy_bytes, layout, device, lane);
+        let copies = recent.encode(&mut self.block[end..]);
+        let crc = self.finish(header, copies, layout, device, lane);
         recent.push(header, crc, &self.block[RECORDS_OFFSET..end]);
         (self.block, crc)
     }
@@ -132,7 +132,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     fn finish(
         &mut self,
         header: &JournalHeader,
-        copy_bytes: usize,
+        copies: Copies,
         layout: &Layout,
         device: DeviceId,
         lane: u32,
@@ -143,7 +143,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
             lane: (lane as u16).into(),
             record_bytes: (self.used as u16).into(),
             predecessor: header.predecessor.into(),
-            copy_bytes: (copy_bytes as u16).into(),
+            copy_bytes: (copies.bytes as u16).into(),
             reserved: U16::ZERO,
             first_record: header.first_record.into(),
             acked_through: header.acked_through.into(),
@@ -151,9 +151,28 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
         };
         let address = layout.journal_block(lane, header.sequence);
         self.block[HEADER_BYTES..RECORDS_OFFSET].copy_from_slice(raw.as_bytes());
-        self.block[RECORDS_OFFSET + self.used + copy_bytes..].fill(0);
-        block::seal(&mut self.block, BlockKind::Journal, BlockLocation { device, address }, header.sequence)
+        let records_end = RECORDS_OFFSET + self.used;
+        self.block[records_end + copies.bytes..].fill(0);
+        let location = BlockLocation { device, address };
+        let crc = |block: &[u8]| crc32c::crc32c(&block[..records_end]).wrapping_add(copies.crc_sum);
+        block::seal_with(&mut self.block, BlockKind::Journal, location, header.sequence, crc)
     }
+}
+
+/// Computes the value of a journal block's CRC field from arbitrary contents. It is the sum of the CRC of the header
+/// and records, the CRC of each copy, and the bytes of the padding.
+///
+/// At a low queue depth, nine tenths of a block are copies and padding. With a sum, each copy needs its CRC computed
+/// once, and not in each of the 32 blocks that repeat it.
+///
+/// # Panics
+/// If `block` is shorter than its header.
+pub fn crc(block: &[u8]) -> u32 {
+    let raw: &Raw = block::fields(block, HEADER_BYTES).expect("a journal block has a header");
+    let (own, rest) = block.split_at(block.len().min(RECORDS_OFFSET + usize::from(raw.record_bytes.get())));
+    let (copies, padding) = rest.split_at(rest.len().min(raw.copy_bytes.get().into()));
+    let padding: u32 = padding.iter().map(|byte| u32::from(*byte)).sum();
+    block::crc(own).wrapping_add(journal_copies::crc_sum(copies)).wrapping_add(padding)
 }
 
 /// Returns whether a shard could return outdated data if `record` were lost.
@@ -231,7 +250,7 @@ impl<'a> JournalBlock<'a> {
         lane: u32,
         address: u64,
     ) -> Result<Self, BadJournal> {
-        let found = block::open(block, BlockKind::Journal, BlockLocation { device, address })?;
+        let found = block::open_with(block, BlockKind::Journal, BlockLocation { device, address }, crc)?;
         let raw: &Raw = block::fields(block, HEADER_BYTES)?;
         let sequence = found.generation;
         if sequence == 0 || layout.journal_block(lane, sequence) != address {

@@ -4,7 +4,6 @@
 //! full, and also repeat further predecessors, newest first. The copies follow the records.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -67,20 +66,56 @@ pub(super) fn decode<'a>(
     })
 }
 
+/// Returns the sum of the CRCs of the copies in `bytes`, which may be malformed.
+pub(super) fn crc_sum(mut bytes: &[u8]) -> u32 {
+    let mut sum = 0_u32;
+    while !bytes.is_empty() {
+        let length = RawCopy::ref_from_prefix(bytes).map_or(0, |(raw, _)| usize::from(raw.length.get()));
+        let (copy, rest) = bytes.split_at(bytes.len().min(COPY_HEADER_BYTES + length));
+        sum = sum.wrapping_add(crc32c::crc32c(copy));
+        bytes = rest;
+    }
+    sum
+}
+
+/// Describes any number of encoded copies.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Copies {
+    pub(super) bytes: usize,
+    /// See [`crc_sum`].
+    pub(super) crc_sum: u32,
+}
+
+impl Copies {
+    fn with(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, crc_sum: self.crc_sum.wrapping_add(other.crc_sum) }
+    }
+
+    fn without(self, other: Self) -> Self {
+        Self { bytes: self.bytes - other.bytes, crc_sum: self.crc_sum.wrapping_sub(other.crc_sum) }
+    }
+}
+
 /// The copies of the newest consecutive blocks of a journal, encoded and in order, so that a block takes them with one
 /// `memcpy`. A new copy goes in front of the others, which move to the end of the buffer when there is no room for it.
 #[derive(Debug)]
 pub struct RecentBlocks {
     buffer: Vec<u8>,
-    /// The part of `buffer` that has the copies.
-    copies: Range<usize>,
-    /// The size of each copy in bytes, oldest first.
-    sizes: VecDeque<usize>,
+    /// The offset of the newest copy in `buffer`.
+    start: usize,
+    /// Oldest first.
+    each: VecDeque<Copies>,
+    all: Copies,
 }
 
 impl Default for RecentBlocks {
     fn default() -> Self {
-        Self { buffer: vec![0; BUFFER_BYTES], copies: BUFFER_BYTES..BUFFER_BYTES, sizes: VecDeque::new() }
+        Self {
+            buffer: vec![0; BUFFER_BYTES],
+            start: BUFFER_BYTES,
+            each: VecDeque::new(),
+            all: Copies::default(),
+        }
     }
 }
 
@@ -92,21 +127,21 @@ impl RecentBlocks {
 
     /// Forgets all blocks, because the next one is unknown.
     pub fn clear(&mut self) {
-        self.copies.start = self.copies.end;
-        self.sizes.clear();
+        self.each.clear();
+        self.all = Copies::default();
     }
 
     /// Adds the newest block, and forgets those that no later block can repeat.
     #[inline]
     pub(super) fn push(&mut self, header: &JournalHeader, crc: u32, records: &[u8]) {
-        let size = COPY_HEADER_BYTES + records.len();
-        while self.sizes.len() == COPIES_MAX || self.copies.len() + size > COPIES_BYTES_MAX {
-            self.copies.end -= self.sizes.pop_front().expect("a block has room for one copy");
+        let bytes = COPY_HEADER_BYTES + records.len();
+        while self.each.len() == COPIES_MAX || self.all.bytes + bytes > COPIES_BYTES_MAX {
+            self.all = self.all.without(self.each.pop_front().expect("a block has room for one copy"));
         }
-        if self.copies.start < size {
-            let start = BUFFER_BYTES - self.copies.len();
-            self.buffer.copy_within(self.copies.clone(), start);
-            self.copies = start..BUFFER_BYTES;
+        if self.start < bytes {
+            let start = BUFFER_BYTES - self.all.bytes;
+            self.buffer.copy_within(self.start..self.start + self.all.bytes, start);
+            self.start = start;
         }
         let raw = RawCopy {
             length: (records.len() as u16).into(),
@@ -115,26 +150,27 @@ impl RecentBlocks {
             first_record: header.first_record.into(),
             landed: header.landed.into(),
         };
-        self.copies.start -= size;
-        self.sizes.push_back(size);
-        let (head, body) = self.buffer[self.copies.start..][..size].split_at_mut(COPY_HEADER_BYTES);
-        head.copy_from_slice(raw.as_bytes());
-        body.copy_from_slice(records);
+        self.start -= bytes;
+        let encoded = &mut self.buffer[self.start..][..bytes];
+        encoded[..COPY_HEADER_BYTES].copy_from_slice(raw.as_bytes());
+        encoded[COPY_HEADER_BYTES..].copy_from_slice(records);
+        let copy = Copies { bytes, crc_sum: crc32c::crc32c(encoded) };
+        self.each.push_back(copy);
+        self.all = self.all.with(copy);
     }
 
-    /// Encodes as many copies as fit in `out`, and returns their length.
+    /// Encodes as many copies as fit in `out`.
     #[inline]
-    pub(super) fn encode(&self, out: &mut [u8]) -> usize {
-        let mut length = self.copies.len();
-        for oldest in &self.sizes {
-            if length <= out.len() {
-                break;
-            }
-            length -= oldest;
+    pub(super) fn encode(&self, out: &mut [u8]) -> Copies {
+        let mut copies = self.all;
+        let mut omitted = 0;
+        while copies.bytes > out.len() {
+            copies = copies.without(self.each[omitted]);
+            omitted += 1;
         }
-        debug_assert!(length > 0 || self.sizes.is_empty(), "a block has room for its predecessor");
-        out[..length].copy_from_slice(&self.buffer[self.copies.start..][..length]);
-        length
+        debug_assert!(copies.bytes > 0 || self.each.is_empty(), "a block has room for its predecessor");
+        out[..copies.bytes].copy_from_slice(&self.buffer[self.start..][..copies.bytes]);
+        copies
     }
 }
 
@@ -152,7 +188,8 @@ mod tests {
                 if sequence % 200 < 100 { sequence % 60 } else { sequence * 97 % (RECORD_BYTES + 1) };
             let mut out = vec![0; COPIES_BYTES_MAX - length];
             let encoded = recent.encode(&mut out);
-            let mut rest = &out[..encoded];
+            let mut rest = &out[..encoded.bytes];
+            assert_eq!(encoded.crc_sum, crc_sum(rest));
             let mut room = out.len();
             for records in pushed.iter().rev().take(COPIES_MAX) {
                 let Some(left) = room.checked_sub(COPY_HEADER_BYTES + records.len()) else { break };

@@ -5,6 +5,7 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::check::{Counts, Progress};
 use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severity};
+use ashlar_store::format::journal;
 use ashlar_store::format::{PhysicalExtent, Slot};
 use proptest::prelude::*;
 
@@ -300,7 +301,7 @@ proptest! {
             bytes[offset..offset + 3].copy_from_slice(&value);
             if reseal && bytes.starts_with(b"ASL") {
                 bytes[4..8].fill(0);
-                let crc = crc32c::crc32c(&bytes);
+                let crc = if bytes.starts_with(b"ASLJ") { journal::crc(&bytes) } else { crc32c::crc32c(&bytes) };
                 bytes[4..8].copy_from_slice(&crc.to_le_bytes());
             }
             fixture.disk.poke(block * BLOCK_BYTES as u64, &bytes);

@@ -1,7 +1,7 @@
 //! Tests that decoders reject corrupt input and never panic.
 
 use ashlar_store::COUNTER_MAX;
-use ashlar_store::format::{BadBlock, BlockKind, BlockLocation, DeviceId, block};
+use ashlar_store::format::{BadBlock, BlockKind, BlockLocation, DeviceId, block, journal};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -13,7 +13,7 @@ const CRC: std::ops::Range<usize> = 4..8;
 /// Recomputes a block's CRC so that decoding reaches the later checks.
 fn reseal(block: &mut [u8]) {
     block[CRC].fill(0);
-    let crc = crc32c::crc32c(block);
+    let crc = if block.starts_with(b"ASLJ") { journal::crc(block) } else { crc32c::crc32c(block) };
     block[CRC].copy_from_slice(&crc.to_le_bytes());
 }
 

@@ -5,8 +5,8 @@ use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
     Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry,
-    JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent, Record,
-    RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, Tag,
+    JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent, RecentBlocks,
+    Record, RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage, Tag,
     TagKind, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
@@ -282,12 +282,25 @@ fn journal_header() -> JournalHeader {
     }
 }
 
+/// Returns a block with the copies of two predecessors, which have one record each.
 fn journal_bytes() -> Vec<u8> {
-    let mut builder = JournalBuilder::new(block());
-    for record in records() {
-        builder.push(&record).expect("records fit in one block");
-    }
-    builder.seal(&journal_header(), &layout(), DEVICE, LANE).0
+    let mut recent = RecentBlocks::default();
+    let mut seal = |age: u64, records: &[Record<'_>]| {
+        let mut builder = JournalBuilder::new(block());
+        for record in records {
+            builder.push(record).expect("records fit in one block");
+        }
+        let newest = journal_header();
+        let header = JournalHeader {
+            sequence: newest.sequence - age,
+            first_record: newest.first_record - age,
+            ..newest
+        };
+        builder.seal_with_copies(&header, &mut recent, &layout(), DEVICE, LANE).0
+    };
+    seal(2, &records()[..1]);
+    seal(1, &records()[1..2]);
+    seal(0, &records())
 }
 
 fn open_journal(bytes: &[u8]) -> Decoded {
