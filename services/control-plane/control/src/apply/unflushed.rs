@@ -1,8 +1,8 @@
 //! Tracks a volume's unflushed writes and their loss (PROTOCOL R36, R37).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{HostIdentity, PrimaryEpoch};
 
 use super::{Rejection, records, snapshots};
 use crate::command::{Proposer, UnflushedChange};
@@ -20,12 +20,7 @@ pub(super) fn change(state: &mut State, change: &UnflushedChange) -> Result<(), 
             record_loss(state, proposer.volume);
         }
         UnflushedChange::Resume { proposer } => resume(record_of(state, *proposer)?, proposer.epoch),
-        UnflushedChange::SetBoots { proposer, boots } => {
-            if boots.len() > LOSS_HOSTS_MAX {
-                return Err(Rejection::Invalid(format!("at most {LOSS_HOSTS_MAX} boots are recorded")));
-            }
-            record_of(state, *proposer)?.boots.clone_from(boots);
-        }
+        UnflushedChange::SetBoots { proposer, boots } => set_boots(state, *proposer, boots)?,
         UnflushedChange::Inform { volume, loss, host } => {
             if let Some(latest) = &mut records::find(state, *volume)?.unflushed.loss
                 && latest.epoch == *loss
@@ -33,6 +28,27 @@ pub(super) fn change(state: &mut State, change: &UnflushedChange) -> Result<(), 
             {
                 latest.informed.insert(*host);
             }
+        }
+    }
+    Ok(())
+}
+
+/// The primary has derived `boots` from an earlier state. It may therefore omit a host that has access again, and that
+/// can already have unflushed writes. Such a host stays on record.
+fn set_boots(
+    state: &mut State,
+    proposer: Proposer,
+    boots: &BTreeMap<String, HostIdentity>,
+) -> Result<(), Rejection> {
+    if boots.len() > LOSS_HOSTS_MAX {
+        return Err(Rejection::Invalid(format!("at most {LOSS_HOSTS_MAX} boots are recorded")));
+    }
+    snapshots::served_by(state, proposer)?;
+    let volume = records::find(state, proposer.volume)?;
+    let earlier = std::mem::replace(&mut volume.unflushed.boots, boots.clone());
+    for (nqn, boot) in earlier {
+        if volume.allows(&nqn) && volume.unflushed.boots.len() < LOSS_HOSTS_MAX {
+            volume.unflushed.boots.entry(nqn).or_insert(boot);
         }
     }
     Ok(())
@@ -66,4 +82,30 @@ fn resume(record: &mut Unflushed, epoch: PrimaryEpoch) {
     };
     let boots = record.boots.values().copied().collect();
     record.loss = Some(WriteLoss { epoch, boots, informed: BTreeSet::new() });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::fixture::{apply_ok, cluster, id};
+    use crate::ids::{Instance, NodeId};
+    use crate::state::Primary;
+
+    #[test]
+    fn boot_stays_on_record_for_as_long_as_its_host_has_access() {
+        let mut state = cluster(1);
+        let volume = VolumeId(id(1));
+        let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+        let record = records::find(&mut state, volume).expect("find volume");
+        record.primary = Some(primary);
+        record.hosts.insert("allowed".to_owned());
+        let proposer = Proposer { volume, primary, epoch: record.primary_epoch };
+        let boot = |nqn: &str| (nqn.to_owned(), HostIdentity(id(7)));
+        for boots in [BTreeMap::from([boot("allowed"), boot("revoked")]), BTreeMap::new()] {
+            let change = UnflushedChange::SetBoots { proposer, boots };
+            apply_ok(&mut state, Command::ChangeUnflushed { change });
+        }
+        assert_eq!(state.volumes[&volume].unflushed.boots, BTreeMap::from([boot("allowed")]));
+    }
 }

@@ -22,7 +22,7 @@ pub enum UnflushedChange {
     Lose { proposer: Proposer },
     /// A takeover has made the replicas identical, and is about to admit host I/O.
     Resume { proposer: Proposer },
-    /// Replaces the boots of the volume's attachments.
+    /// Replaces the boots of the volume's attachments, and forgets the omitted ones that have no access.
     SetBoots {
         proposer: Proposer,
         /// The identity of each attachment, by NQN.
