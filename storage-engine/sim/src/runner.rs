@@ -35,6 +35,9 @@ impl Plan {
     }
 }
 
+/// Stack size of a thread that runs seeds. Without optimization, the nested futures of a node can exceed the default.
+const STACK_BYTES: usize = 16 << 20;
+
 /// Results of a batch of runs.
 #[derive(Debug, Clone, Default)]
 pub struct Summary {
@@ -74,7 +77,8 @@ pub fn run_seeds(scenario: &dyn Scenario, plan: &Plan) -> Summary {
     };
     thread::scope(|scope| {
         for _ in 0..plan.threads.get() {
-            scope.spawn(work);
+            let thread = thread::Builder::new().stack_size(STACK_BYTES);
+            thread.spawn_scoped(scope, work).expect("start simulator thread");
         }
     });
     let mut summary = summary.into_inner();
