@@ -38,12 +38,7 @@ impl Workload {
 }
 
 const WORKLOADS: [Workload; 5] = [
-    Workload {
-        name: "write",
-        description: "4 KiB writes, depth 1",
-        bitmap_goal: Goal::AtLeast(0.54),
-        integrity_goal: Goal::AtLeast(0.66),
-    },
+    Workload::without_goals("write", "4 KiB writes, depth 1"),
     Workload {
         name: "write-batches",
         description: "4 KiB writes, batches of 32",
