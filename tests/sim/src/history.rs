@@ -1,6 +1,6 @@
 //! Everything that hosts have observed of one volume.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
 use ashlar_control::state::{Segment, Volume};
@@ -64,11 +64,14 @@ impl History {
 
     /// Records a committed configuration. Unflushed writes may be lost only if every in-sync replica of a segment has
     /// lost its cache, or if some have and the others have crashed and their copies are damaged.
+    ///
+    /// `partly_durable` has the processes that lost power after they had opened some drive without a cache.
     pub(crate) fn observe(
         &mut self,
         id: VolumeId,
         volume: &Volume,
         ended: &BTreeMap<Instance, Ending>,
+        partly_durable: &BTreeSet<Instance>,
         oracle: Option<&Oracle>,
     ) {
         if let Some(primary) = volume.primary {
@@ -99,7 +102,18 @@ impl History {
                 let member = segment.replicas[id].in_sync;
                 member.is_some_and(|instance| instance == Instance::REOPENED || ended.contains_key(&instance))
             };
+            let is_partly_durable = |id: &ReplicaId| {
+                segment.replicas[id].in_sync.is_some_and(|instance| partly_durable.contains(&instance))
+            };
+            let may_be_kept = Vec::from_iter(segment.in_sync().filter(is_partly_durable));
             if kept.is_empty() {
+                // A takeover that trusts such a replica reports no loss, like one that trusts any in `kept`.
+                if !may_be_kept.is_empty()
+                    && let Some(oracle) = oracle
+                {
+                    let damaged = oracle.damaged_unflushed_blocks(id, index, &may_be_kept, &self.model);
+                    self.flushes.forget_blocks(&damaged);
+                }
                 self.cache_losses += 1;
                 self.model.lose_cache();
             } else if has_loss && kept.iter().all(has_ended) {

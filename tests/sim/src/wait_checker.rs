@@ -26,7 +26,7 @@ pub(crate) struct WaitChecker {
     /// For each power loss, the instances whose cached writes it has dropped.
     power_losses: RefCell<Vec<Vec<Instance>>>,
     /// Those of them that had opened a drive without a cache, and whose replicas may therefore have lost nothing.
-    durable: RefCell<BTreeSet<Instance>>,
+    pub(crate) durable: RefCell<BTreeSet<Instance>>,
     /// Volumes that need not wait, because an operator has recovered them or a primary has found a damaged replica.
     excused: RefCell<BTreeSet<VolumeId>>,
 }

@@ -447,7 +447,14 @@ impl Cluster {
         let state = self.state();
         for (id, volume) in &state.volumes {
             let mut history = self.history(*id);
-            history.observe(*id, volume, &self.ended.borrow(), self.oracle.borrow().as_ref());
+            let partly_durable = self.wait_checker.durable.borrow();
+            history.observe(
+                *id,
+                volume,
+                &self.ended.borrow(),
+                &partly_durable,
+                self.oracle.borrow().as_ref(),
+            );
             // An import that fails deletes its volume.
             history.may_be_deleted |= volume.history.population == Some(Population::Import);
             self.keys.observe(*id, volume);
