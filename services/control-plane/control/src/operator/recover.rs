@@ -2,6 +2,7 @@
 //!
 //! The request and the health conditions both use [`assess`], so a recovery is offered only if it is permitted.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use ashlar_io::Bug;
@@ -62,11 +63,18 @@ pub(crate) fn assess(
         let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
         local.any(|replica| is_usable(replica) && is_complete(replica))
     };
-    let mut nodes = view.live_nodes.iter().copied();
+    // A segment that only stops waiting keeps its usable members, wherever they are.
+    let can_recover = |node: NodeId, segment: &Segment| {
+        has_replica(node, segment)
+            || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
+    };
+    let held = |node: &NodeId| affected.iter().filter(|segment| has_replica(*node, segment)).count();
+    let nodes = view.live_nodes.iter().copied();
+    let sources = nodes.filter(|node| affected.iter().all(|segment| can_recover(*node, segment)));
     let may_be_used = |replica: &Replica| {
         is_complete(replica) && (is_usable(replica) || !is_declared_lost(view, replica.pool))
     };
-    let source = match nodes.find(|node| affected.iter().all(|segment| has_replica(*node, segment))) {
+    let source = match sources.min_by_key(|node| Reverse(held(node))) {
         Some(node) => Source::Node(node),
         None if affected.iter().all(|segment| segment.replicas.values().any(may_be_used)) => {
             Source::Unreachable
@@ -135,4 +143,34 @@ fn failed_pools(
         || failed.iter().filter(|pool| is_chosen(pool)).all(is_degraded);
     failed.retain(|pool| is_degraded(pool) && !(is_chosen(pool) && is_vouched_for && has_device(pool)));
     failed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id, nodes, start, view};
+    use crate::state::WriteCache;
+
+    #[test]
+    fn wait_can_end_although_no_node_has_all_segments() {
+        let mut state = cluster(1);
+        let volume_id = VolumeId(id(1));
+        for number in 1..=3 {
+            state.pools.get_mut(&PoolId(id(number))).expect("find pool").is_volatile = true;
+        }
+        // The nodes 1 and 3 have one segment each and restart. Node 2 has both and is lost.
+        start(&mut state, 1, 11);
+        start(&mut state, 3, 13);
+        state.nodes.get_mut(&NodeId(id(2))).expect("find node").is_lost = true;
+        let mut volume = Volume::clone(&state.volumes[&volume_id]);
+        volume.write_cache = WriteCache::WriteBack;
+        volume.hosts.insert("host".to_owned());
+        let mut second = Segment::clone(&volume.segments[0]);
+        let moved = second.replicas.values_mut().find(|replica| replica.pool == PoolId(id(1)));
+        moved.expect("find replica").pool = PoolId(id(3));
+        volume.segments.push(second);
+
+        let assessment = assess(view(&state, &nodes([1, 3])), volume_id, &volume, None);
+        assert!(matches!(assessment, Assessment::Permitted(Source::Node(_))));
+    }
 }
