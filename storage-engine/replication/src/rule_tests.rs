@@ -49,6 +49,9 @@ fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
             .await
             .expect_err("all replicas have stopped");
         shard.quiesce().await;
+        assert!(shard.0.versions.complete() > committed, "the failed write is complete");
+        // The failed write does not try to commit itself, but a flush commits all that is complete.
+        shard.0.flush().await.expect("durable replicas need no request");
         shard.committed() == committed
     });
 }

@@ -1,6 +1,8 @@
 //! Recovery tests for crashes that random schedules rarely produce, and for large journals (PROTOCOL S1, S2, S5, S7).
 
+use std::cell::RefCell;
 use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::World;
@@ -137,14 +139,26 @@ fn write_is_not_acknowledged_ahead_of_an_earlier_journal_block() {
         let lane = fixture.open_with(LaneConfig { early_bytes: 1, ..LaneConfig::default() }).await;
         let shard = fixture.shard(&lane).await;
         fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("allocate extent");
+        let journal = fixture.layout.journal(0).range();
+        let addresses = Rc::new(RefCell::new(Vec::new()));
+        let observed = Rc::clone(&addresses);
+        fixture.device.observe_writes(Box::new(move |address, _, _| {
+            if journal.contains(&address) {
+                observed.borrow_mut().push(address);
+            }
+        }));
         fixture.delay_journal();
         let delayed = fixture.clone();
         let delayed_lane = lane.clone();
         fixture.world().spawn(async move {
             delayed.write(&delayed_lane, shard, extent(0), blocks(1, 1), 2).await.expect("write block");
         });
-        fixture.world().sleep(Duration::from_millis(1)).await;
+        fixture.sleep_until(|| !addresses.borrow().is_empty() && fixture.device.in_flight() == 0).await;
+        // The failed attempt may have reached the medium.
+        let earlier = addresses.borrow()[0];
+        fixture.device.poke(earlier, Content::ZERO);
         fixture.write(&lane, shard, extent(0), blocks(2, 1), 3).await.expect("write block");
+        assert_eq!(addresses.borrow()[1], earlier + 1, "the later block overtakes the retry");
         fixture.lose_power();
         drop(lane);
         let read = fixture.open().await.read(extent(0), blocks(2, 1)).await;

@@ -5,12 +5,13 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::disk::Content;
 use ashlar_store::device::Severity;
+use ashlar_store::format::JournalBlock;
 use ashlar_store::lane::{LaneError, TailKind, Verdict};
 use futures_util::future::join;
 
 use super::setup::{Crcs, DeviceWrite, Drive, OLD, Part, Setup, run, run_all};
 use crate::lane::blocks;
-use crate::lane::fixture::{extent, filled};
+use crate::lane::fixture::{DEVICE, extent, filled};
 
 const NEW: u8 = 2;
 
@@ -151,12 +152,20 @@ fn unflushed_write_back_is_repeated_despite_a_later_record() {
             setup.write(blocks(0, 1), NEW).await;
             setup.commit().await;
             setup.fixture.sleep_until(|| setup.lane.counters().log_blocks == 0).await;
+            assert!(setup.fixture.device.is_cached(setup.home), "the write-back is not flushed");
             let image = setup.fixture.device.image();
             setup.take_writes();
+            // In a queue this deep, a write bypasses the log unless its block is still in there.
             join(setup.write_concurrently(blocks(100, 256), 3), setup.write(blocks(0, 1), 3)).await;
-            let mut writes = only(&[Part::Record], setup.take_writes());
+            let writes = only(&[Part::Record], setup.take_writes());
             // A block that was written after a flush would prove that the write-back is durable.
-            writes.truncate(4);
+            let acked_through = |write: &DeviceWrite| {
+                let bytes = write.content.bytes().expect("a journal block has contents");
+                let block = JournalBlock::open(bytes, &setup.fixture.layout, DEVICE, 0, write.address);
+                block.expect("open journal block").header.acked_through
+            };
+            let first = acked_through(&writes[0]);
+            assert!(writes.iter().all(|write| acked_through(write) == first), "no block follows a flush");
             setup.crash_to(image, writes);
             setup.assert_recovers(NEW).await;
         });
