@@ -77,6 +77,10 @@ pub(super) struct Writability {
     /// Set by each refusal that a reset of the drive could explain, which is any but a lack of space.
     may_be_reset: AtomicBool,
     on_reset: OnceLock<ResetListener>,
+    /// Why the first of the lanes has stopped.
+    stop_cause: OnceLock<String>,
+    /// Lets only one lane set `stop_cause`, which could otherwise block.
+    has_stopped: AtomicBool,
 }
 
 struct ResetListener(Box<dyn Fn() + Send + Sync>);
@@ -148,6 +152,18 @@ impl<W: World> Medium<W> {
 
     pub(super) fn is_read_only(&self) -> bool {
         self.device.access == Access::ReadOnly
+    }
+
+    /// Tells the other lanes of the device that this one has stopped.
+    pub(super) fn record_stop(&self, cause: &str) {
+        if !self.device.has_stopped.swap(true, Ordering::Relaxed) {
+            self.device.stop_cause.get_or_init(|| cause.to_owned());
+        }
+    }
+
+    /// Returns why a lane of the device has stopped, if any has.
+    pub(super) fn stop_cause(&self) -> Option<&str> {
+        self.device.stop_cause.get().map(String::as_str)
     }
 
     /// Returns the number of blocks that are known to be unwritable.

@@ -64,6 +64,16 @@ fn failed_flush_stops_waiting_and_idle_lanes() {
     });
 }
 
+#[test]
+fn each_lane_knows_that_another_has_stopped() {
+    run_volatile(2, async |_, lanes| {
+        assert_eq!(lanes[0].any_stopped(), None);
+        lanes[1].stop("test");
+        assert_eq!(lanes[0].stopped(), None);
+        assert_eq!(lanes[0].any_stopped().expect("a lane has stopped").to_string(), "lane stopped: test");
+    });
+}
+
 /// Writes and flushes on each lane during another flush, and cuts the power after `steps`. Returns the number of
 /// flushes that had completed, and whether their writes survived.
 fn cut_power_after(steps: u64) -> (usize, bool) {

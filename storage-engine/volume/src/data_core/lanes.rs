@@ -230,7 +230,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Probes a device through this core's lanes. Returns `None` if it works.
     pub(crate) async fn probe(&self, device: DeviceId) -> Option<ProbeFailure> {
         let lanes = self.lanes_of(device);
-        if let Some(stopped) = lanes.iter().find_map(Lane::stopped) {
+        if let Some(stopped) = lanes.iter().find_map(Lane::any_stopped) {
             return Some(ProbeFailure::Error(stopped.to_string()));
         }
         let mut probe = pin!(lanes.first()?.probe());

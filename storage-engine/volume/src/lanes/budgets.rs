@@ -10,9 +10,9 @@ use crate::ids::LaneId;
 /// Smallest cache of a lane, in pages, even if that exceeds the budget.
 const CACHE_PAGES_MIN: u64 = 16;
 
-/// Added to each lane's used extents (16 GiB), so that an empty lane has a cache for what it allocates before the next
-/// division.
-const HEADROOM_EXTENTS: u64 = 4096;
+/// Added to the used extents of each device (64 GiB), so that an empty lane has a cache for what it allocates before
+/// the next division. The lanes share it, because most of them may stay empty.
+const HEADROOM_EXTENTS: u64 = 16_384;
 
 /// Added to what each lane's index needs, so that it can grow before the next division.
 const HEADROOM_INDEX_BYTES: u64 = 4 << 20;
@@ -30,7 +30,9 @@ fn divide(total: u64, demand: &BTreeMap<LaneId, u64>, headroom: u64) -> BTreeMap
 /// Divides `bytes` in proportion to the extents that each lane uses. Returns each lane's pages.
 pub(super) fn divide_cache(bytes: u64, used: &BTreeMap<LaneId, u64>) -> BTreeMap<LaneId, usize> {
     let spare = (bytes / BLOCK_BYTES as u64).saturating_sub(CACHE_PAGES_MIN * used.len() as u64);
-    let mut pages = divide(spare, used, HEADROOM_EXTENTS);
+    let devices = used.keys().filter(|lane| lane.index.as_usize() == 0).count().max(1);
+    let headroom = HEADROOM_EXTENTS * devices as u64 / used.len().max(1) as u64;
+    let mut pages = divide(spare, used, headroom);
     for lane_pages in pages.values_mut() {
         *lane_pages += CACHE_PAGES_MIN as usize;
     }
@@ -67,7 +69,7 @@ mod tests {
             .collect();
         let pages: Vec<_> = divide_cache(256 << 20, &used).into_values().collect();
         assert!((65_536 - 32..=65_536).contains(&pages.iter().sum::<usize>()), "{pages:?}");
-        assert!(pages[0] > 15_000 && pages[31] > 100, "{pages:?}");
+        assert!(pages[0] > 16_000 && pages[31] > CACHE_PAGES_MIN as usize, "{pages:?}");
         assert!(divide_cache(0, &used).into_values().all(|pages| pages as u64 == CACHE_PAGES_MIN));
     }
 

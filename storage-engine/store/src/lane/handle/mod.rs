@@ -7,6 +7,7 @@ mod shards;
 mod transfers;
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_io::{Bug, Disk, World};
 
@@ -191,6 +192,12 @@ impl<W: World> Lane<W> {
         self.0.base.journal.check().err()
     }
 
+    /// Returns the error that stopped this lane or another one of its device, on any core.
+    pub fn any_stopped(&self) -> Option<LaneError> {
+        self.stopped()
+            .or_else(|| Some(LaneError::Stopped(self.0.base.device.medium.stop_cause()?.to_owned())))
+    }
+
     /// Waits until the lane stops and returns the cause.
     pub async fn failure(&self) -> LaneError {
         self.0.base.journal.stopped().await
@@ -282,13 +289,22 @@ impl<W: World> Lane<W> {
 }
 
 impl<W: World> Inner<W> {
+    /// Most lanes of a node can be empty (PROTOCOL M2). Those tick at the same instant, so that they share a wakeup.
+    fn time_to_next_tick(&self) -> Duration {
+        if !self.base.tables.borrow().shards.is_empty() {
+            return TICK;
+        }
+        let tick_ns = TICK.as_nanos() as u64;
+        Duration::from_nanos(tick_ns - self.base.device.world.now().as_ns() % tick_ns)
+    }
+
     /// Periodically flushes, journals pending watermarks, trims the caches and releases slabs.
     async fn tick(self: Rc<Self>) {
         // This task runs until the lane closes or stops, and so should they.
         let _workers = (self.base.journal.writers.retain(), self.base.log.retain_workers());
         let mut ticks = 0;
         while !self.base.tasks.is_closing() && self.base.journal.check().is_ok() {
-            self.base.device.world.sleep(TICK).await;
+            self.base.device.world.sleep(self.time_to_next_tick()).await;
             let is_flush_due = self.base.journal.is_flush_due() || self.base.log.backlog_blocks() > 0;
             if is_flush_due && self.base.log.flush().await.is_err() {
                 return;

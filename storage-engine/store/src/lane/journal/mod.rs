@@ -330,6 +330,7 @@ impl<W: World> Journal<W> {
         }
         *stopped = Some(cause.to_owned());
         drop(stopped);
+        self.medium.record_stop(cause);
         let waiting: Vec<_> = {
             let state = self.state.borrow();
             let queued = state.queue.iter().map(|block| Rc::clone(&block.state));
