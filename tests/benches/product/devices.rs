@@ -75,7 +75,7 @@ fn erase(device: &Path) -> io::Result<()> {
 /// The resources of one data point.
 struct Point<'a> {
     devices: &'a [PathBuf],
-    /// The part of each device that the volume gets. Only a large volume uses all lanes (PROTOCOL M2).
+    /// The part of each device that the volume gets.
     share_mib: u64,
     /// Used part of each device.
     span_mib: u64,

@@ -19,7 +19,8 @@ use crate::{Settings, threads};
 
 const CORES: usize = 48;
 const DEVICE_IOPS: f64 = 730_000.0;
-const DEVICE_MIB: u64 = 512 << 10;
+/// Large enough for 16 lanes.
+const DEVICE_MIB: u64 = 1 << 20;
 const QUEUE_DEPTH: u32 = 128;
 /// One extent in each shard of a segment.
 const STRIPE_MIB: u64 = 128;

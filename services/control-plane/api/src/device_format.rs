@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use ashlar_io::{NodeId, PoolId};
+use ashlar_io::{Disk as _, NodeId, PoolId};
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
 use ashlar_reactor::{CoreId, CoresHandle};
@@ -12,14 +12,11 @@ use ashlar_store::device::{
     ExistingData, FormatError, FormatOptions, OpenError, Signature, SignatureMatch, TornBlocks, format, open,
     signature,
 };
-use ashlar_store::format::{DeviceId, Label, Superblock};
+use ashlar_store::format::{DeviceId, Label, Layout, Superblock};
 use uuid::Uuid;
 
 use crate::attached_volumes::is_on_volume;
 use crate::overwrite_policy::{OverwritePolicy, Verdict};
-
-/// Default number of lanes (design §6).
-const LANES: u32 = 4;
 
 /// Time allowed for the kernel to release the device after formatting (PROTOCOL S18).
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -181,18 +178,20 @@ pub async fn format_unowned(
     torn: TornBlocks,
     lanes: Option<u32>,
 ) -> Result<Superblock, PrepareError> {
-    let options = FormatOptions {
-        device: DeviceId(Uuid::new_v4()),
-        node: NodeId(Uuid::nil()),
-        pool: PoolId(Uuid::nil()),
-        lanes: lanes.unwrap_or(LANES),
-        label: Label::default(),
-        formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn,
-        existing,
-    };
+    let id = DeviceId(Uuid::new_v4());
     let formatted = cores.run_on(CoreId(0), move || async move {
-        Ok(format(&ReactorWorld, &device.open()?, &options).await?)
+        let disk = device.open()?;
+        let options = FormatOptions {
+            device: id,
+            node: NodeId(Uuid::nil()),
+            pool: PoolId(Uuid::nil()),
+            lanes: lanes.unwrap_or_else(|| Layout::default_lanes(disk.geometry())),
+            label: Label::default(),
+            formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+            torn,
+            existing,
+        };
+        Ok(format(&ReactorWorld, &disk, &options).await?)
     });
     formatted.await?
 }

@@ -43,7 +43,7 @@ pub struct FormatOptions {
     pub device: DeviceId,
     pub node: NodeId,
     pub pool: PoolId,
-    /// Number of lanes, 1 to 16 (design §6).
+    /// Number of lanes, 1 to 16. Usually [`Layout::default_lanes`].
     pub lanes: u32,
     /// Human-readable label.
     pub label: Label,

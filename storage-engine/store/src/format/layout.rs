@@ -3,7 +3,10 @@
 use std::fmt;
 use std::ops::Range;
 
+use ashlar_io::DiskGeometry;
+
 use crate::ids::EXTENT_BLOCKS;
+use crate::lane::LOG_EXTENTS;
 
 /// Minimum device size in blocks (1 GiB). On smaller devices the journals would use too much of the space.
 pub const MIN_DEVICE_BLOCKS: u64 = 1 << 18;
@@ -11,6 +14,10 @@ pub const MIN_DEVICE_BLOCKS: u64 = 1 << 18;
 pub const MAX_DEVICE_BLOCKS: u64 = 1 << 34;
 /// Maximum number of lanes per device (design §6).
 pub const MAX_LANES: u32 = 16;
+/// Number of lanes that even the smallest device gets by default. Larger ones get a multiple of it.
+pub const BASE_LANES: u32 = 4;
+/// Maximum number of extents that are held back for a lane: one less than a fully written shard has (PROTOCOL V5).
+pub const LANE_RESERVE_EXTENTS_MAX: u64 = 255;
 /// Number of entries per table page.
 pub const ENTRIES_PER_PAGE: u32 = 63;
 /// Maximum number of extents per slab: four full table pages.
@@ -34,6 +41,12 @@ const SLAB_DIVISOR: u64 = 256;
 const ALIGNMENT_BLOCKS: u64 = 256;
 /// The journals together use 1/500 of the device, so that many writes share each checkpoint (PROTOCOL S10).
 const JOURNAL_DIVISOR: u64 = 500;
+/// Each journal uses at least 1/3000 of the device, because a small node keeps all data in a few of the lanes.
+const LANE_JOURNAL_DIVISOR: u64 = 3000;
+/// A lane's reserve is limited to this fraction of its device. Matters only for devices below 128 GiB.
+const LANE_RESERVE_DIVISOR: u64 = 128;
+/// The default lanes beyond [`BASE_LANES`] take at most this percentage of a device.
+const EXTRA_LANES_PERCENT_MAX: u64 = 2;
 
 /// Minimum size of all journals together on a device with a volatile cache, in blocks (32 MiB). Each checkpoint flushes
 /// the cache twice, and smaller journals need so many checkpoints that write throughput drops by a third.
@@ -213,7 +226,37 @@ const fn slab_entry_bytes(extents_per_slab: u32) -> u64 {
     16 + 16 * table_pages(extents_per_slab) as u64
 }
 
+/// Returns the number of free extents that a lane can own although no shard fits into them (PROTOCOL V5).
+pub fn lane_reserve_extents(device_extents: u64, extents_per_slab: u64) -> u64 {
+    match extents_per_slab {
+        1 => 0,
+        slab => (device_extents / LANE_RESERVE_DIVISOR).min(LANE_RESERVE_EXTENTS_MAX).max(slab - 1),
+    }
+}
+
 impl Layout {
+    /// Returns the number of lanes for a new device: as many as cost little of its capacity.
+    ///
+    /// The number can never change, so it depends on nothing but the disk. Cores, CPU quotas and the other devices of
+    /// a node come and go, and only decide how many of the lanes are used (PROTOCOL M2).
+    pub fn default_lanes(disk: DiskGeometry) -> u32 {
+        let Ok(base) = Self::plan_for(disk, BASE_LANES) else { return BASE_LANES };
+        let is_affordable = |layout: Layout| {
+            let cost = base.guaranteed_blocks().saturating_sub(layout.guaranteed_blocks());
+            cost * 100 <= disk.blocks * EXTRA_LANES_PERCENT_MAX
+        };
+        let mut counts = (1..=MAX_LANES / BASE_LANES).map(|multiple| multiple * BASE_LANES);
+        counts.rfind(|lanes| Self::plan_for(disk, *lanes).is_ok_and(is_affordable)).unwrap_or(BASE_LANES)
+    }
+
+    /// Returns the capacity that remains for data after the reserves and write logs of the lanes.
+    fn guaranteed_blocks(&self) -> u64 {
+        let extents = u64::from(self.extents());
+        let lanes = u64::from(self.lanes());
+        let reserve = lane_reserve_extents(extents, self.extents_per_slab().into());
+        extents.saturating_sub((lanes - 1) * reserve + lanes * LOG_EXTENTS as u64) * u64::from(EXTENT_BLOCKS)
+    }
+
     /// Computes the layout for a new device.
     ///
     /// # Errors
@@ -226,7 +269,7 @@ impl Layout {
     ///
     /// # Errors
     /// Fails if the device size or lane count is out of range.
-    pub fn plan_for(disk: ashlar_io::DiskGeometry, lanes: u32) -> Result<Layout, LayoutError> {
+    pub fn plan_for(disk: DiskGeometry, lanes: u32) -> Result<Layout, LayoutError> {
         if disk.volatile_cache && disk.blocks / JOURNAL_DIVISOR < VOLATILE_JOURNAL_BLOCKS_MIN {
             return Self::plan_with_journals(disk.blocks, lanes, VOLATILE_JOURNAL_BLOCKS_MIN);
         }
@@ -257,9 +300,11 @@ impl Layout {
             first: catalog.first + SLOT_AREAS * catalog.blocks,
             blocks: 1 + 2 * entries.div_ceil(ashlar_io::BLOCK_BYTES as u64),
         };
+        let lane_journal_blocks =
+            (journal_blocks / u64::from(lanes)).max(device_blocks / LANE_JOURNAL_DIVISOR);
         let journals = AreaArray {
             first: roots.first + SLOT_AREAS * u64::from(lanes) * roots.blocks,
-            blocks: (journal_blocks / u64::from(lanes)).clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
+            blocks: lane_journal_blocks.clamp(MIN_JOURNAL_BLOCKS, MAX_JOURNAL_BLOCKS),
         };
         let slabs_first = (journals.first + u64::from(lanes) * journals.blocks).next_multiple_of(alignment);
         let slabs = (device_blocks - END_COPIES).saturating_sub(slabs_first) / slab_blocks;

@@ -9,10 +9,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::units::{format_bytes, parse_size};
-use ashlar_io::{NodeId, PoolId};
+use ashlar_io::{Disk as _, NodeId, PoolId};
 use ashlar_reactor::world::{FileDevice, ReactorWorld};
 use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
-use ashlar_store::format::{DeviceId, Label};
+use ashlar_store::format::{DeviceId, Label, Layout};
 use clap::Args;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
@@ -26,9 +26,9 @@ use super::summary::{DeviceSummary, tearing_note};
 pub(crate) struct FormatArgs {
     /// Path of the block device or file
     path: PathBuf,
-    /// Number of lanes. Each lane has its own journal and is served by one core
-    #[arg(long, hide = true, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=16))]
-    lanes: u32,
+    /// Number of lanes, each with its own journal and served by one core. Defaults to 4 to 16, by the device's size
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+    lanes: Option<u32>,
     /// Device label, at most 64 bytes
     #[arg(long, value_name = "TEXT", default_value = "")]
     label: String,
@@ -92,18 +92,21 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
     if let Some(bytes) = args.create {
         create(&args.path, bytes, args.sparse)?;
     }
-    let options = FormatOptions {
-        device: DeviceId(Uuid::new_v4()),
-        // Assigned by the first node that uses the device.
-        node: NodeId(Uuid::nil()),
-        pool: PoolId(Uuid::nil()),
-        lanes: args.lanes,
-        label,
-        formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn: if args.non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect },
-        existing: if args.force { ExistingData::Overwrite } else { ExistingData::Refuse },
-    };
+    let lanes = args.lanes;
+    let torn = if args.non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect };
+    let existing = if args.force { ExistingData::Overwrite } else { ExistingData::Refuse };
     let superblock = with_disk(&args.path, "formatting", move |disk| async move {
+        let options = FormatOptions {
+            device: DeviceId(Uuid::new_v4()),
+            // Assigned by the first node that uses the device.
+            node: NodeId(Uuid::nil()),
+            pool: PoolId(Uuid::nil()),
+            lanes: lanes.unwrap_or_else(|| Layout::default_lanes(disk.geometry())),
+            label,
+            formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+            torn,
+            existing,
+        };
         format(&ReactorWorld, &disk, &options).await.map_err(|error| {
             let exit = match error {
                 FormatError::NotEmpty { .. } => Exit::Conflict,

@@ -67,8 +67,8 @@ struct FormattingArgs {
     /// Always log an overwrite even if the device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
-    /// Number of lanes, each with its own journal and served by one core. Defaults to 4 for a blank device. A device
-    /// that is already formatted must match
+    /// Number of lanes, each with its own journal and served by one core. Defaults to 4 to 16, by the device's size. A
+    /// device that is already formatted must match
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     lanes: Option<u32>,
 }
