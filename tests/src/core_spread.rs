@@ -56,12 +56,6 @@ impl Spread {
         self.work.iter().filter(|&&work| work > self.work[self.host_cores] / 4.0).count()
     }
 
-    /// Returns the share of all work, from 0 to 1, that falls on cores other than the working ones.
-    #[must_use]
-    pub fn idle_share(&self) -> f64 {
-        self.work[self.working_cores()..].iter().sum::<f64>() / self.work.iter().sum::<f64>()
-    }
-
     /// Returns the work of the busiest storage core divided by the mean of the working storage cores.
     #[must_use]
     pub fn peak_to_mean(&self) -> f64 {

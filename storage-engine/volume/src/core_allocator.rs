@@ -1,12 +1,21 @@
 //! Assigns lanes and incoming replication connections to data cores (PROTOCOL M2, M4).
 //!
 //! Assignments exist only in memory, so a node can restart with any number of cores.
+//!
+//! Volumes use the first `n` lanes of each of their devices, where `n` depends on the cores and devices that the node
+//! had when they were placed. The first `n` lanes must therefore be spread evenly for every `n`. Two lanes on one core
+//! compete once `n` exceeds both of their indices, so a lane goes to the core where that happens as late as possible.
+//! For example, two devices with 16 lanes fill 32 cores. Lane 0 of a third device then joins a lane 15, which new
+//! volumes no longer use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ashlar_io::{Bug, CoreId, DeviceId, NodeId};
+use ashlar_io::{Bug, CoreId, DeviceId, NodeId, PoolId};
+use ashlar_store::format::layout::{BASE_LANES, MAX_LANES};
 use parking_lot::Mutex;
+
+use crate::placement::lanes_per_device_max;
 
 /// Index of a NUMA node, or `None` if it is unknown.
 pub type NumaNode = Option<u16>;
@@ -38,13 +47,63 @@ impl ConnectionKey {
     }
 }
 
+/// A device whose lanes need cores.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NewDevice {
+    pub(crate) id: DeviceId,
+    pub(crate) pool: PoolId,
+    pub(crate) numa_node: NumaNode,
+    pub(crate) lanes: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct AssignedLane {
+    device: DeviceId,
+    pool: PoolId,
+    index: usize,
+}
+
+/// Element `i` is the number of a core's lanes that compete with a new one if volumes use lanes 0 to `i`.
+type Competitors = [u32; MAX_LANES as usize];
+
+/// Counts the `lanes` that compete with a new lane, whose index is `index`, while at most `horizon` lanes are used.
+fn competitors<'a>(
+    lanes: impl Iterator<Item = &'a AssignedLane>,
+    index: usize,
+    horizon: usize,
+) -> Competitors {
+    let mut counts = Competitors::default();
+    for lane in lanes {
+        for count in counts.iter_mut().take(horizon).skip(lane.index.max(index)) {
+            *count += 1;
+        }
+    }
+    counts
+}
+
 #[derive(Debug)]
 struct CoreLoad {
     id: CoreId,
     numa_node: NumaNode,
-    /// The device of each lane.
-    lanes: Vec<DeviceId>,
+    lanes: Vec<AssignedLane>,
     connections: usize,
+}
+
+impl CoreLoad {
+    fn is_remote(&self, numa_node: NumaNode) -> bool {
+        numa_node.is_some() && self.numa_node != numa_node
+    }
+
+    /// Ranks this core for lane `index` of a device, while new volumes use `lanes_in_use` lanes. The lowest is best.
+    fn rank(&self, device: &NewDevice, index: usize, lanes_in_use: usize) -> impl Ord + use<> {
+        let lanes_of_device = self.lanes.iter().filter(|lane| lane.device == device.id).count();
+        // A volume with one replica on this node uses only the lanes of one pool.
+        let in_pool = self.lanes.iter().filter(|lane| lane.pool == device.pool);
+        let [current, possible] = [lanes_in_use.max(index + 1), MAX_LANES as usize].map(|horizon| {
+            [competitors(self.lanes.iter(), index, horizon), competitors(in_pool.clone(), index, horizon)]
+        });
+        (current, lanes_of_device, self.is_remote(device.numa_node), possible, self.connections)
+    }
 }
 
 #[derive(Debug)]
@@ -54,6 +113,14 @@ struct Assignments {
     connections: BTreeMap<Source, CoreId>,
     /// Injected bug: reassign the core on every reconnect.
     forgets_connections: bool,
+}
+
+impl Assignments {
+    /// Returns the most lanes per device that a volume on all devices would use, after `added` more are attached.
+    fn lanes_in_use(&self, added: usize) -> usize {
+        let lanes = self.cores.iter().flat_map(|core| &core.lanes);
+        lanes_per_device_max(lanes.filter(|lane| lane.index == 0).count() + added, self.cores.len())
+    }
 }
 
 /// The assignments of one process. Clones share them. Data cores must not use it, because it takes a lock.
@@ -77,29 +144,37 @@ impl CoreAllocator {
         })))
     }
 
-    /// Assigns a lane of `device` to a core with the fewest lanes, preferably on the device's NUMA node.
-    pub(crate) fn assign_lane(&self, device: DeviceId, numa_node: NumaNode) -> CoreId {
+    /// Returns the core of each lane of each device. A lane leaves the NUMA node of its device only for a core that has
+    /// fewer competing lanes.
+    pub(crate) fn assign_lanes(&self, devices: &[NewDevice]) -> Vec<Vec<CoreId>> {
         let mut state = self.0.lock();
-        let best = state.cores.iter_mut().min_by_key(|core| {
-            let is_remote = numa_node.is_some() && core.numa_node != numa_node;
-            let lanes_of_device = core.lanes.iter().filter(|id| **id == device).count();
-            (core.lanes.len(), is_remote, lanes_of_device, core.connections)
-        });
-        let core = best.expect("a node has at least one core");
-        core.lanes.push(device);
-        core.id
+        let lanes_in_use = state.lanes_in_use(devices.len());
+        let mut assigned = vec![Vec::new(); devices.len()];
+        for index in 0..MAX_LANES as usize {
+            for (device, cores) in
+                devices.iter().zip(&mut assigned).filter(|(device, _)| index < device.lanes)
+            {
+                let best = state.cores.iter_mut().min_by_key(|core| core.rank(device, index, lanes_in_use));
+                let core = best.expect("a node has at least one core");
+                core.lanes.push(AssignedLane { device: device.id, pool: device.pool, index });
+                cores.push(core.id);
+            }
+        }
+        assigned
     }
 
     /// Removes the assignments of a device's lanes.
     pub(crate) fn release_lanes(&self, device: DeviceId) {
         for core in &mut self.0.lock().cores {
-            core.lanes.retain(|id| *id != device);
+            core.lanes.retain(|lane| lane.device != device);
         }
     }
 
-    /// Returns the cores that run a lane of `device`, in ascending order.
-    pub(crate) fn lane_cores(&self, device: DeviceId) -> Vec<CoreId> {
-        self.0.lock().cores.iter().filter(|core| core.lanes.contains(&device)).map(|core| core.id).collect()
+    /// Returns the cores that run the first [`BASE_LANES`] lanes of `device`, in ascending order.
+    pub(crate) fn base_lane_cores(&self, device: DeviceId) -> Vec<CoreId> {
+        let is_base_lane = |lane: &AssignedLane| lane.device == device && lane.index < BASE_LANES as usize;
+        let state = self.0.lock();
+        state.cores.iter().filter(|core| core.lanes.iter().any(is_base_lane)).map(|core| core.id).collect()
     }
 
     /// Returns the number of lanes on each core.
@@ -111,7 +186,7 @@ impl CoreAllocator {
     /// can drain the requests of an earlier connection.
     ///
     /// A new source gets the core that it asks for, if that has a lane. Otherwise it gets the least loaded core,
-    /// preferably one without lanes and on the NUMA node of the network interface.
+    /// preferably one without lanes in use and on the NUMA node of the network interface.
     pub fn connection_core(&self, key: ConnectionKey, numa_node: NumaNode) -> CoreId {
         let mut state = self.0.lock();
         if !state.forgets_connections
@@ -119,10 +194,11 @@ impl CoreAllocator {
         {
             return *core;
         }
+        let lanes_in_use = state.lanes_in_use(0);
         let best = state.cores.iter_mut().min_by_key(|core| {
-            let is_remote = numa_node.is_some() && core.numa_node != numa_node;
+            let lanes = core.lanes.iter().filter(|lane| lane.index < lanes_in_use).count();
             let is_wanted = core.id == key.destination() && !core.lanes.is_empty();
-            (!is_wanted, core.lanes.len() + core.connections, core.lanes.len(), is_remote)
+            (!is_wanted, lanes + core.connections, lanes, core.is_remote(numa_node))
         });
         let core = best.expect("a node has at least one core");
         core.connections += 1;
@@ -143,8 +219,21 @@ mod tests {
         CoreAllocator::new((0..32).map(|core| Some(core / 8)), |_| false)
     }
 
-    fn attach(allocator: &CoreAllocator, device: u16, numa_node: u16) -> [u16; 4] {
-        [(); 4].map(|()| allocator.assign_lane(DeviceId(Uuid::from_u128(device.into())), Some(numa_node)).0)
+    fn device(number: u16, numa_node: u16, lanes: usize) -> NewDevice {
+        let id = DeviceId(Uuid::from_u128(number.into()));
+        NewDevice { id, pool: PoolId(Uuid::nil()), numa_node: Some(numa_node), lanes }
+    }
+
+    fn attach(allocator: &CoreAllocator, number: u16, numa_node: u16) -> Vec<u16> {
+        allocator.assign_lanes(&[device(number, numa_node, 4)]).concat().iter().map(|core| core.0).collect()
+    }
+
+    #[test]
+    fn unused_lanes_keep_no_used_one_from_its_numa_node() {
+        let devices = Vec::from_iter((0..8).map(|number| device(number, number % 4, 16)));
+        for (device, cores) in devices.iter().zip(four_sockets().assign_lanes(&devices)) {
+            assert!(cores[..4].iter().all(|core| Some(core.0 / 8) == device.numa_node), "{cores:?}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_store::format::Superblock;
+use ashlar_store::format::layout::{LANE_RESERVE_EXTENTS_MAX, lane_reserve_extents};
 use ashlar_store::lane::{LOG_EXTENTS, Occupancy};
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 
@@ -17,8 +18,7 @@ pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar
 /// The largest quota of a plain volume (1 GiB).
 const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
 
-/// A lane's reserve is limited to this fraction of its device. Matters only for devices below 128 GiB.
-const LANE_RESERVE_DIVISOR: u64 = 128;
+const _: () = assert!(LANE_RESERVE_EXTENTS_MAX == QUOTA_MAX - 1);
 
 /// Data in packs is provisioned with this fraction more space, for their metadata (CONTROL C33).
 const PACK_OVERHEAD_DIVISOR: u64 = 64;
@@ -114,12 +114,14 @@ impl DeviceSpace {
         self.lanes.iter().map(|lane| lane.used.extents).sum()
     }
 
+    /// Returns the number of lanes up to the last one that has data or a quota.
+    pub(crate) fn lanes_in_use(&self) -> usize {
+        self.lanes.iter().rposition(|lane| lane.quota > 0 || lane.used.extents > 0).map_or(0, |last| last + 1)
+    }
+
     /// Returns the capacity that remains if all lanes but one have free extents that no shard fits into.
     pub(crate) fn writable(&self) -> u64 {
-        let stranded = match self.slab_extents {
-            1 => 0,
-            slab => (self.extents() / LANE_RESERVE_DIVISOR).min(QUOTA_MAX - 1).max(slab - 1),
-        };
+        let stranded = lane_reserve_extents(self.extents(), self.slab_extents);
         let lanes = self.lanes.len() as u64;
         self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.log_extents)
     }
@@ -176,9 +178,32 @@ pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_io::{SegmentIndex, VolumeId};
+    use ashlar_io::{DiskGeometry, SegmentIndex, Tearing, VolumeId};
+    use ashlar_store::format::Layout as DeviceLayout;
 
     use super::*;
+
+    fn disk(gib: u64, volatile_cache: bool) -> DiskGeometry {
+        DiskGeometry {
+            blocks: gib << 18,
+            volatile_cache,
+            fua: false,
+            tearing: Tearing::Torn,
+            discard: false,
+            sparse: false,
+        }
+    }
+
+    fn writable_bytes(disk: DiskGeometry, lanes: u32) -> u64 {
+        let layout = DeviceLayout::plan_for(disk, lanes).expect("plan layout");
+        let space = DeviceSpace {
+            slabs: layout.slabs().into(),
+            slab_extents: layout.extents_per_slab().into(),
+            log_extents: LOG_EXTENTS as u64,
+            lanes: vec![LaneSpace::default(); lanes as usize],
+        };
+        space.writable() * EXTENT_BYTES
+    }
 
     #[test]
     fn layered_quota_is_a_packed_rewrite_plus_a_share_of_what_snapshots_hold() {
@@ -196,6 +221,25 @@ mod tests {
         assert_eq!(quotas(HeadSpace::Flattening, 0, [0, 0]), [256 + 261; 2]);
         assert_eq!(quotas(HeadSpace::Thin, 0, [300, 100]), [301, 256]);
         assert_eq!(quotas(HeadSpace::None, 400, [300, 100]), [300, 100]);
+    }
+
+    #[test]
+    fn default_lanes_beyond_four_cost_at_most_2_percent_of_a_device() {
+        for gib in (1..=2048).chain([3577, 7153, 65_536]) {
+            for volatile_cache in [false, true] {
+                let disk = disk(gib, volatile_cache);
+                let lanes = DeviceLayout::default_lanes(disk);
+                let cost = writable_bytes(disk, 4) - writable_bytes(disk, lanes);
+                assert!(cost * 50 <= gib << 30, "{lanes} lanes cost {cost} bytes of {gib} GiB");
+            }
+        }
+    }
+
+    #[test]
+    fn default_lanes_grow_with_the_device() {
+        let lanes = [0, 1, 128, 256, 447, 512, 800, 894, 65_536]
+            .map(|gib| DeviceLayout::default_lanes(disk(gib, false)));
+        assert_eq!(lanes, [4, 4, 4, 8, 8, 12, 16, 16, 16]);
     }
 
     #[test]

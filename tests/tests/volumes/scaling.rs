@@ -3,25 +3,23 @@
 use ashlar_tests::core_spread::Spread;
 use ashlar_tests::testbed::{Build, Server, pools};
 
-/// A small volume uses one of the four lanes of each device, and its connections end on cores that run those lanes.
-fn assert_one_lane_per_device(spread: &Spread) {
+/// A small volume uses four lanes of each device, and its connections end on cores that run those lanes.
+fn assert_four_lanes_per_device(spread: &Spread) {
     assert_eq!(spread.devices, 8, "{spread:?}");
-    assert_eq!(spread.working_cores(), 8, "{spread:?}");
+    assert_eq!(spread.working_cores(), 32, "{spread:?}");
     assert!(spread.peak_to_mean() <= 2.5, "{spread:?}");
-    // Idle cores still probe their devices.
-    assert!(spread.idle_share() <= 0.05, "{spread:?}");
 }
 
 #[test]
-#[ignore = "make test-long: the simulator script cores::eight_drives_use_8_cores covers the assignment"]
-fn mirror_on_eight_devices_uses_8_of_32_cores() {
-    assert_one_lane_per_device(&Spread::of_mirror(&Build::current()));
+#[ignore = "make test-long: the simulator script cores::eight_drives_use_32_cores covers the assignment"]
+fn mirror_on_eight_devices_uses_all_32_cores() {
+    assert_four_lanes_per_device(&Spread::of_mirror(&Build::current()));
 }
 
 #[test]
-#[ignore = "make test-long: the simulator script cores::remote_replica_uses_8_cores covers the assignment"]
-fn secondary_with_eight_devices_uses_8_of_32_cores() {
-    assert_one_lane_per_device(&Spread::of_secondary(&Build::current()));
+#[ignore = "make test-long: the simulator script cores::remote_replica_uses_32_cores covers the assignment"]
+fn secondary_with_eight_devices_uses_all_32_cores() {
+    assert_four_lanes_per_device(&Spread::of_secondary(&Build::current()));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use ashlar_replication::{AllocationCounter, DirtyFlag, Layout};
 use ashlar_store::ShardIndex;
 use smallvec::SmallVec;
 
-/// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
+/// Number of other cores that a Flush calls without allocating: enough for a commit of a few scattered writes.
 pub(super) const INLINE_FLUSH_CALLS: usize = 8;
 
 /// Maps volume offsets to shards and their cores.

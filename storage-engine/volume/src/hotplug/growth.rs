@@ -94,7 +94,7 @@ impl<P: Platform> Growth<P> {
     async fn grow(&self, id: DeviceId) -> Result<(), GrowthError> {
         // This copy and the task on the core keep the device locked, so it cannot be attached again meanwhile.
         let device = self.devices.get(id).ok_or(GrowthError::Detached)?;
-        let cores = self.platform.core_allocator().lane_cores(id);
+        let cores = self.platform.core_allocator().base_lane_cores(id);
         let core = cores.into_iter().next().ok_or(GrowthError::Detached)?;
         let handle = device.handle.clone();
         let superblock = device.superblock.clone();

@@ -207,12 +207,12 @@ impl<P: Platform> DevicePoller<P> {
             == Some(Ok(None))
     }
 
-    /// Probes a device on all its cores. Returns `None` if it works.
+    /// Probes a device on a few cores, which also see stopped lanes of the others. Returns `None` if it works.
     ///
     /// A probe can time out in the queue of a device that is only slow. Detaching that would take its replicas from
     /// all volumes, so it is kept if it has completed other I/O meanwhile (CONTROL C19).
     async fn probe(&self, id: DeviceId) -> Option<ProbeFailure> {
-        let cores = self.platform.core_allocator().lane_cores(id);
+        let cores = self.platform.core_allocator().base_lane_cores(id);
         let probes = cores
             .into_iter()
             .map(|core| self.platform.run_on(core, move |core| async move { core.probe(id).await }));

@@ -17,6 +17,7 @@ use super::broadcast::stop_lanes;
 use super::budgets;
 use super::cache_failures::CacheFailures;
 use super::journal_positions::PositionRecorder;
+use crate::core_allocator::NewDevice;
 use crate::data_core::CorePlatform as _;
 use crate::devices::{Device, ReadOnly};
 use crate::ids::{LaneId, LaneIndex};
@@ -137,13 +138,13 @@ impl<P: Platform> Lanes<P> {
         devices: &[Device<P>],
     ) -> Vec<Result<Result<OpenedLanes, AttachError>, CoreStopped>> {
         let allocator = self.platform.core_allocator();
-        let assign = |device: &Device<P>| {
-            let numa_node = self.platform.numa_node(&device.handle);
-            (0..device.superblock.layout.lanes())
-                .map(|_| allocator.assign_lane(device.id(), numa_node))
-                .collect()
-        };
-        let cores: Vec<Vec<CoreId>> = devices.iter().map(assign).collect();
+        let new = devices.iter().map(|device| NewDevice {
+            id: device.id(),
+            pool: device.pool(),
+            numa_node: self.platform.numa_node(&device.handle),
+            lanes: device.superblock.layout.lanes() as usize,
+        });
+        let cores = allocator.assign_lanes(&Vec::from_iter(new));
         let lanes = allocator.lane_counts().into_iter().sum();
         let config = budgets::initial_config(self.platform.cache_bytes(), self.index_limit_bytes(), lanes);
         join_all(devices.iter().zip(cores).map(|(device, cores)| self.open_device(device, cores, config)))

@@ -48,6 +48,8 @@ pub(super) struct Planner {
     evacuating: BTreeSet<DeviceId>,
     rebalancing: Rebalancing,
     is_overcommitted: bool,
+    /// Number of leading lanes that some device of the pool uses. Moves prefer these, like placement (PROTOCOL M2).
+    lanes_in_use: usize,
 }
 
 fn utilization(device: &DeviceSpace, used: u64) -> f64 {
@@ -68,6 +70,7 @@ impl Planner {
         rebalancing: Rebalancing,
     ) -> Self {
         let quota: u64 = devices.values().flat_map(|device| &device.lanes).map(|lane| lane.quota).sum();
+        let lanes_in_use = devices.values().map(DeviceSpace::lanes_in_use).max().unwrap_or(0);
         let evacuating = devices.extract_if(.., |id, _| evacuating.contains(id)).map(|(id, _)| id).collect();
         let is_overcommitted =
             quota > pool_capacity(&Vec::from_iter(devices.values().map(DeviceSpace::writable)));
@@ -76,7 +79,7 @@ impl Planner {
                 lane.quota = 0;
             }
         }
-        Self { devices, evacuating, rebalancing, is_overcommitted }
+        Self { devices, evacuating, rebalancing, is_overcommitted, lanes_in_use }
     }
 
     /// Returns the planner as it will be once a pause has ended.
@@ -197,11 +200,12 @@ impl Planner {
             .zip(&device.lanes)
             .zip(device.headroom())
             .filter(|(_, room)| *room >= shard.quota);
+        let width = self.lanes_in_use.clamp(1, device.lanes.len()) as u32;
         // Shards without a quota may grow later, so they are spread by their index.
-        let rotation = |index: LaneIndex| (index.0 + shard.id.index.0) % device.lanes.len() as u32;
+        let rotation = |index: LaneIndex| (index.0 + shard.id.index.0) % width;
         let best = lanes.min_by_key(|((index, lane), _)| {
             let load = if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) };
-            (load, rotation(*index))
+            (index.as_usize() >= self.lanes_in_use, load, rotation(*index))
         });
         best.map(|((index, _), _)| LaneId { device: id, index })
     }
@@ -402,6 +406,19 @@ mod tests {
         pool.provision(1024, 1, |quota| quota);
         pool.settle(&[], Rebalancing::Idle);
         assert_eq!(Vec::from_iter(pool.devices().values().map(DeviceSpace::used)), [256; 4]);
+    }
+
+    #[test]
+    fn moves_leave_unused_lanes_empty() {
+        let mut pool = Pool { sizes_gib: vec![7000; 2], ..Pool::default() };
+        pool.provision(1024, 1, |quota| quota);
+        for shard in &mut pool.shards {
+            shard.lane.index.0 %= 2;
+        }
+        pool.settle(&[], Rebalancing::Idle);
+        for device in pool.devices().values() {
+            assert_eq!(Vec::from_iter(device.lanes.iter().map(|lane| lane.quota)), [256, 256, 0, 0]);
+        }
     }
 
     #[test]

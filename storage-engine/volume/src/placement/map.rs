@@ -12,18 +12,11 @@ use ashlar_replication::Layout;
 use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId, ShardIndex};
 
+use super::spread;
 use crate::error::EngineError;
 use crate::ids::{LaneAddress, LaneId, LaneIndex};
 use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices, shard_in};
-
-/// Number of a node's lanes over which a small volume is spread, unless it has more devices there. Each further lane is
-/// another journal and another core to wake, among which the same queue depth is divided. Other volumes use the other
-/// lanes (PROTOCOL M2).
-const SMALL_VOLUME_LANES: usize = 8;
-
-/// A larger volume gets one lane for this many bytes, so that it can use all of a large server from about 1 TiB on.
-const BYTES_PER_LANE: u64 = 32 << 30;
 
 /// The properties of a device that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -372,7 +365,10 @@ impl PlacementMap {
                 None => {}
             }
         }
-        let lanes_max = self.lanes_per_device(shard.segment.volume, replicas);
+        if new.is_empty() {
+            return Ok(placed);
+        }
+        let lanes_max = self.lanes_per_device(replicas);
         for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
             let lane = self.required_lane(shard, replica)?;
@@ -393,11 +389,11 @@ impl PlacementMap {
     }
 
     /// Returns the number of lanes that a volume should use on each device of `replicas`, which is at least 1.
-    fn lanes_per_device(&self, volume: VolumeId, replicas: &[LinkedReplica]) -> usize {
-        let bytes = self.layouts.get(&volume).map_or(0, Layout::bytes);
-        let lanes = SMALL_VOLUME_LANES.max((bytes / BYTES_PER_LANE) as usize);
-        let devices: usize = replicas.iter().map(|replica| replica.record.devices.len()).sum();
-        lanes.div_ceil(devices.max(1))
+    fn lanes_per_device(&self, replicas: &[LinkedReplica]) -> usize {
+        let devices = replicas
+            .iter()
+            .map(|replica| replica.record.devices.iter().filter_map(|id| self.devices.get(id)).collect());
+        spread::lanes_per_device(&Vec::from_iter(devices))
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
@@ -569,9 +565,9 @@ impl PlacementMap {
         Some(*id)
     }
 
-    /// Selects the lane of a device with the fewest shards of the volume, then of all volumes. Once the volume uses
-    /// `lanes_max` of them, or one on the same core, it gets another only for lack of room. Ties go to the `cores` of
-    /// the shard's other replicas, which saves a crossing.
+    /// Selects the lane of a device with the fewest shards of the volume, then of all volumes. One beyond the first
+    /// `lanes_max` is selected only for lack of room. Ties go to the `cores` of the shard's other replicas, which saves
+    /// a crossing.
     fn select_lane(
         &self,
         id: DeviceId,
@@ -581,13 +577,11 @@ impl PlacementMap {
         cores: &[CoreId],
     ) -> Option<LaneId> {
         let device = &self.devices[&id];
-        let lanes = || LaneIndex::all().map(|index| LaneId { device: id, index }).zip(&device.lane_cores);
-        let used_cores: Vec<_> =
-            lanes().filter(|(lane, _)| volume.in_lane(*lane) > 0).map(|(_, core)| core).collect();
-        let best = lanes().zip(device.space.headroom()).min_by_key(|&((lane, core), room)| {
+        let lanes = LaneIndex::all().map(|index| LaneId { device: id, index }).zip(&device.lane_cores);
+        let best = lanes.zip(device.space.headroom()).min_by_key(|&((lane, core), room)| {
             let own = volume.in_lane(lane);
             let all = self.counts.in_lane(lane);
-            let is_excess = own == 0 && (used_cores.len() >= lanes_max || used_cores.contains(&core));
+            let is_excess = lane.index.as_usize() >= lanes_max;
             (all >= device.shards_max, room < quota, is_excess, own, all, !cores.contains(core))
         });
         best.map(|((lane, _), _)| lane)
@@ -657,46 +651,23 @@ mod tests {
     }
 
     #[test]
-    fn small_volume_uses_every_device_and_about_eight_lanes() {
-        for (devices, lanes) in [(1, 4), (2, 8), (3, 9), (4, 8), (5, 10), (8, 8), (20, 20)] {
-            let (mut map, replicas) = node(&vec![(1, &[0, 1, 2, 3][..], 1000); devices]);
-            place(&mut map, &replicas, 32);
-            assert_eq!(map.counts.0.len(), lanes, "{devices} devices");
-            map.remove_volume(VOLUME);
-            assert!(map.counts.0.is_empty() && map.lanes.is_empty());
-        }
+    fn further_lanes_are_used_only_when_the_first_are_full() {
+        let (mut map, replicas) = node(&[(1, &[0, 1, 0, 1], 1000)]);
+        let counts =
+            |map: &PlacementMap| [0, 1, 2, 3].map(|lane| map.counts.in_lane(LaneId::new(device_id(0), lane)));
+        place(&mut map, &replicas, 64);
+        assert_eq!(counts(&map), [SHARDS_MAX, SHARDS_MAX, 0, 0]);
+        place(&mut map, &replicas, 66);
+        assert_eq!(counts(&map), [SHARDS_MAX, SHARDS_MAX, 1, 1]);
+        map.remove_volume(VOLUME);
+        assert!(map.counts.0.is_empty() && map.lanes.is_empty());
     }
 
     #[test]
-    fn volume_uses_one_lane_of_a_device_on_each_core() {
-        let (mut map, replicas) = node(&[(1, &[0, 0, 1, 1], 1000)]);
-        place(&mut map, &replicas, 16);
-        assert_eq!(
-            [0, 1, 2, 3].map(|lane| map.counts.in_lane(LaneId::new(device_id(0), lane))),
-            [8, 0, 8, 0]
-        );
-    }
-
-    #[test]
-    fn large_volume_uses_one_lane_for_each_32_gib() {
-        for (gib, lanes) in [(256, 8), (288, 16), (512, 16), (768, 24), (800, 32), (8192, 32)] {
-            let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1 << 20); 8]);
-            map.set_layout(VOLUME, Layout::new(gib << 30, 32 << 30, 32).expect("valid layout"));
-            place(&mut map, &replicas, 32);
-            assert_eq!(map.counts.0.len(), lanes, "{gib} GiB");
-        }
-    }
-
-    #[test]
-    fn further_volumes_use_the_other_lanes() {
-        let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1000); 8]);
-        for volume in (1..=4).map(volume_id) {
-            let mut counts = ShardCounts::default();
-            for index in 0..32 {
-                map.place(shard_in(volume, shard(index)), &replicas, &mut counts).expect("place shard");
-            }
-        }
-        assert_eq!(Vec::from_iter(map.counts.0.values().copied()), [4; 32]);
+    fn small_device_with_few_lanes_does_not_limit_those_of_a_large_one() {
+        let (mut map, replicas) = node(&[(1, &[0], 100), (1, &[1, 2, 3, 4], 1500)]);
+        place(&mut map, &replicas, 32);
+        assert_eq!(map.counts.0.len(), 5);
     }
 
     #[test]

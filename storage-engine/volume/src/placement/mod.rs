@@ -10,10 +10,14 @@
 mod lock;
 mod map;
 mod shared_space;
+mod spread;
+#[cfg(test)]
+mod spread_tests;
 mod usage;
 
 pub use lock::Placement;
 pub use map::Clones;
 pub(crate) use map::{DeviceCapacity, LinkedReplica, PlacementMap, Remnant, ShardCounts};
 pub use shared_space::{SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
+pub(crate) use spread::lanes_per_device_max;
 pub(crate) use usage::{SizesVersion, measure_space, shard_sizes, sizes_version};

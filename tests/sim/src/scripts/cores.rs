@@ -26,13 +26,13 @@ async fn write_all_shards(h: &Harness) {
     }
 }
 
-/// Checks that a node's data is in the lanes of `cores` cores, none of which has more than 2.5 times the mean.
+/// Checks that a node's data is in the lanes of `cores` cores, none of which has more than 1.25 times the mean.
 async fn ensure_spread(h: &Harness, node: usize, cores: u64) {
     let process = process(h, node);
     let counts =
         process.platform.cores.iter().map(|core| core.extent_counts(h.volume_id()).into_values().sum());
     let counts: Vec<u64> = counts.filter(|count| *count > 0).collect();
-    let is_even = counts.iter().all(|count| 2 * count * cores <= 5 * counts.iter().sum::<u64>());
+    let is_even = counts.iter().all(|count| 4 * count * cores <= 5 * counts.iter().sum::<u64>());
     h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (M2)")).await;
 }
 
@@ -62,9 +62,9 @@ async fn restart_in_sync(h: &Harness) {
 }
 
 /// A mirror of one and one drives. A write crosses cores at most twice: to the owner and to the other replica.
-pub(super) async fn two_drives_use_8_cores(h: &Harness) {
+pub(super) async fn two_drives_use_32_cores(h: &Harness) {
     write_all_shards(h).await;
-    ensure_spread(h, 0, 8).await;
+    ensure_spread(h, 0, 32).await;
     h.sleep_ms(2_000).await;
     let queues = Rc::clone(&process(h, 0).platform.queues);
     let before = queues.calls();
@@ -76,31 +76,31 @@ pub(super) async fn two_drives_use_8_cores(h: &Harness) {
     h.ensure((100..=210).contains(&calls), &format!("100 writes took {calls} calls (M4)")).await;
 }
 
-/// A mirror of one and three drives, which then restarts with fewer and with more cores.
-pub(super) async fn four_drives_use_8_cores(h: &Harness) {
+/// A mirror of two and two drives, which then restarts with fewer and with more cores.
+pub(super) async fn four_drives_use_32_cores(h: &Harness) {
     write_all_shards(h).await;
-    ensure_spread(h, 0, 8).await;
-    for cores in [3, 48] {
+    ensure_spread(h, 0, 32).await;
+    for cores in [3, 4, 48] {
         h.kill(0);
         h.cluster.settings.cores.set(Some(cores));
         restart_in_sync(h).await;
-        ensure_spread(h, 0, cores.min(8).into()).await;
+        ensure_spread(h, 0, cores.min(32).into()).await;
     }
 }
 
 /// A mirror of four and four drives, before and after a replacement.
-pub(super) async fn eight_drives_use_8_cores(h: &Harness) {
+pub(super) async fn eight_drives_use_32_cores(h: &Harness) {
     write_all_shards(h).await;
-    ensure_spread(h, 0, 8).await;
-    replace_drive(h, 4).await;
-    ensure_spread(h, 0, 8).await;
+    ensure_spread(h, 0, 32).await;
+    replace_drive(h, 16).await;
+    ensure_spread(h, 0, 32).await;
 }
 
-/// A node that is not the primary uses one lane of each drive. Each write arrives on the core of its lane.
-pub(super) async fn remote_replica_uses_8_cores(h: &Harness) {
+/// A node that is not the primary uses four lanes of each drive. Each write arrives on the core of its lane.
+pub(super) async fn remote_replica_uses_32_cores(h: &Harness) {
     let [_, node] = h.roles().await;
     write_all_shards(h).await;
-    ensure_spread(h, node, 8).await;
+    ensure_spread(h, node, 32).await;
     let queues = Rc::clone(&process(h, node).platform.queues);
     let before = queues.calls();
     write_all_shards(h).await;

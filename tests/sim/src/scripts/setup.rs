@@ -71,9 +71,9 @@ pub(super) const SIX_SEGMENTS: Setup = Setup { extents: 18, shards: 3, lanes: So
 pub(super) const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
 /// One node with a mirror of two drives.
 pub(super) const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
-/// The default numbers of shards and lanes on a large machine.
+/// The default numbers of shards and lanes on a large machine with large drives.
 pub(super) const MANY_CORES: Setup =
-    Setup { extents: 32, shards: 32, cores: Some(32), lanes: Some(4), ..MIRROR };
+    Setup { extents: 32, shards: 32, cores: Some(32), lanes: Some(16), slabs: 48, ..MIRROR };
 /// Connections are served by other cores than the lane's.
 pub(super) const ONE_LANE: Setup =
     Setup { cores: Some(4), lanes: Some(1), shifts_connections: true, ..DURABLE_PAIR };
