@@ -66,6 +66,7 @@ pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
     let Some(process) = machine.process() else { return };
     let Some(agent) = process.agent.get().cloned() else { return };
     cluster.simulation.note(format!("{} shuts down", machine.name));
+    cluster.wait_checker.note_graceful_stop(agent.local().instance);
     let shutdown = run_in(&process.world.clone(), async move {
         process.environment.raft.step_down(&process.world).await;
         agent.stop().await;

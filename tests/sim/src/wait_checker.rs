@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{EventKind, Segment, State, VolumeChange};
 use ashlar_io::{Instant, World};
 use ashlar_sim::SimWorld;
@@ -27,18 +27,27 @@ pub(crate) struct WaitChecker {
     power_losses: RefCell<Vec<Vec<Instance>>>,
     /// Those of them that had opened a drive without a cache, and whose replicas may therefore have lost nothing.
     pub(crate) durable: RefCell<BTreeSet<Instance>>,
+    /// The instances that were told to flush their devices in a graceful stop.
+    stopped: RefCell<BTreeSet<Instance>>,
     /// Volumes that need not wait, because an operator has recovered them or a primary has found a damaged replica.
     excused: RefCell<BTreeSet<VolumeId>>,
 }
 
-/// Returns the node and the recorded instance of each in-sync replica.
-fn members(state: &State, segment: &Segment) -> Vec<(NodeId, Instance)> {
+/// An in-sync replica.
+struct Member {
+    node: NodeId,
+    pool: PoolId,
+    /// The process under which it joined the set.
+    instance: Instance,
+}
+
+fn members(state: &State, segment: &Segment) -> Vec<Member> {
     let mut members = Vec::new();
     for replica in segment.replicas.values() {
         if let Some(node) = state.node_of(replica.pool)
             && let Some(instance) = replica.in_sync
         {
-            members.push((node, instance));
+            members.push(Member { node, pool: replica.pool, instance });
         }
     }
     members
@@ -64,6 +73,18 @@ impl WaitChecker {
         self.durable.borrow_mut().extend(durable.map(|(instance, _)| *instance));
     }
 
+    pub(crate) fn note_graceful_stop(&self, instance: Instance) {
+        self.stopped.borrow_mut().insert(instance);
+    }
+
+    /// Returns whether a graceful stop has left nothing for a later power loss to drop (PROTOCOL R3). The flush checker
+    /// finds out if a node reports a flush that has failed.
+    fn has_flushed(&self, state: &State, member: &Member) -> bool {
+        let cache = state.pools.get(&member.pool).and_then(|pool| pool.cache.as_ref());
+        self.stopped.borrow().contains(&member.instance)
+            && cache.is_some_and(|cache| cache.report.flushed_by.contains(&member.instance))
+    }
+
     /// Checks the commits between two states.
     pub(crate) fn observe(
         &self,
@@ -78,15 +99,17 @@ impl WaitChecker {
         for node in after.nodes.values() {
             registered.entry(node.instance).or_insert(now);
         }
-        let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
+        let has_lost_cache = |member: &Member| {
+            let Member { node, instance, .. } = member;
             let power_losses = self.power_losses.borrow();
             let affected = power_losses.iter().find(|affected| affected.contains(instance));
             let Some(node) = before.nodes.get(node) else { return false };
             affected.is_some_and(|affected| !affected.contains(&node.instance))
                 && !self.durable.borrow().contains(instance)
+                && !self.has_flushed(after, member)
         };
         // A node's clock may run up to 1% fast.
-        let has_waited = |(node, _): &(NodeId, Instance)| {
+        let has_waited = |Member { node, .. }: &Member| {
             let since = before.nodes.get(node).and_then(|node| registered.get(&node.instance));
             let Some(wait) = replica_wait else { return false };
             since.is_some_and(|since| now.since(*since) >= wait * 99 / 100)
@@ -110,9 +133,9 @@ impl WaitChecker {
                 let old = members(before, old);
                 let new = members(after, new);
                 // Replicas on one node do not wait for each other.
-                let gives_up_cache = old.iter().any(|(node, instance)| {
+                let gives_up_cache = old.iter().any(|Member { node, instance, .. }| {
                     ended.get(instance) != Some(&Ending::LostCache)
-                        && new.iter().all(|(other, _)| other != node)
+                        && new.iter().all(|other| other.node != *node)
                 });
                 if !gives_up_cache || !new.iter().all(has_lost_cache) {
                     continue;

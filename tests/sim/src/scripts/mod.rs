@@ -101,6 +101,7 @@ scripts! {
     write_loss::host_reboots_with_the_nodes: Setup { cache: Cache::Volatile, ..PAIR },
     write_loss::recovery_is_reported: PAIR,
     write_loss::graceful_stop_loses_nothing: VOLATILE_TRIPLE,
+    write_loss::graceful_stop_waits_for_no_kept_cache: Setup { cache: Cache::Volatile, ..PAIR },
     write_loss::write_through_volume_waits_for_nobody: VOLATILE_TRIPLE,
     outage::node_stays_down: Setup { extents: 6, ..VOLATILE_TRIPLE },
     outage::drive_stays_dead: Setup { slabs: FAMILY.slabs, ..VOLATILE_TRIPLE },

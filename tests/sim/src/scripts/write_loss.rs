@@ -227,6 +227,25 @@ pub(super) async fn graceful_stop_loses_nothing(h: &Harness) {
     expect(h, 0, 0).await;
 }
 
+/// The only replica that returns was stopped before it lost power. The absent one has crashed, and kept its cache.
+pub(super) async fn graceful_stop_waits_for_no_kept_cache(h: &Harness) {
+    h.cluster.settings.replica_wait.set(None);
+    h.sleep_ms(IDLE_MS).await;
+    write_all(h).await;
+    let [_, stopped] = h.roles().await;
+    let machines = h.cluster.machines();
+    for machine in machines.iter().filter(|machine| machine.index != stopped) {
+        h.kill(machine.index);
+    }
+    shut_down(&h.cluster, &machines[stopped]).await;
+    h.cut_power(stopped);
+    for machine in machines.iter().filter(|machine| machine.index == stopped || !h.is_in_sync(machine.index))
+    {
+        h.start(machine.index);
+    }
+    expect(h, 0, 0).await;
+}
+
 /// All nodes of a write-through volume lose power, and one stays away.
 pub(super) async fn write_through_volume_waits_for_nobody(h: &Harness) {
     h.cluster.settings.replica_wait.set(None);
