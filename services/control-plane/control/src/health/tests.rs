@@ -372,6 +372,19 @@ fn writes_that_wait_for_a_read_only_device_lead_to_its_remedy() {
 }
 
 #[test]
+fn outage_names_the_read_only_device_of_an_in_sync_replica() {
+    let mut seen = healthy();
+    add_device(&mut seen).is_read_only = true;
+    volume(&mut seen).primary = None;
+    let outage = find(&seen, Kind::VolumeUnavailable);
+    assert!(outage.cause.contains("device n1:/x is read-only"), "{}", outage.cause);
+    assert_eq!(outage.caused_by, [Object::Device(DeviceId(id(1)))].into());
+    let segment = volume(&mut seen).segments.get_mut(0).expect("segment exists");
+    segment.replicas.get_mut(&ReplicaId(id(11))).expect("replica exists").in_sync = None;
+    assert!(find(&seen, Kind::VolumeUnavailable).caused_by.is_empty());
+}
+
+#[test]
 fn recovery_is_offered_only_once_the_node_is_declared_lost() {
     let mut seen = healthy();
     let remedy = |seen: &Observation| find(seen, Kind::VolumeUnavailable).remedy;

@@ -264,6 +264,10 @@ impl<'a> VolumeCheck<'a> {
         let state = self.view.state;
         let pools: BTreeSet<_> = self.volume.segments.iter().flat_map(in_sync_pools).collect();
         let mut faults: Faults = pools.iter().filter_map(|pool| self.fault(*pool)).collect();
+        // A takeover may have to write to any in-sync replica.
+        for device in self.read_only_devices(pools.iter().copied()) {
+            faults.entry(Object::Device(device)).or_insert_with(|| "is read-only".to_owned());
+        }
         // Each new leader takes a while to declare a node down, so a series of elections can delay that indefinitely.
         for node in pools.iter().filter_map(|pool| state.node_of(*pool)) {
             if self.view.report(node).is_none() {
@@ -404,7 +408,7 @@ impl<'a> VolumeCheck<'a> {
             let names =
                 Vec::from_iter(pools.iter().map(|pool| self.view.state.pool_name(*pool))).join(" and ");
             let mut faults = self.faults(&failed, "returned an error", symptoms);
-            let read_only = segment.map(|segment| self.read_only_devices(segment)).unwrap_or_default();
+            let read_only = self.read_only_devices(segment.into_iter().flat_map(in_sync_pools));
             faults.extend(read_only.iter().map(|id| (Object::Device(*id), "is read-only".to_owned())));
             let remedy = match read_only.first() {
                 Some(id) => format!("resolve DeviceFailing for the device: {}", read_only_remedy(*id)),
@@ -419,9 +423,8 @@ impl<'a> VolumeCheck<'a> {
         }
     }
 
-    /// Returns the read-only devices in the pools of a segment's in-sync replicas.
-    fn read_only_devices(&self, segment: &Segment) -> BTreeSet<DeviceId> {
-        let devices = in_sync_pools(segment).flat_map(|pool| self.view.state.devices_in(pool));
+    fn read_only_devices(&self, pools: impl Iterator<Item = PoolId>) -> BTreeSet<DeviceId> {
+        let devices = pools.flat_map(|pool| self.view.state.devices_in(pool));
         devices.filter(|(_, device)| device.is_read_only).map(|(id, _)| *id).collect()
     }
 
