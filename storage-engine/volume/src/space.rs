@@ -121,7 +121,12 @@ impl DeviceSpace {
 
     /// Returns the capacity that remains if all lanes but one have free extents that no shard fits into.
     pub(crate) fn writable(&self) -> u64 {
-        let stranded = lane_reserve_extents(self.extents(), self.slab_extents);
+        // An optional write log counts as free space, but can have pushed the lane's data into another slab.
+        let displaced = LOG_EXTENTS as u64 - self.log_extents;
+        let stranded = match self.slab_extents {
+            1 => 0,
+            slab => lane_reserve_extents(self.extents(), slab).max(slab - 1 + displaced),
+        };
         let lanes = self.lanes.len() as u64;
         self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.log_extents)
     }
@@ -240,6 +245,18 @@ mod tests {
         let lanes = [0, 1, 128, 256, 447, 512, 800, 894, 65_536]
             .map(|gib| DeviceLayout::default_lanes(disk(gib, false)));
         assert_eq!(lanes, [4, 4, 4, 8, 8, 12, 16, 16, 16]);
+    }
+
+    #[test]
+    fn provisioned_space_fits_although_a_write_log_has_displaced_data() {
+        // The first slab also has the log.
+        let displaced = LaneSpace { used: Occupancy { extents: 3, slabs: 2 }, quota: 3 };
+        let lanes = vec![displaced, LaneSpace::default()];
+        let mut device = DeviceSpace { slabs: 12, slab_extents: 4, log_extents: 0, lanes };
+        device.lanes[1].quota = device.writable() - displaced.quota;
+        assert!(!device.is_oversubscribed());
+        device.lanes[1].quota += 1;
+        assert!(device.is_oversubscribed(), "no more is held back than necessary");
     }
 
     #[test]

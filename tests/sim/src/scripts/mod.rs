@@ -187,8 +187,8 @@ scripts! {
     moves::move_to_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
     moves::write_through_on_volatile_cache: Setup { cache: Cache::Durable, ..ONE_SHARD },
     moves::grow_after_adding_a_drive:
-        Setup { nodes: &[ONE_DRIVE; 2], extents: 42, shards: 32, shard_extents: 4, ..PAIR },
-    moves::grow_over_mixed_drives: Setup { extents: 42, shards: 32, shard_extents: 4, is_busy: true, ..ONE_SHARD },
+        Setup { nodes: &[ONE_DRIVE; 2], extents: 38, shards: 32, shard_extents: 4, ..PAIR },
+    moves::grow_over_mixed_drives: Setup { extents: 38, shards: 32, shard_extents: 4, is_busy: true, ..ONE_SHARD },
     moves::rebalance_onto_new_drive: Setup { extents: 16, shards: 8, ..ONE_SHARD },
     family_moves::family_drive_is_replaced: Setup { lanes: Some(2), ..ONE_SHARD },
     family_moves::family_move_crashes: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
