@@ -106,13 +106,34 @@ impl<W: World> Checkpointer<W> {
                 return;
             }
             let before = self.journal.tail();
-            if let Err(error) = self.checkpoint().await {
+            let mut result = self.checkpoint().await;
+            if result.is_ok() && self.is_checkpoint_due() && self.journal.tail() == before {
+                // No progress: in-flight or uncommitted records pin the tail.
+                result = self.back_off().await;
+            }
+            if let Err(error) = result {
                 self.journal.stop(&error.to_string());
                 return;
             }
-            if self.is_checkpoint_due() && self.journal.tail() == before {
-                // No progress: in-flight or uncommitted records pin the tail.
-                self.device.world.sleep(BACKOFF).await;
+        }
+    }
+
+    /// Waits until another checkpoint can achieve something. Each takes a journal block, so repeating them while a
+    /// write is in flight would use up the space that lets the tail advance afterward (PROTOCOL S4).
+    async fn back_off(&self) -> Result<(), LaneError> {
+        loop {
+            self.device.world.sleep(BACKOFF).await;
+            self.journal.check()?;
+            if self.tasks.is_closing()
+                || self.device.medium.is_read_only()
+                || self.journal.is_checkpoint_requested()
+                || self.checksums.cache().is_checkpoint_due()
+            {
+                return Ok(());
+            }
+            self.log.drain().await?;
+            if self.journal.next_tail().sequence > self.journal.tail() {
+                return Ok(());
             }
         }
     }

@@ -27,10 +27,14 @@ impl<W: World> JournalSync<W> {
     pub(super) async fn wait_landed(&self, end: u64) -> Result<(), LaneError> {
         debug_assert!(end <= self.journal.next_record(), "only appended records can land");
         while self.journal.landed_durable() < end {
+            self.journal.wait_for_recovery_result().await?;
             self.log.drain().await?;
             self.device.world.sleep(POLL_INTERVAL).await;
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            self.sync().await?;
+            // An unfinished write also pins the tail, so a block for each attempt would fill the journal (S4).
+            if self.journal.completed() >= end {
+                self.sync().await?;
+            }
         }
         Ok(())
     }

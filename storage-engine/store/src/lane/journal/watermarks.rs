@@ -74,6 +74,13 @@ impl<W: World> Journal<W> {
         self.state.borrow().in_doubt
     }
 
+    /// Returns the first record whose data may still be in flight. The landed watermark cannot pass it.
+    pub(in crate::lane) fn completed(&self) -> u64 {
+        let mut state = self.state.borrow_mut();
+        self.update_watermarks(&mut state);
+        state.progress.completed
+    }
+
     /// Returns the durable landed watermark.
     pub(in crate::lane) fn landed_durable(&self) -> u64 {
         self.state.borrow().landed_durable

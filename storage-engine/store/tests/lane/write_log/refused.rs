@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_sim::SimWorld;
 use ashlar_sim::disk::Refusal;
 use ashlar_store::format::Slot;
-use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, SlabMap};
-use futures_util::future::join_all;
+use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, ShardSlot, SlabMap};
+use futures_util::future::{join, join_all};
 
 use super::setup::{Crcs, Drive, OLD, Part, Setup, run_all, run_seed};
 use crate::lane::blocks;
@@ -219,6 +220,49 @@ fn old_contents_do_not_return_after_a_crash_that_follows_at_once() {
         fixture.write(&lane, shard, extent(0), blocks(0, 1), NEW).await.expect("overwrite block");
         fixture.kill(lane).await;
         assert!(fixture.open().await.read(extent(0), blocks(0, 1)).await.is_err());
+    });
+}
+
+/// Runs `action` while an overwrite is being retried, and returns the journal blocks that the lane has written by the
+/// time that both have ended.
+async fn journal_writes_during_retries(
+    fixture: &Fixture,
+    action: impl AsyncFnOnce(&Lane<SimWorld>, ShardSlot),
+) -> u64 {
+    let lane = fixture.open().await;
+    let shard = fixture.shard(&lane).await;
+    fixture.write(&lane, shard, extent(0), blocks(0, 1), OLD).await.expect("write block");
+    fixture.device.set_unwritable(fixture.find(&filled(1, OLD)));
+    let before = lane.counters().journal_writes;
+    let meanwhile = async {
+        fixture.world().sleep(Duration::from_millis(1)).await;
+        action(&lane, shard).await;
+    };
+    let (written, ()) = join(fixture.write(&lane, shard, extent(0), blocks(0, 1), NEW), meanwhile).await;
+    written.expect("overwrite block");
+    lane.counters().journal_writes - before
+}
+
+#[test]
+fn waiting_for_a_retried_write_does_not_fill_the_journal() {
+    run(async |fixture: Fixture| {
+        let settle = async |lane: &Lane<SimWorld>, _| lane.settle().await.expect("settle lane");
+        let written = journal_writes_during_retries(&fixture, settle).await;
+        assert!(written <= 12, "{written} journal blocks");
+    });
+}
+
+#[test]
+fn checkpoints_do_not_fill_a_journal_that_a_retried_write_pins() {
+    run(async |fixture: Fixture| {
+        let writes = fixture.layout.journal(0).blocks / 2;
+        let fill = async |lane: &Lane<SimWorld>, shard| {
+            for block in 0..writes as u32 {
+                fixture.write(lane, shard, extent(1), blocks(block, 1), NEW).await.expect("write block");
+            }
+        };
+        let written = journal_writes_during_retries(&fixture, fill).await;
+        assert!(written <= writes + 12, "{written} journal blocks for {writes} writes");
     });
 }
 
