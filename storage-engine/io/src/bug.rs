@@ -159,6 +159,12 @@ bugs! {
     OpenBusyDevice = "S18",
     /// A lane relies on a device flush that was already running when the lane requested one.
     JoinRunningFlush = "S6",
+    /// A lane relies on another lane's flush that started after a write's record, but before its data was written.
+    ShareFlushBeforeData = "S6",
+    /// A lane relies on another lane's flush that started before a record was written.
+    ShareFlushBeforeRecord = "S6",
+    /// A flush that has failed counts as done for the lanes that share it.
+    HideFailedFlush = "S6",
     /// A replica accepts requests from a superseded primary.
     AcceptOldEpoch = "R1",
     /// The primary stops waiting for a failed replica before its removal is committed.

@@ -40,7 +40,7 @@ impl<W: World> LaneBase<W> {
         journal: Rc<Journal<W>>,
         tables: Tables,
     ) -> Self {
-        let load = Rc::<WriteLoad>::default();
+        let load = Rc::clone(&journal.load);
         let tables = Rc::new(RefCell::new(tables));
         let stranded = StrandedBlocks::new(Rc::clone(&device), Rc::clone(&tables));
         let log = WriteLog::new(

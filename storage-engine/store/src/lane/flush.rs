@@ -4,6 +4,17 @@
 //! caller computes the value that the counter will have after a flush that has not started yet, and waits for it. The
 //! first lane that finds the counter even issues that flush for all of them. No core ever blocks.
 //!
+//! A host's Flush reaches the lanes one after the other, so all but the first find a flush that is running or over.
+//! Each lane therefore computes that value already when a change completes, and a host waits only for that:
+//!
+//! ```text
+//! counter   lane 0                          lane 1
+//! 4         a write completes, needs 6      a write completes, needs 6
+//! 5         Flush arrives, starts a flush
+//! 5                                         Flush arrives, waits for 6, and not for 8
+//! 6         Flush completes                 Flush completes
+//! ```
+//!
 //! Each lane with waiting callers runs one task, so that canceling a caller never abandons a flush that others need.
 
 use std::cell::Cell;
@@ -33,6 +44,15 @@ impl FlushSequence {
     fn after_next_flush(self) -> Self {
         Self(self.0.next_multiple_of(2) + 2)
     }
+}
+
+/// The writes that a caller needs to be durable. In both cases, only those that have completed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FlushScope {
+    /// The lane's journal blocks, and the data of their records. Any flush that started after them will do.
+    Changes,
+    /// Metadata too, and whatever another process has written. That takes a flush that has not started yet.
+    Everything,
 }
 
 /// Flush state shared by all lanes of a device.
@@ -106,6 +126,8 @@ pub(super) struct FlushCoalescer<W: World> {
     lane: u32,
     device: Arc<DeviceFlushes>,
     writability: Arc<Writability>,
+    /// The counter value from which the lane's completed changes are durable.
+    changes_durable_at: Cell<FlushSequence>,
     /// The highest counter value that a caller has waited for.
     required: Cell<u64>,
     task_running: Cell<bool>,
@@ -127,6 +149,7 @@ impl<W: World> FlushCoalescer<W> {
             lane,
             device,
             writability,
+            changes_durable_at: Cell::default(),
             required: Cell::new(0),
             task_running: Cell::new(false),
             progressed: Notify::new(),
@@ -138,14 +161,22 @@ impl<W: World> FlushCoalescer<W> {
         FlushSequence(self.device.sequence.load(SeqCst))
     }
 
+    /// Must be called after a write in [`FlushScope::Changes`] has completed, before anything else learns of that.
     /// Returns the value of [`FlushCoalescer::sequence`] from which all writes that have completed so far are durable.
     #[inline]
-    pub(super) fn durable_at(&self) -> FlushSequence {
+    pub(super) fn record_change(&self) -> FlushSequence {
         if self.disk.geometry().volatile_cache {
-            self.sequence().after_next_flush()
-        } else {
-            FlushSequence::default()
+            self.changes_durable_at.set(self.after_next_flush());
         }
+        self.changes_durable_at.get()
+    }
+
+    #[inline]
+    fn after_next_flush(&self) -> FlushSequence {
+        if self.world.bug(Bug::JoinRunningFlush) {
+            return FlushSequence((self.sequence().0 + 1).next_multiple_of(2));
+        }
+        self.sequence().after_next_flush()
     }
 
     /// Returns the cause if a flush of the device has failed.
@@ -154,18 +185,17 @@ impl<W: World> FlushCoalescer<W> {
         self.device.failure()
     }
 
-    /// Makes all writes durable that completed before the first poll. Performs no I/O without a volatile cache.
-    pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
+    /// Makes the writes durable that completed before the first poll. Performs no I/O without a volatile cache.
+    pub(super) async fn flush(self: &Rc<Self>, scope: FlushScope) -> Result<(), LaneError> {
         if !self.disk.geometry().volatile_cache {
             return Ok(());
         }
-        let required = match self.world.bug(Bug::JoinRunningFlush) {
-            true => (self.sequence().0 + 1).next_multiple_of(2),
-            false => self.sequence().after_next_flush().0,
+        let FlushSequence(required) = match scope {
+            FlushScope::Changes => self.changes_durable_at.get(),
+            FlushScope::Everything => self.after_next_flush(),
         };
-        debug_assert!(required >= self.required.get(), "a later caller never needs an earlier flush");
-        self.required.set(required);
-        if !self.task_running.replace(true) {
+        self.required.update(|highest| highest.max(required));
+        if self.sequence().0 < required && !self.task_running.replace(true) {
             self.world.spawn(Rc::clone(self).run());
         }
         while self.device.sequence.load(SeqCst) < required {
@@ -206,7 +236,12 @@ impl<W: World> FlushCoalescer<W> {
                 device.wait(self.lane, sequence).await;
             } else if device.sequence.compare_exchange(sequence, sequence + 1, SeqCst, SeqCst).is_ok() {
                 let mut flush = RunningFlush { device, result: None };
-                flush.result = Some(self.flush_disk().await);
+                let result = self.flush_disk().await;
+                if result.is_err() && self.world.bug(Bug::HideFailedFlush) {
+                    flush.result = Some(Ok(()));
+                } else {
+                    flush.result = Some(result);
+                }
                 drop(flush);
             }
         }

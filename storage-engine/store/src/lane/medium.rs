@@ -132,8 +132,8 @@ pub(super) enum Written {
 
 /// One lane's write access to its device.
 pub(super) struct Medium<W: World> {
-    world: W,
-    disk: W::Disk,
+    pub(super) world: W,
+    pub(super) disk: W::Disk,
     device: Arc<Writability>,
     /// The address of a block whose contents do not matter.
     scratch: u64,

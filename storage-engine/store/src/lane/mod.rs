@@ -14,11 +14,12 @@
 //! | `copies` | | reads and writes both copies of a metadata structure |
 //! | `slabs`, `flush` | `SlabMap`, `FlushCoalescer` | slab ownership and cache flushes, shared by a device's lanes |
 //! | `medium` | `Medium` | writes that the device refuses, and read-only access |
+//! | `write_load` | `WriteLoad` | the device's queue of writes, which decides how the lane writes |
 //! | `journal` | `Journal` | group commit, watermarks and journal space |
 //! | `device`, `tasks` | `LaneDevice`, `BackgroundTasks` | the disk, probes, metadata I/O and tasks |
 //! | `tables`, `pack_maps` | `Tables` | in-memory slab, extent and shard state |
 //! | `stranded` | `StrandedBlocks` | data that cannot be written to its place |
-//! | `log`, `write_load` | `WriteLog`, `WriteLoad` | the write log, and the queue depth that decides when it is used |
+//! | `log` | `WriteLog` | the write log |
 //! | `journal_sync` | `JournalSync` | waits until writes have landed and the watermarks are durable |
 //! | `base` | `LaneBase` | handles to all of the above |
 //! | `checksums`, `checksum_cache` | `Checksums` | caching, loading and writing checksum pages |

@@ -12,6 +12,7 @@ use super::flush::DeviceFlushes;
 use super::medium::{Access, RefusedWrite, Writability};
 use super::retry;
 use super::types::LaneError;
+use super::write_load::DeviceLoad;
 use crate::format::layout::COPIES;
 use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
 use crate::qos::{BackgroundThrottle, Contention};
@@ -20,7 +21,7 @@ use crate::qos::{BackgroundThrottle, Contention};
 const OWNER_BITS: u32 = 8;
 
 /// Owners of all slabs of a device. All its lanes must be opened with the same map, through which they also share their
-/// flushes (PROTOCOL S6) and their scheduling state (Q1, Q3).
+/// flushes (PROTOCOL S6), the depth of their writes (S2) and their scheduling state (Q1, Q3).
 #[derive(Debug)]
 pub struct SlabMap {
     device: DeviceId,
@@ -35,6 +36,7 @@ pub struct SlabMap {
     pub(super) bad_copies: Vec<BadCopy>,
     pub(super) writability: Arc<Writability>,
     pub(super) flushes: Arc<DeviceFlushes>,
+    pub(super) load: Arc<DeviceLoad>,
     pub(super) contention: Arc<Contention>,
     pub(super) throttle: Arc<BackgroundThrottle>,
 }
@@ -106,6 +108,7 @@ impl SlabMap {
             bad_copies: Vec::new(),
             writability: Arc::new(Writability::new(access)),
             flushes: Arc::default(),
+            load: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),
         };
@@ -300,6 +303,7 @@ mod tests {
             bad_copies: Vec::new(),
             writability: Arc::default(),
             flushes: Arc::default(),
+            load: Arc::default(),
             contention: Arc::default(),
             throttle: Arc::default(),
         };

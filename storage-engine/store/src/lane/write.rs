@@ -15,9 +15,9 @@
 //! ```
 //!
 //! A block is *fresh* if it durably has no data, so that there is nothing to destroy. Other writes are *logged* while
-//! the queue is shallow, because the device then has time to spare and the caller does not. In a deep queue, many
+//! the device's queue is shallow, because it then has time to spare and the caller does not. In a deep queue, many
 //! writes share the wait for a record, so they go *record first*. That is also the fallback when the log is full, and
-//! it slows a sustained load down smoothly.
+//! it slows a sustained load down smoothly. [`WriteLoad`] measures the queue.
 //!
 //! Two kinds of write have no choice, and wait for space in the log: those to a block whose write-back is not durable,
 //! and overwrites on a device that can tear a block, where recovery needs a whole copy (S2).
@@ -51,7 +51,7 @@ use super::tables::Tables;
 use super::tables::shards::{Uncommitted, UncommittedKind};
 use super::tasks::BackgroundTasks;
 use super::types::{Change, DataOf, LaneError, Write};
-use super::write_load::WriteLoad;
+use super::write_load::{Arrival, WriteLoad};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::shard::{Origin, ShardSlot};
@@ -63,15 +63,8 @@ const PENDING_FREES_MAX: usize = 256;
 
 const PENDING_FREES_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// Blocks in flight up to which overwrites are logged without a volatile cache. Waiting for the record costs only one
-/// more device write there, so logging pays off only while the device is nearly idle.
-const LOGGED_DEPTH_MAX: u32 = 8;
-
-/// The same in writes. It is low because a lane can be one of several that share the device's queue.
-const LOGGED_WRITES_MAX: u32 = 2;
-
-/// The limit in blocks with a volatile cache: about what a consumer SSD writes in the time of a flush.
-const VOLATILE_LOGGED_DEPTH_MAX: u32 = 256;
+/// Space in the log that heavy volumes leave to light ones, which would otherwise have to wait for a flush.
+const LIGHT_LOG_BLOCKS: u32 = 64;
 
 /// How a write keeps the previous version of its blocks safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +92,7 @@ struct JournaledWrite {
     address: u64,
     ticket: Ticket,
     method: Method,
+    arrival: Arrival,
 }
 
 /// Appends the record of a write.
@@ -340,11 +334,12 @@ impl<W: World> BlockWriter<W> {
         }
         let target = self.allocator.try_begin_write(write.change)?;
         let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
-        let Some(method) = self.choose_method(target.extent, address, write.blocks) else {
+        let arrival = self.arrive(write);
+        let Some(method) = self.choose_method(target.extent, address, write.blocks, &arrival) else {
             self.allocator.end_write(&target);
             return None;
         };
-        Some(self.journal_write(write, recorder, target, address, method))
+        Some(self.journal_write(write, recorder, target, address, method, arrival))
     }
 
     /// Waits for journal space, the extent and log space as needed, and appends the write's record.
@@ -362,52 +357,62 @@ impl<W: World> BlockWriter<W> {
         let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
         if target.allocation.is_some() {
             // The record of the allocation holds the journal's tail, so this write must not wait for journal space.
-            return Ok(self.journal_write(write, recorder, target, address, Method::Fresh));
+            return Ok(self.journal_write(
+                write,
+                recorder,
+                target,
+                address,
+                Method::Fresh,
+                self.arrive(write),
+            ));
         }
         // First come, first served, or small writes could keep a large one from ever finding space.
         let _turn = self.log_queue.lock().await;
         loop {
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            if let Some(method) = self.choose_method(target.extent, address, write.blocks) {
-                return Ok(self.journal_write(write, recorder, target, address, method));
+            let arrival = self.arrive(write);
+            if let Some(method) = self.choose_method(target.extent, address, write.blocks, &arrival) {
+                return Ok(self.journal_write(write, recorder, target, address, method, arrival));
             }
             self.log.wait_for_progress().await?;
         }
     }
 
+    #[inline(always)]
+    fn arrive(&self, write: &Write<'_, DataOf<W>>) -> Arrival {
+        self.load.arrive(write.change.extent.segment.volume, write.blocks.count(), self.device.world.now())
+    }
+
     /// Returns `None` if the write must be logged and the log has no space. `address` is that of `blocks` in place.
     #[inline(always)]
-    fn choose_method(&self, extent: PhysicalExtent, address: u64, blocks: Blocks) -> Option<Method> {
+    fn choose_method(
+        &self,
+        extent: PhysicalExtent,
+        address: u64,
+        blocks: Blocks,
+        arrival: &Arrival,
+    ) -> Option<Method> {
         let count = blocks.count();
-        let logged = || self.log.allocate(count).map(Method::Logged);
+        let logged = |headroom| self.log.allocate(count, headroom).map(Method::Logged);
         if self.log.overlaps(address..address + u64::from(count))
             && !self.device.world.bug(Bug::BypassLoggedBlock)
         {
-            return logged();
+            return logged(0);
         }
         if self.is_fresh(extent, blocks) || self.device.world.bug(Bug::OverwriteInParallel) {
             return Some(Method::Fresh);
         }
         if self.device.tears_blocks && !self.device.world.bug(Bug::OverwriteTearingBlock) {
-            return logged();
+            return logged(0);
         }
-        if !self.is_queue_shallow(count) {
+        if !self.load.is_shallow(arrival) {
             return Some(Method::RecordFirst);
         }
         if !self.log.has_extents() {
             self.allocator.request_log();
         }
-        Some(logged().unwrap_or(Method::RecordFirst))
-    }
-
-    /// Returns whether the device has time to write a new write of `blocks` blocks twice.
-    #[inline]
-    fn is_queue_shallow(&self, blocks: u32) -> bool {
-        let depth = self.load.depth_with(blocks);
-        if self.journal.volatile {
-            return depth <= VOLATILE_LOGGED_DEPTH_MAX;
-        }
-        depth <= LOGGED_DEPTH_MAX && self.load.writes_with_next() <= LOGGED_WRITES_MAX
+        let headroom = if arrival.is_light { 0 } else { LIGHT_LOG_BLOCKS };
+        Some(logged(headroom).unwrap_or(Method::RecordFirst))
     }
 
     /// Returns whether `blocks` are known to have no data even after a crash. Whatever is written to them is then
@@ -429,6 +434,7 @@ impl<W: World> BlockWriter<W> {
         target: WritableExtent,
         address: u64,
         method: Method,
+        arrival: Arrival,
     ) -> JournaledWrite {
         let log_address = match method {
             Method::Logged(slot) => Some(slot.address),
@@ -440,6 +446,9 @@ impl<W: World> BlockWriter<W> {
         } else {
             self.journal.begin_parallel_write(&ticket);
         }
+        if self.load.is_urgent(&arrival) {
+            self.journal.expedite(&ticket);
+        }
         if log_address.is_none() {
             self.log.record_bypass();
             self.stranded.forget(address..address + u64::from(write.blocks.count()));
@@ -450,8 +459,8 @@ impl<W: World> BlockWriter<W> {
             Method::Logged(_) => &self.write_counts.logged,
         };
         counter.update(|count| count + 1);
-        self.load.begin(write.blocks.count());
-        JournaledWrite { target, address, ticket, method }
+        self.load.begin(&arrival);
+        JournaledWrite { target, address, ticket, method, arrival }
     }
 
     /// Returns the device address for the data, once all records that must precede it are durable.
@@ -483,12 +492,23 @@ impl<W: World> BlockWriter<W> {
         let JournaledWrite { ticket, method, .. } = journaled;
         match method {
             Method::Fresh => {
-                ticket.mark_completed();
+                self.complete_in_place(ticket);
                 self.journal.end_parallel_write(ticket);
             }
-            Method::RecordFirst => ticket.mark_completed(),
+            Method::RecordFirst => {
+                self.complete_in_place(ticket);
+                self.journal.end_record_first_write();
+            }
             // The record completes with the write-back.
             Method::Logged(_) => self.journal.end_parallel_write(ticket),
+        }
+    }
+
+    #[inline(always)]
+    fn complete_in_place(&self, ticket: &Ticket) {
+        ticket.mark_completed();
+        if self.journal.volatile && !self.device.world.bug(Bug::ShareFlushBeforeData) {
+            self.flushes.record_change();
         }
     }
 
@@ -527,7 +547,7 @@ impl<W: World> BlockWriter<W> {
 
     #[inline(always)]
     fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
-        let JournaledWrite { target, address, ticket, method } = journaled;
+        let JournaledWrite { target, address, ticket, method, arrival } = journaled;
         assert!(ticket.is_written(), "a checkpoint sees only checksums whose record is written");
         self.publish(target.extent, write.blocks, write.checksums);
         if let Method::Logged(slot) = method {
@@ -535,7 +555,7 @@ impl<W: World> BlockWriter<W> {
         } else {
             ticket.mark_applied();
         }
-        self.load.end(write.blocks.count());
+        self.load.end(arrival);
         self.allocator.finish_write(target, write.change.version);
     }
 
@@ -568,7 +588,7 @@ impl<W: World> BlockWriter<W> {
         self.publish(extent, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
         let mut tables = self.tables.borrow_mut();
         tables.record_write(extent, version);
-        tables.info_mut(extent).cleared_at = self.flushes.durable_at();
+        tables.info_mut(extent).cleared_at = self.flushes.record_change();
     }
 
     /// Waits until nothing can bring back the data of the extents whose free records are written: neither a power loss

@@ -14,6 +14,7 @@ use ashlar_io::{Bug, Disk, World};
 use super::allocator::space_limit::SpaceLimit;
 use super::base::LaneBase;
 use super::checkpoint::Checkpointer;
+use super::flush::FlushScope;
 use super::layer_index::IndexUsage;
 use super::layers::Layers;
 use super::metadata::LaneMetadata;
@@ -118,7 +119,8 @@ impl<W: World> Lane<W> {
         Self(inner)
     }
 
-    /// Makes all acknowledged changes durable. Performs no I/O on a device without a volatile cache.
+    /// Makes all acknowledged changes durable. Performs no I/O on a device without a volatile cache, or if another
+    /// lane's flush has covered them.
     ///
     /// # Errors
     /// Fails if the lane has stopped.
@@ -126,7 +128,7 @@ impl<W: World> Lane<W> {
         if self.0.base.device.world.bug(Bug::FuaWithoutFlush) {
             return Ok(());
         }
-        self.0.base.log.flush().await
+        self.0.base.log.flush_scope(FlushScope::Changes).await
     }
 
     /// Returns whether the device has a volatile write cache.
@@ -306,7 +308,7 @@ impl<W: World> Inner<W> {
         while !self.base.tasks.is_closing() && self.base.journal.check().is_ok() {
             self.base.device.world.sleep(self.time_to_next_tick()).await;
             let is_flush_due = self.base.journal.is_flush_due() || self.base.log.backlog_blocks() > 0;
-            if is_flush_due && self.base.log.flush().await.is_err() {
+            if is_flush_due && self.base.log.flush_scope(FlushScope::Changes).await.is_err() {
                 return;
             }
             // Without a volatile cache, this lets the block below declare the last logged writes as landed.
@@ -318,6 +320,7 @@ impl<W: World> Inner<W> {
                 self.base.journal.checkpoint_due.notify_one();
             }
             self.metadata.allocator.allow_log_request();
+            self.base.load.forget_idle_volumes();
             ticks += 1;
             if ticks == FIRST_CHECKPOINT_TICK && self.checkpointer.checkpoint_count() == 0 {
                 self.base.journal.request_checkpoint();

@@ -17,6 +17,7 @@ use ashlar_io::{Bug, DiskError, World};
 use super::state::JournalState;
 use super::{Journal, SPARE_BLOCKS};
 use crate::format::journal_copies::repeats_all;
+use crate::lane::flush::FlushScope;
 use crate::lane::medium::Written;
 use crate::lane::tasks::POLL_INTERVAL;
 use crate::lane::types::LaneError;
@@ -68,7 +69,7 @@ impl<W: World> Journal<W> {
             self.check()?;
             self.world.sleep(POLL_INTERVAL).await;
         }
-        self.flush().await?;
+        self.flush(FlushScope::Everything).await?;
         // The medium limits the number of unwritable blocks.
         loop {
             self.check()?;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
 
 use super::Journal;
+use super::progress::BlockState;
 use super::state::InFlightBlock;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::journal_anchor::ANCHOR_INTERVAL;
@@ -18,6 +19,9 @@ const BLOCKS_IN_FLIGHT: usize = 4;
 
 /// The device counts as saturated if recent journal writes took this many times longer than the fastest.
 const SATURATION_FACTOR: u64 = 8;
+
+/// A lower ratio, which shows that the other lanes keep the device busy if they also have many writes in flight.
+const CROWDING_PERCENT: u64 = 150;
 
 /// Number of journal writes over which the latency is averaged, so that a short burst of speed does not end saturation.
 const LATENCY_SAMPLES: u64 = 8;
@@ -136,7 +140,7 @@ impl<W: World> Journal<W> {
         self.world.drained().await;
         let mut collected = 1;
         loop {
-            let writes = self.state.borrow().queue.front().map_or(0, |block| block.state.writes.get());
+            let writes = self.state.borrow().collectable_writes();
             if writes <= collected || writes >= COLLECT_WRITES || self.world.now() >= deadline {
                 return;
             }
@@ -146,7 +150,7 @@ impl<W: World> Journal<W> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn should_write(&self) -> bool {
         let state = self.state.borrow();
         let Some(block) = state.queue.front() else { return false };
@@ -159,14 +163,23 @@ impl<W: World> Journal<W> {
             return false;
         }
         let is_full = state.queue.len() > 1;
-        if is_full {
+        if is_full || block.state.is_urgent.get() {
             return true;
         }
         let awaits_data = self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done;
-        if awaits_data {
+        if awaits_data || (self.is_crowded.get() && self.can_wait_for_data(&block.state)) {
             return false;
         }
         state.in_flight.is_empty() || RECORD_BYTES - block.builder.remaining() >= self.early_bytes
+    }
+
+    /// Returns whether `block` is small, and the lane has data writes in flight whose completion will schedule it.
+    fn can_wait_for_data(&self, block: &BlockState) -> bool {
+        let has_parallel_data = block.parallel_writes.get() > block.parallel_writes_done.get();
+        let own_record_first_writes = block.writes.get() - block.parallel_writes.get();
+        // With a volatile cache, the data of earlier blocks waits for a flush.
+        let has_earlier_data = !self.volatile && self.record_first_writes.get() > own_record_first_writes;
+        block.writes.get() < COLLECT_WRITES && (has_parallel_data || has_earlier_data)
     }
 
     /// Seals the oldest pending block.
@@ -241,10 +254,15 @@ impl<W: World> Journal<W> {
         self.mean_latency_ns.update(|mean| mean - mean / LATENCY_SAMPLES + latency_ns / LATENCY_SAMPLES);
         let threshold_ns = self.min_latency_ns.get().saturating_mul(SATURATION_FACTOR);
         self.saturated.set(self.mean_latency_ns.get() > threshold_ns);
+        let is_queuing = self.mean_latency_ns.get() * 100 / CROWDING_PERCENT > self.min_latency_ns.get();
+        self.is_crowded.set(is_queuing && self.load.is_crowded());
     }
 
     /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
     pub(super) fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool) {
+        if self.volatile && !self.world.bug(Bug::ShareFlushBeforeRecord) {
+            self.flushes.record_change();
+        }
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
         let sent = state.in_flight.get_mut(index).expect("a block is in flight until it is written");

@@ -8,6 +8,10 @@
 //! - While another block is in flight, the block waits for that one, or until it is full.
 //! - On a saturated device, where each journal write displaces a data write, the block waits until it is full or half
 //!   of its data writes have completed.
+//! - While the other lanes keep the device busy, a small block waits for the lane's data writes too. With many
+//!   lanes, each has so few writes that it would otherwise need a block for almost every one.
+//!
+//! The write of a lone volume beside a busy one ends all of these delays.
 //!
 //! With a volatile cache, a record that must precede its data normally needs a flush. If the device has Force Unit
 //! Access, the block is written with that instead. It then counts as flushed, provided that all earlier blocks are
@@ -34,6 +38,7 @@ use super::flush::FlushCoalescer;
 use super::medium::Medium;
 use super::tasks::Workers;
 use super::types::{JournalPosition, LaneError, LaneLocation};
+use super::write_load::WriteLoad;
 use crate::format::journal::RECORD_BYTES;
 use crate::format::{JournalBuilder, RecentBlocks, Record};
 
@@ -102,6 +107,7 @@ pub(super) struct Journal<W: World> {
     world: W,
     disk: W::Disk,
     pub(super) medium: Rc<Medium<W>>,
+    pub(super) load: Rc<WriteLoad>,
     site: LaneLocation,
     /// Ring size in blocks.
     blocks: u64,
@@ -119,6 +125,10 @@ pub(super) struct Journal<W: World> {
     /// Exponential moving average of that latency.
     mean_latency_ns: Cell<u64>,
     saturated: Cell<bool>,
+    /// Writes whose data follows their record, and has not been written yet.
+    record_first_writes: Cell<u32>,
+    /// Whether the other lanes kept the device busy when the last block was written.
+    is_crowded: Cell<bool>,
     /// Notified when the tail advances.
     pub(super) freed: Notify,
     /// Notified when a checkpoint is due.
@@ -134,14 +144,15 @@ pub(super) struct Journal<W: World> {
 
 impl<W: World> Journal<W> {
     pub(super) fn new(
-        world: W,
-        disk: W::Disk,
         medium: Rc<Medium<W>>,
+        load: Rc<WriteLoad>,
         site: LaneLocation,
         early_bytes: usize,
         flushes: Rc<FlushCoalescer<W>>,
         resume: ResumePoint,
     ) -> Rc<Self> {
+        let world = medium.world.clone();
+        let disk = medium.disk.clone();
         let volatile = disk.geometry().volatile_cache;
         let state = JournalState {
             next_sequence: resume.sequence,
@@ -172,6 +183,7 @@ impl<W: World> Journal<W> {
             world,
             disk,
             medium,
+            load,
             site,
             blocks: site.layout.journal(site.lane).blocks,
             volatile,
@@ -183,6 +195,8 @@ impl<W: World> Journal<W> {
             min_latency_ns: Cell::new(u64::MAX),
             mean_latency_ns: Cell::default(),
             saturated: Cell::new(false),
+            record_first_writes: Cell::new(0),
+            is_crowded: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
             checkpoint_requested: Cell::new(false),
@@ -390,6 +404,23 @@ impl<W: World> Journal<W> {
         debug_assert_eq!(ticket.block.sequence.get(), 0, "the block has not been sealed");
         ticket.block.writes.update(|count| count + 1);
         ticket.block.wants_fua.set(self.disk.geometry().fua);
+        self.record_first_writes.update(|count| count + 1);
+    }
+
+    /// Records that the data of a write that was passed to [`Journal::begin_record_first_write`] has been written.
+    #[inline]
+    pub(super) fn end_record_first_write(self: &Rc<Self>) {
+        self.record_first_writes.update(|count| count - 1);
+        if self.is_crowded.get() {
+            self.schedule_write();
+        }
+    }
+
+    /// Submits the block of a record that was just appended without waiting for more records.
+    #[cold]
+    pub(super) fn expedite(self: &Rc<Self>, ticket: &Ticket) {
+        ticket.block.is_urgent.set(true);
+        self.schedule_write();
     }
 
     /// Returns whether a written record and all before it are past any volatile cache without another flush.
@@ -416,7 +447,7 @@ impl<W: World> Journal<W> {
             ticket.block.parallel_writes_done <= ticket.block.parallel_writes,
             "only writes that have begun end"
         );
-        if self.saturated.get() {
+        if self.saturated.get() || self.is_crowded.get() {
             self.schedule_write();
         }
     }

@@ -28,6 +28,8 @@ pub(super) struct BlockState {
     pub(super) durable: Cell<bool>,
     /// Whether a write waits until the block is past the volatile cache.
     pub(super) wants_fua: Cell<bool>,
+    /// Whether it has a record that must not wait for others to join it.
+    pub(super) is_urgent: Cell<bool>,
     /// The block's sequence number, once it has been sealed.
     pub(super) sequence: Cell<u64>,
     /// Tasks to wake when the block is durable or the lane stops.

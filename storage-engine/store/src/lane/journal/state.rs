@@ -103,6 +103,12 @@ impl<B: Buffer> JournalState<B> {
         self.queue.push_back(PendingBlock { builder: JournalBuilder::new(buffer), state });
     }
 
+    /// Returns the writes in the oldest pending block, or 0 if it must not wait for more.
+    pub(super) fn collectable_writes(&self) -> u32 {
+        let block = self.queue.front().filter(|block| !block.state.is_urgent.get());
+        block.map_or(0, |block| block.state.writes.get())
+    }
+
     /// Counts all written blocks as flushed if those that no flush has covered have used Force Unit Access.
     pub(super) fn flush_fua_blocks(&mut self) {
         if (self.fua_from..self.written).contains(&self.flushed) {

@@ -6,6 +6,7 @@ use ashlar_io::{Bug, World};
 
 use super::state::JournalState;
 use super::{Journal, Tail};
+use crate::lane::flush::FlushScope;
 use crate::lane::tasks::POLL_INTERVAL;
 use crate::lane::types::LaneError;
 
@@ -29,10 +30,10 @@ impl<W: World> Journal<W> {
     }
 
     /// Flushes the device, then advances the watermarks to their positions before the flush (S6).
-    pub(in crate::lane) async fn flush(&self) -> Result<(), LaneError> {
+    pub(in crate::lane) async fn flush(&self, scope: FlushScope) -> Result<(), LaneError> {
         self.check()?;
         let before = self.before_flush();
-        let flushed = self.flushes.flush().await;
+        let flushed = self.flushes.flush(scope).await;
         self.check()?;
         flushed?;
         self.after_flush(before);

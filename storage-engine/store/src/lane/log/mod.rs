@@ -40,7 +40,7 @@ use smallvec::SmallVec;
 use self::backlog::{Backlog, EntryNumber, LoggedWrite, Placement};
 use self::ring::{Position, Ring};
 use super::device::LaneDevice;
-use super::flush::{FlushCoalescer, FlushSequence};
+use super::flush::{FlushCoalescer, FlushScope, FlushSequence};
 use super::journal::Journal;
 use super::journal::progress::Ticket;
 use super::stranded::StrandedBlocks;
@@ -247,13 +247,13 @@ impl<W: World> WriteLog<W> {
         }
     }
 
-    /// Returns space for a copy of `blocks` blocks, if there is any. The caller must write the copy and then call
-    /// [`WriteLog::acknowledge`], or stop the lane.
-    pub(super) fn allocate(self: &Rc<Self>, blocks: u32) -> Option<LogSlot> {
-        if self.is_closed.get() || self.backlog_blocks() + blocks > BACKLOG_BLOCKS_MAX {
+    /// Returns space for a copy of `blocks` blocks, if that leaves `headroom` blocks for others. The caller must write
+    /// the copy and then call [`WriteLog::acknowledge`], or stop the lane.
+    pub(super) fn allocate(self: &Rc<Self>, blocks: u32, headroom: u32) -> Option<LogSlot> {
+        if self.is_closed.get() || self.backlog_blocks() + blocks + headroom > BACKLOG_BLOCKS_MAX {
             return None;
         }
-        let slot = self.ring.borrow_mut().allocate(blocks, self.flushes.sequence())?;
+        let slot = self.ring.borrow_mut().allocate(blocks, headroom, self.flushes.sequence())?;
         let number = self.backlog.borrow_mut().push(blocks, slot.end);
         Some(LogSlot { address: self.device.site.layout.extent_block(slot.extent, slot.first), number })
     }
@@ -261,11 +261,10 @@ impl<W: World> WriteLog<W> {
     /// Takes over a write whose record and copy are written. `data` belongs at the device address `address`.
     pub(super) fn acknowledge(self: &Rc<Self>, slot: LogSlot, address: u64, data: DataOf<W>, ticket: Ticket) {
         assert!(ticket.is_written(), "only a write that the device has is acknowledged");
-        let durable_at = if self.device.world.bug(Bug::WriteBackBeforeDurable) {
-            FlushSequence::default()
-        } else {
-            self.flushes.durable_at()
-        };
+        let mut durable_at = self.flushes.record_change();
+        if self.device.world.bug(Bug::WriteBackBeforeDurable) {
+            durable_at = FlushSequence::default();
+        }
         let write = LoggedWrite { placement: Placement { address, data }, ticket, durable_at };
         self.backlog.borrow_mut().acknowledge(slot.number, write);
         self.advance();
@@ -273,8 +272,13 @@ impl<W: World> WriteLog<W> {
 
     /// Makes all completed writes of the lane durable, and starts the write-back that this allows.
     pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
+        self.flush_scope(FlushScope::Everything).await
+    }
+
+    /// Like [`WriteLog::flush`], for the writes in `scope`.
+    pub(super) async fn flush_scope(self: &Rc<Self>, scope: FlushScope) -> Result<(), LaneError> {
         self.due_before.set(self.backlog.borrow().next_number());
-        self.journal.flush().await?;
+        self.journal.flush(scope).await?;
         self.release_retained();
         self.advance();
         Ok(())
@@ -348,7 +352,7 @@ impl<W: World> WriteLog<W> {
 
     async fn flush_backlog(self: Rc<Self>) {
         // An error has stopped the lane, which wakes all waiters.
-        if self.journal.flush().await.is_ok() {
+        if self.journal.flush(FlushScope::Changes).await.is_ok() {
             self.is_flushing.set(false);
             self.advance();
         }
@@ -377,11 +381,10 @@ impl<W: World> WriteLog<W> {
             if self.journal.check().is_err() {
                 return;
             }
-            let durable_at = if self.device.world.bug(Bug::ReuseLogBeforeFlush) {
-                FlushSequence::default()
-            } else {
-                self.flushes.durable_at()
-            };
+            let mut durable_at = self.flushes.record_change();
+            if self.device.world.bug(Bug::ReuseLogBeforeFlush) {
+                durable_at = FlushSequence::default();
+            }
             let end_record = self.backlog.borrow().end_record(batch);
             let end = self.backlog.borrow_mut().end_batch(batch, self.flushes.sequence(), durable_at);
             self.release_retained();
@@ -402,7 +405,7 @@ impl<W: World> WriteLog<W> {
             && self.journal.landed_durable() >= end_record
         {
             self.retained.set(None);
-            self.ring.borrow_mut().release(end, self.flushes.durable_at());
+            self.ring.borrow_mut().release(end, self.flushes.record_change());
         }
     }
 
@@ -411,7 +414,7 @@ impl<W: World> WriteLog<W> {
         let depth = if self.waiters.get() > 0 {
             DEPTH_MAX
         } else {
-            (DEPTH_PER_WRITE * self.load.depth_with(0).max(1)).min(DEPTH_MAX)
+            (DEPTH_PER_WRITE * self.load.lane_depth()).min(DEPTH_MAX)
         };
         self.busy_writers.set(depth.min(self.queue.borrow().len() as u32));
         for _ in 0..self.busy_writers.get() {

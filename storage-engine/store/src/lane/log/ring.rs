@@ -46,9 +46,9 @@ impl Ring {
         &self.extents
     }
 
-    /// Returns the next `count` blocks, unless recovery could still need their contents when the device's flushes have
-    /// reached `now`.
-    pub(super) fn allocate(&mut self, count: u32, now: FlushSequence) -> Option<Slot> {
+    /// Returns the next `count` blocks, unless recovery could still need their contents, or those of the `headroom`
+    /// blocks after them, when the device's flushes have reached `now`.
+    pub(super) fn allocate(&mut self, count: u32, headroom: u32, now: FlushSequence) -> Option<Slot> {
         assert!(count <= EXTENT_BLOCKS, "a write lies within one extent");
         while let Some(released) = self.released.pop_front_if(|released| released.durable_at <= now) {
             self.tail = released.end;
@@ -60,7 +60,7 @@ impl Ring {
         }
         let end = Position(start + u64::from(count));
         let capacity = self.extents.len() as u64 * extent_blocks;
-        if end.0 - self.tail.0 > capacity {
+        if end.0 + u64::from(headroom) - self.tail.0 > capacity {
             return None;
         }
         self.head = end;
@@ -88,24 +88,32 @@ mod tests {
     #[test]
     fn slot_never_spans_two_extents() {
         let mut ring = Ring::new(vec![PhysicalExtent(7), PhysicalExtent(3)]);
-        ring.allocate(1020, NOW).expect("ring is empty");
-        let slot = ring.allocate(5, NOW).expect("second extent is empty");
+        ring.allocate(1020, 0, NOW).expect("ring is empty");
+        let slot = ring.allocate(5, 0, NOW).expect("second extent is empty");
         assert_eq!((slot.extent, slot.first), (PhysicalExtent(3), 0));
     }
 
     #[test]
     fn space_is_reused_only_after_its_data_is_durable_in_place() {
         let mut ring = Ring::new(vec![PhysicalExtent(7)]);
-        let oldest = ring.allocate(24, NOW).expect("ring is empty");
-        ring.allocate(1000, NOW).expect("the rest fits");
+        let oldest = ring.allocate(24, 0, NOW).expect("ring is empty");
+        ring.allocate(1000, 0, NOW).expect("the rest fits");
         ring.release(oldest.end, FLUSHED);
-        assert_eq!(ring.allocate(1, NOW), None);
-        assert_eq!(ring.allocate(25, FLUSHED), None);
-        assert_eq!(ring.allocate(24, FLUSHED).map(|slot| slot.first), Some(0));
+        assert_eq!(ring.allocate(1, 0, NOW), None);
+        assert_eq!(ring.allocate(25, 0, FLUSHED), None);
+        assert_eq!(ring.allocate(24, 0, FLUSHED).map(|slot| slot.first), Some(0));
+    }
+
+    #[test]
+    fn headroom_is_left_to_others() {
+        let mut ring = Ring::new(vec![PhysicalExtent(7)]);
+        ring.allocate(1000, 24, NOW).expect("ring is empty");
+        assert_eq!(ring.allocate(1, 24, NOW), None);
+        assert!(ring.allocate(24, 0, NOW).is_some());
     }
 
     #[test]
     fn ring_without_extents_has_no_space() {
-        assert_eq!(Ring::default().allocate(1, NOW), None);
+        assert_eq!(Ring::default().allocate(1, 0, NOW), None);
     }
 }

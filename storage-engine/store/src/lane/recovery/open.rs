@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, Disk, World};
 use rustc_hash::FxHashMap;
 
 use super::Recovery;
@@ -18,7 +18,7 @@ use crate::format::{Record, Root, Slab};
 use crate::lane::base::LaneBase;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::device::LaneDevice;
-use crate::lane::flush::FlushCoalescer;
+use crate::lane::flush::{FlushCoalescer, FlushScope};
 use crate::lane::handle::Lane;
 use crate::lane::journal::{Journal, MarkSource, ResumePoint};
 use crate::lane::medium::Medium;
@@ -26,6 +26,7 @@ use crate::lane::metadata::LaneMetadata;
 use crate::lane::slabs::SlabMap;
 use crate::lane::tables::shards::Uncommitted;
 use crate::lane::types::{LaneConfig, LaneLocation, ShardReport};
+use crate::lane::write_load::WriteLoad;
 use crate::qos::{FairQueue, Scope};
 
 impl<W: World> Lane<W> {
@@ -50,11 +51,11 @@ impl<W: World> Lane<W> {
             Arc::clone(&slabs.flushes),
             Arc::clone(&slabs.writability),
         );
-        flushes.flush().await?;
+        flushes.flush(FlushScope::Everything).await?;
         let mut losses = Losses::default();
         let root = read_root(&world, &disk, &site, slabs.writability.access, &mut losses).await?;
         if !losses.bad_copies.is_empty() {
-            flushes.flush().await?;
+            flushes.flush(FlushScope::Everything).await?;
         }
         let (replay, end) = replay(&world, &disk, &site, &slabs, &root, config, &mut losses).await?;
         let resume = resume_point(&world, &root, &replay, &end);
@@ -66,15 +67,8 @@ impl<W: World> Lane<W> {
             Arc::clone(&slabs.writability),
             site.layout.scratch_block(),
         );
-        let journal = Journal::new(
-            world.clone(),
-            disk.clone(),
-            medium,
-            site,
-            config.early_bytes,
-            Rc::clone(&flushes),
-            resume,
-        );
+        let load = Rc::new(WriteLoad::new(Arc::clone(&slabs.load), disk.geometry().volatile_cache));
+        let journal = Journal::new(medium, load, site, config.early_bytes, Rc::clone(&flushes), resume);
         journal.set_recovered(end.first_records, end.recent);
 
         let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;

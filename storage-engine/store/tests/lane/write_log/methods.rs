@@ -1,11 +1,13 @@
 //! The choice between fresh, record-first and logged writes, and what each costs.
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::time::Duration;
 
-use ashlar_io::World;
-use ashlar_store::EXTENT_BLOCKS;
-use futures_util::future::{join, join_all};
+use ashlar_io::{VolumeId, World};
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, ShardIndex};
+use futures_util::future::{join, join_all, poll_immediate};
+use uuid::Uuid;
 
 use super::setup::{Crcs, Drive, OLD, Part, Setup, run, run_all};
 use crate::lane::blocks;
@@ -55,6 +57,31 @@ fn deep_queue_is_record_first_beyond_the_limit_of_the_drive() {
             setup.wait_until_idle().await;
             let deep = methods(&setup, setup.write_concurrently(blocks(0, limit + 100), 3)).await;
             assert_eq!(deep, Methods { fresh: 0, record_first: 100, logged: limit.into() });
+        });
+    }
+}
+
+#[test]
+fn lone_writer_is_logged_beside_a_deep_queue_of_another_volume() {
+    for drive in [Drive::Protected, Drive::Consumer] {
+        run(drive, Crcs::Distinct, async move |setup: Setup| {
+            let segment = SegmentId { volume: VolumeId(Uuid::from_u128(6)), ..extent(0).segment };
+            let shard =
+                setup.lane.shard(ShardId { segment, index: ShardIndex::FIRST }).await.expect("add shard");
+            let write = async |value| {
+                let id = ExtentId { segment, ..extent(0) };
+                setup.fixture.write(&setup.lane, shard, id, blocks(0, 1), value).await.expect("write block");
+            };
+            write(1).await;
+            setup.wait_until_idle().await;
+            let mut burst = pin!(setup.write_concurrently(blocks(0, 600), 2));
+            let before = setup.lane.counters().record_first_writes;
+            while setup.lane.counters().record_first_writes < before + 300 {
+                assert_eq!(poll_immediate(burst.as_mut()).await, None);
+            }
+            let mut lone = pin!(write(2));
+            assert_eq!(methods(&setup, poll_immediate(lone.as_mut())).await, LOGGED);
+            join(burst, lone).await;
         });
     }
 }
@@ -145,18 +172,18 @@ fn slow_device_neither_exceeds_the_memory_bound_nor_stalls() {
     const WRITE_TIME: Duration = Duration::from_millis(2);
     for drive in Drive::ALL {
         run(drive, Crcs::Distinct, async move |setup: Setup| {
-            let world = setup.fixture.world();
+            let simulation = &setup.fixture.simulation;
             let most_blocks = Cell::new(0);
             let longest = Cell::new(Duration::ZERO);
             setup.fixture.device.set_slowdown(Duration::ZERO, WRITE_TIME);
             // Together, the writers fill the log several times.
             let writer = async |number: u32| {
                 for value in 2..40 {
-                    let start = world.now();
+                    let start_ns = simulation.now_ns();
                     let first = number * (EXTENT_BLOCKS / WRITERS) + u32::from(value % 4) * 16;
                     let version = setup.write(blocks(first, 16), value).await;
                     setup.lane.mark_committed(setup.shard, version);
-                    longest.update(|time| time.max(world.now().since(start)));
+                    longest.update(|time| time.max(Duration::from_nanos(simulation.now_ns() - start_ns)));
                     most_blocks.update(|count| count.max(setup.lane.counters().log_blocks));
                 }
             };

@@ -174,7 +174,8 @@ impl Setup {
 
     /// Waits until all writes are durably in place and the journal says so. Returns the state of the device.
     pub(super) async fn wait_until_idle(&self) -> Image {
-        self.fixture.world().sleep(Duration::from_secs(2)).await;
+        // Not a multiple of the lane's tick, which would then interrupt what the test does next.
+        self.fixture.world().sleep(Duration::from_millis(2100)).await;
         self.lane.flush().await.expect("flush lane");
         assert_eq!(self.lane.counters().log_blocks, 0, "an idle lane empties its log");
         self.take_writes();
