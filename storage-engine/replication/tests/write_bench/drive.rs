@@ -5,9 +5,6 @@ use std::time::Duration;
 use ashlar_io::Tearing;
 use ashlar_sim::disk::{DeviceSettings, Latency};
 
-/// Size of each drive: 64 GiB.
-const BLOCKS: u64 = 1 << 24;
-
 /// Write latency of one block on an idle drive.
 const WRITE_LATENCY: Duration = Duration::from_micros(20);
 const READ_LATENCY: Duration = Duration::from_micros(80);
@@ -34,17 +31,17 @@ impl Drive {
         }
     }
 
-    pub(super) fn settings(self) -> DeviceSettings {
+    pub(super) fn settings(self, blocks: u64) -> DeviceSettings {
         let mut settings = match self {
             Self::Protected | Self::TearingProtected => {
-                DeviceSettings { bus: Duration::from_nanos(1024), ..DeviceSettings::durable(BLOCKS) }
+                DeviceSettings { bus: Duration::from_nanos(1024), ..DeviceSettings::durable(blocks) }
             }
             Self::Consumer | Self::TearingConsumer => DeviceSettings {
                 bus: Duration::from_nanos(4096),
                 flush: Latency::micros(1000, 0),
                 // More than the bus can keep busy, so that a flush always finds one.
                 channels: 32,
-                ..DeviceSettings::volatile(BLOCKS)
+                ..DeviceSettings::volatile(blocks)
             },
         };
         settings.write = Latency { min: WRITE_LATENCY - settings.bus, jitter: Duration::ZERO };
@@ -57,7 +54,7 @@ impl Drive {
 
     /// Returns the rate of 4 KiB writes that saturates the drive.
     pub(super) fn raw_iops(self) -> f64 {
-        let settings = self.settings();
+        let settings = self.settings(0);
         let of_channels = settings.channels as f64 / settings.write.min.as_secs_f64();
         of_channels.min(1.0 / settings.bus.as_secs_f64())
     }

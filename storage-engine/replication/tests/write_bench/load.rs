@@ -18,8 +18,8 @@ const PART_BLOCKS: u64 = SimWorld::MAX_BUFFER_BLOCKS as u64;
 pub(super) enum Pattern {
     /// Writes of 4 KiB, uniformly distributed over the first `blocks` of the volume.
     Random { blocks: u64 },
-    /// Random writes of 4 KiB, each followed by a flush.
-    Commit,
+    /// This many concurrent random writes of 4 KiB, followed by a flush.
+    Commit { writes: u64 },
     /// Consecutive writes of 1 MiB.
     Sequential,
 }
@@ -29,7 +29,11 @@ impl Pattern {
     pub(super) const RANDOM: Self = Self::Random { blocks: VOLUME_BLOCKS };
 
     pub(super) fn request_blocks(self) -> u64 {
-        if self == Self::Sequential { MIB } else { 1 }
+        match self {
+            Self::Random { .. } => 1,
+            Self::Commit { writes } => writes,
+            Self::Sequential => MIB,
+        }
     }
 }
 
@@ -40,6 +44,7 @@ pub(super) struct Load {
     /// Random bytes, which no other load writes.
     data: SimData,
     random: RefCell<Random>,
+    requests: Cell<u64>,
     started: Cell<u64>,
     completed: Cell<u64>,
     progressed: Notify,
@@ -48,14 +53,26 @@ pub(super) struct Load {
 impl Load {
     /// Keeps `depth` requests in flight until it has issued `requests`.
     pub(super) fn start(mirror: &Mirror, pattern: Pattern, depth: u64, requests: u64) -> Rc<Self> {
+        Self::start_on(mirror, &mirror.volume, pattern, depth, requests)
+    }
+
+    /// Like [`Load::start`], for any volume of the mirror's nodes.
+    pub(super) fn start_on(
+        mirror: &Mirror,
+        volume: &Rc<MirrorVolume>,
+        pattern: Pattern,
+        depth: u64,
+        requests: u64,
+    ) -> Rc<Self> {
         let mut random = mirror.simulation.random();
         let mut data = mirror.simulation.world().spare_buffer(PART_BLOCKS as usize);
         data.fill_with(|| random.bits() as u8);
         let load = Rc::new(Self {
             pattern,
-            volume: Rc::clone(&mirror.volume),
+            volume: Rc::clone(volume),
             data: data.freeze(),
             random: RefCell::new(random),
+            requests: Cell::new(requests),
             started: Cell::new(0),
             completed: Cell::new(0),
             progressed: Notify::new(),
@@ -63,7 +80,7 @@ impl Load {
         for _ in 0..depth {
             let load = Rc::clone(&load);
             mirror.primary().spawn(async move {
-                while load.started.get() < requests {
+                while load.started.get() < load.requests.get() {
                     let number = load.started.replace(load.started.get() + 1);
                     load.request(number).await;
                     load.completed.update(|completed| completed + 1);
@@ -81,11 +98,21 @@ impl Load {
         }
     }
 
+    pub(super) fn completed(&self) -> u64 {
+        self.completed.get()
+    }
+
+    /// Issues no more requests, and waits for those in flight.
+    pub(super) async fn stop(&self) {
+        self.requests.set(self.started.get());
+        self.wait_for(self.started.get()).await;
+    }
+
     async fn request(&self, number: u64) {
         match self.pattern {
             Pattern::Random { blocks } => self.write_random_block(blocks).await,
-            Pattern::Commit => {
-                self.write_random_block(VOLUME_BLOCKS).await;
+            Pattern::Commit { writes } => {
+                join_all((0..writes).map(|_| self.write_random_block(VOLUME_BLOCKS))).await;
                 self.volume.flush().await.expect("flush volume");
             }
             Pattern::Sequential => {

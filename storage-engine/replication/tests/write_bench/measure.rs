@@ -1,11 +1,15 @@
 //! The measurements, which run one after the other on a volume that has been filled completely.
 
-use ashlar_io::{BLOCK_BYTES, Bugs};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Bugs, World};
 use ashlar_sim::Simulation;
 
 use super::drive::Drive;
 use super::load::{Load, Pattern};
-use super::mirror::{MIB, Mirror, VOLUME_BLOCKS};
+use super::mirror::{MIB, Mirror, MirrorVolume, VOLUME_BLOCKS};
+use super::server::Server;
 
 /// Enough random writes to reach every extent.
 const WARMUP_WRITES: u64 = 5_000;
@@ -16,6 +20,12 @@ const MISSED_WRITES: u64 = 2_000;
 /// Writes between the last checkpoint and a power cut.
 const WRITES_BEFORE_CRASH: u64 = 5_000;
 
+/// The part of the neighbor that is written: an extent in each shard.
+const NEIGHBOR_MIB: u64 = 128;
+
+/// Time in which the lanes notice a new load, and fill their write logs.
+const WARMUP: Duration = Duration::from_millis(10);
+
 /// The steady state of a load.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rate {
@@ -23,8 +33,12 @@ pub(super) struct Rate {
     pub(super) iops: f64,
     /// Mean latency of a request.
     pub(super) latency_us: f64,
-    /// Blocks written to one drive for each block that the host wrote.
+    /// Blocks written to one replica for each block that the host wrote.
     pub(super) amplification: f64,
+    /// Device writes per request, for both replicas together.
+    pub(super) device_writes: f64,
+    /// Flushes per request, for one replica.
+    pub(super) flushes: f64,
 }
 
 /// The results on one type of drive. Loads are random overwrites of 4 KiB, unless their name says otherwise.
@@ -51,23 +65,78 @@ pub(super) struct Results {
     pub(super) recovery_ms_depth_128: f64,
 }
 
-pub(super) fn measure(drive: Drive) -> Results {
+/// The results that depend most on the number of lanes.
+#[derive(Debug)]
+pub(super) struct SpreadResults {
+    /// The rate that saturates the drives of one replica.
+    pub(super) raw_iops: f64,
+    pub(super) depth_128: Rate,
+    /// Commits of 8 writes, one at a time.
+    pub(super) commit: Rate,
+    /// Mean latency at depth 1 beside another volume's random writes at depth 128, and its sequential ones at depth 8.
+    pub(super) beside_random_us: f64,
+    pub(super) beside_sequential_us: f64,
+}
+
+/// Runs `measure` on a full volume.
+fn with_mirror<T>(drive: Drive, server: Server, measure: impl AsyncFnOnce(&mut Mirror) -> T) -> T {
     let simulation = Simulation::with_limit(1, Bugs::NONE, u64::MAX);
     simulation.schedule_in_order();
     let results = simulation.world().run(async {
-        let mirror = &mut Mirror::create(&simulation, drive).await;
+        let mirror = &mut Mirror::create(&simulation, drive, server).await;
         let mebibytes = VOLUME_BLOCKS / MIB;
         Load::start(mirror, Pattern::Sequential, 8, mebibytes).wait_for(mebibytes).await;
         // Reach the steady state, in which every extent has been overwritten.
         Load::start(mirror, Pattern::RANDOM, 128, WARMUP_WRITES).wait_for(WARMUP_WRITES).await;
+        measure(mirror).await
+    });
+    simulation.finish();
+    results
+}
+
+pub(super) fn measure_spread(drive: Drive, server: Server) -> SpreadResults {
+    with_mirror(drive, server, async |mirror| {
+        let neighbor = mirror.create_neighbor().await;
+        Load::start_on(mirror, &neighbor, Pattern::Sequential, 8, NEIGHBOR_MIB).wait_for(NEIGHBOR_MIB).await;
+        // The lanes take the space for their write logs at the first overwrite in a shallow queue.
+        Load::start(mirror, Pattern::RANDOM, 1, 500).wait_for(500).await;
+        SpreadResults {
+            raw_iops: drive.raw_iops() * server.drives as f64,
+            depth_128: rate(mirror, Pattern::RANDOM, 128, 12_000).await,
+            commit: rate(mirror, Pattern::Commit { writes: 8 }, 1, 1_500).await,
+            beside_random_us: latency_beside(mirror, &neighbor, Pattern::RANDOM, 128).await,
+            beside_sequential_us: latency_beside(mirror, &neighbor, Pattern::Sequential, 8).await,
+        }
+    })
+}
+
+/// Returns the mean latency in µs of writes at depth 1 to `neighbor`, while the mirror's own volume has a load.
+async fn latency_beside(mirror: &Mirror, neighbor: &Rc<MirrorVolume>, pattern: Pattern, depth: u64) -> f64 {
+    const WRITES: u64 = 300;
+    mirror.settle().await;
+    let busy = Load::start(mirror, pattern, depth, u64::MAX);
+    let lone = Load::start_on(mirror, neighbor, Pattern::Random { blocks: NEIGHBOR_MIB * MIB }, 1, u64::MAX);
+    mirror.primary().sleep(WARMUP).await;
+    let warmup = lone.completed() + WRITES / 4;
+    lone.wait_for(warmup).await;
+    let start_ns = mirror.simulation.now_ns();
+    lone.wait_for(warmup + WRITES).await;
+    let elapsed_ns = mirror.simulation.now_ns() - start_ns;
+    lone.stop().await;
+    busy.stop().await;
+    elapsed_ns as f64 / 1e3 / WRITES as f64
+}
+
+pub(super) fn measure(drive: Drive, server: Server) -> Results {
+    with_mirror(drive, server, async |mirror| {
         // The last measurements leave the volume degraded, so the order matters.
         Results {
             raw_iops: drive.raw_iops(),
             depth_1: rate(mirror, Pattern::RANDOM, 1, 4_000).await,
             depth_16: rate(mirror, Pattern::RANDOM, 16, 6_000).await,
             depth_128: rate(mirror, Pattern::RANDOM, 128, 12_000).await,
-            commit_depth_1: rate(mirror, Pattern::Commit, 1, 1_000).await,
-            commit_depth_16: rate(mirror, Pattern::Commit, 16, 2_000).await,
+            commit_depth_1: rate(mirror, Pattern::Commit { writes: 1 }, 1, 1_000).await,
+            commit_depth_16: rate(mirror, Pattern::Commit { writes: 1 }, 16, 2_000).await,
             sequential: rate(mirror, Pattern::Sequential, 8, 256).await,
             hot_block: rate(mirror, Pattern::Random { blocks: 1 }, 1, 2_000).await,
             small_range: rate(mirror, Pattern::Random { blocks: 256 * MIB }, 1, 4_000).await,
@@ -78,29 +147,31 @@ pub(super) fn measure(drive: Drive) -> Results {
             degraded_depth_1: degraded_rate(mirror, 1, 4_000).await,
             degraded_depth_128: degraded_rate(mirror, 128, 12_000).await,
         }
-    });
-    simulation.finish();
-    results
+    })
 }
 
 /// Measures `requests` in the middle of a load. The warm-up fills the write log, so that it cannot hide any work.
 async fn rate(mirror: &Mirror, pattern: Pattern, depth: u64, requests: u64) -> Rate {
     mirror.settle().await;
-    let warmup = requests / 4;
-    let total = warmup + requests + depth;
-    let load = Load::start(mirror, pattern, depth, total);
+    let load = Load::start(mirror, pattern, depth, u64::MAX);
+    mirror.primary().sleep(WARMUP).await;
+    let warmup = (load.completed() + 1).max(requests / 4);
     load.wait_for(warmup).await;
     let start_ns = mirror.simulation.now_ns();
-    let written_before = mirror.counts()[0].blocks_written;
+    let before = mirror.work();
     load.wait_for(warmup + requests).await;
     let seconds = (mirror.simulation.now_ns() - start_ns) as f64 / 1e9;
-    let written = mirror.counts()[0].blocks_written - written_before;
-    load.wait_for(total).await;
+    let after = mirror.work();
+    load.stop().await;
+    let written = after[0].blocks_written - before[0].blocks_written;
+    let writes = after[0].writes + after[1].writes - before[0].writes - before[1].writes;
     let iops = requests as f64 / seconds;
     Rate {
         iops,
         latency_us: depth as f64 / iops * 1e6,
         amplification: written as f64 / (requests * pattern.request_blocks()) as f64,
+        device_writes: writes as f64 / requests as f64,
+        flushes: (after[0].flushes - before[0].flushes) as f64 / requests as f64,
     }
 }
 
@@ -120,9 +191,9 @@ async fn resync_amplification(mirror: &mut Mirror) -> f64 {
     load.wait_for(2 * MISSED_WRITES).await;
     mirror.settle().await;
     mirror.restart_secondary().await;
-    let before = mirror.counts();
+    let before = mirror.work();
     mirror.resync_secondary().await;
-    let after = mirror.counts();
+    let after = mirror.work();
     let copied = mirror.volume.counts().copied;
     assert!(copied.abs_diff(MISSED_WRITES) < MISSED_WRITES / 10, "copied {copied} blocks");
     let read = |node: usize| after[node].blocks_read - before[node].blocks_read;

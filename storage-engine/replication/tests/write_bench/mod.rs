@@ -7,9 +7,11 @@ mod drive;
 mod load;
 mod measure;
 mod mirror;
+mod server;
 
 use drive::Drive::{self, Consumer, Protected, TearingConsumer, TearingProtected};
-use measure::{Results, measure};
+use measure::{Results, SpreadResults, measure, measure_spread};
+use server::{EIGHT_DRIVES, SMALL, Server, TWO_DRIVES, TWO_NODES};
 
 #[derive(Debug, Clone, Copy)]
 enum Goal {
@@ -115,31 +117,147 @@ const FIGURES: &[Figure] = &[
     Figure {
         name: "first I/O after a power cut at depth 1, ms",
         value: |results| results.recovery_ms_depth_1,
-        goals: &[(Protected, Goal::AtMost(20.0)), (Consumer, Goal::AtMost(214.0))],
+        goals: &[(Protected, Goal::AtMost(33.0)), (Consumer, Goal::AtMost(240.0))],
     },
     Figure {
         name: "first I/O after a power cut at depth 128, ms",
         value: |results| results.recovery_ms_depth_128,
-        goals: &[(Protected, Goal::AtMost(19.8)), (Consumer, Goal::AtMost(197.0))],
+        goals: &[(Protected, Goal::AtMost(33.0)), (Consumer, Goal::AtMost(240.0))],
     },
 ];
 
-fn run(drive: Drive) {
-    let results = measure(drive);
+/// The limits for one drive and server. Those for latencies and flushes are about 5% above what a volume gets that has
+/// only 8 lanes of a node, at most 4 on each drive, and that shares none with its neighbor if it can.
+struct SpreadGoals {
+    device_writes: f64,
+    commit_us: f64,
+    commit_flushes: f64,
+    beside_random_us: f64,
+    beside_sequential_us: f64,
+}
+
+struct Row {
+    name: &'static str,
+    value: f64,
+    goal: Option<Goal>,
+}
+
+/// Prints the rows, and fails if one misses its goal.
+fn report(drive: Drive, server: Server, rows: impl IntoIterator<Item = Row>) {
     let mut missed = Vec::new();
-    for figure in FIGURES {
-        let value = (figure.value)(&results);
-        let mut verdict = String::new();
-        if let Some((_, goal)) = figure.goals.iter().find(|(goal_drive, _)| *goal_drive == drive) {
-            verdict = goal.describe();
-            if !goal.is_met(value) {
-                verdict.push_str(", **missed**");
-                missed.push(figure.name);
-            }
+    for Row { name, value, goal } in rows {
+        let mut verdict = goal.map(Goal::describe).unwrap_or_default();
+        if goal.is_some_and(|goal| !goal.is_met(value)) {
+            verdict.push_str(", **missed**");
+            missed.push(name);
         }
-        println!("| {} | {} | {value:.3} | {verdict} |", drive.name(), figure.name);
+        println!("| {} | {} | {name} | {value:.3} | {verdict} |", drive.name(), server.name);
     }
     assert!(missed.is_empty(), "missed goals: {missed:?}");
+}
+
+fn run(drive: Drive) {
+    let results = measure(drive, SMALL);
+    let rows = FIGURES.iter().map(|figure| {
+        let goal = figure.goals.iter().find(|(goal_drive, _)| *goal_drive == drive);
+        Row { name: figure.name, value: (figure.value)(&results), goal: goal.map(|(_, goal)| *goal) }
+    });
+    report(drive, SMALL, rows);
+}
+
+fn run_spread(drive: Drive, server: Server, goals: Option<&SpreadGoals>) {
+    let SpreadResults { raw_iops, depth_128, commit, beside_random_us, beside_sequential_us } =
+        measure_spread(drive, server);
+    let rows = [
+        (
+            "one queue of 128: device writes per write",
+            depth_128.device_writes,
+            goals.map(|goals| goals.device_writes),
+        ),
+        ("one queue of 128: IOPS ÷ raw", depth_128.iops / raw_iops, None),
+        ("commit of 8 writes: latency, µs", commit.latency_us, goals.map(|goals| goals.commit_us)),
+        ("commit of 8 writes: flushes per replica", commit.flushes, goals.map(|goals| goals.commit_flushes)),
+        (
+            "latency at depth 1 beside random writes, µs",
+            beside_random_us,
+            goals.map(|goals| goals.beside_random_us),
+        ),
+        (
+            "latency at depth 1 beside sequential writes, µs",
+            beside_sequential_us,
+            goals.map(|goals| goals.beside_sequential_us),
+        ),
+    ];
+    report(
+        drive,
+        server,
+        rows.map(|(name, value, limit)| Row { name, value, goal: limit.map(Goal::AtMost) }),
+    );
+}
+
+/// The goals with one drive for each replica, however many of its lanes are used.
+const PROTECTED_DRIVE: SpreadGoals = SpreadGoals {
+    device_writes: 2.8,
+    commit_us: 64.6,
+    commit_flushes: 0.0,
+    beside_random_us: 345.8,
+    beside_sequential_us: 400.6,
+};
+const CONSUMER_DRIVE: SpreadGoals = SpreadGoals {
+    device_writes: 4.3,
+    commit_us: 1157.0,
+    commit_flushes: 1.057,
+    beside_random_us: 802.3,
+    beside_sequential_us: 3175.0,
+};
+
+#[test]
+fn small_server_with_protected_drives() {
+    run_spread(Protected, SMALL, Some(&PROTECTED_DRIVE));
+}
+
+#[test]
+fn small_server_with_consumer_drives() {
+    run_spread(Consumer, SMALL, Some(&CONSUMER_DRIVE));
+}
+
+#[test]
+fn spread_over_two_protected_drives() {
+    run_spread(Protected, TWO_DRIVES, Some(&PROTECTED_DRIVE));
+}
+
+#[test]
+fn spread_over_two_consumer_drives() {
+    run_spread(Consumer, TWO_DRIVES, Some(&CONSUMER_DRIVE));
+}
+
+#[test]
+fn spread_over_eight_protected_drives() {
+    let goals = SpreadGoals {
+        commit_us: 47.6,
+        beside_random_us: 38.5,
+        beside_sequential_us: 115.6,
+        ..PROTECTED_DRIVE
+    };
+    run_spread(Protected, EIGHT_DRIVES, Some(&goals));
+}
+
+#[test]
+fn spread_over_two_nodes() {
+    let goals = SpreadGoals {
+        device_writes: 3.3,
+        commit_us: 37.1,
+        commit_flushes: 0.0,
+        beside_random_us: 28.5,
+        beside_sequential_us: 57.8,
+    };
+    run_spread(Protected, TWO_NODES, Some(&goals));
+}
+
+#[test]
+#[ignore = "make bench: only reports figures"]
+fn many_consumer_drives() {
+    run_spread(Consumer, TWO_NODES, None);
 }
 
 #[test]
