@@ -9,7 +9,7 @@ use crate::fixture::wire::{Sgl, Wire, admin, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Fixture, eventually, limits};
 use ashlar_reactor::{BufferCounts, CoresConfig};
 
-/// Receive buffers that the connections of a core share.
+/// Receive buffers that the connections of a thread share.
 const RECEIVE_BUFFERS: u16 = 256;
 
 /// Queue depth of the workload.
@@ -207,6 +207,68 @@ fn unreferenced_capsule_data_does_not_pin_receive_buffer() {
         io.send(&capsule);
         while io.pdu().kind == pdu_type::R2T {}
     }
+    drop((host, io));
+    fixture.stop();
+}
+
+fn in_flight(fixture: &Fixture) -> u64 {
+    fixture.target.metrics().cores[0].counts.in_flight
+}
+
+/// Sends more commands than there are receive buffers, each into a buffer of its own, and expects all of them to start.
+/// `running` is the number of commands that are already waiting for the held disk.
+fn assert_waiting_commands_pin_nothing(
+    fixture: &Fixture,
+    io: &mut Wire,
+    running: u16,
+    sqe: fn(u16) -> [u8; 64],
+) {
+    let before = in_flight(fixture);
+    let commands = running + RECEIVE_BUFFERS + 1;
+    for cid in running..commands {
+        let capsule = io.capsule(&sqe(cid), &[0; 512]);
+        io.send(&capsule);
+        let expected = before + u64::from(cid - running) + 1;
+        eventually(&format!("command {cid} starts"), || in_flight(fixture) == expected);
+    }
+    fixture.disk.hold(false);
+    for _ in 0..commands {
+        assert_eq!(io.pdu().kind, pdu_type::CAPSULE_RESP);
+    }
+}
+
+#[test]
+fn writes_behind_a_hung_fused_pair_do_not_pin_receive_buffers() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
+    let mut io = host.io(1, 1023, 0);
+    fixture.disk.hold(true);
+    for (opcode, cid, fuse) in [(nvm::COMPARE, 0, 1), (nvm::WRITE, 1, 2)] {
+        let mut half = rw(opcode, cid, 0, 1, Sgl::Capsule(512));
+        half[1] |= fuse;
+        let capsule = io.capsule(&half, &[0; 512]);
+        io.send(&capsule);
+    }
+    eventually("the pair reaches the backend", || fixture.disk.waiting() == 1);
+    assert_waiting_commands_pin_nothing(&fixture, &mut io, 2, |cid| {
+        rw(nvm::WRITE, cid, 0, 1, Sgl::Capsule(512))
+    });
+    drop((host, io));
+    fixture.stop();
+}
+
+#[test]
+fn compares_behind_a_hung_flush_do_not_pin_receive_buffers() {
+    let fixture = Fixture::start(1);
+    let host = fixture.host();
+    let mut io = host.io(1, 1023, 0);
+    fixture.disk.hold(true);
+    assert_waiting_commands_pin_nothing(&fixture, &mut io, 0, |cid| {
+        let mut compare = rw(nvm::COMPARE, cid, 0, 1, Sgl::Capsule(512));
+        // FUA is bit 30 of command dword 12.
+        compare[51] |= 0x40;
+        compare
+    });
     drop((host, io));
     fixture.stop();
 }

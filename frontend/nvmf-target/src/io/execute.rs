@@ -1,6 +1,6 @@
 //! Execution of validated I/O commands: Read, Write and Flush, and dispatch of the others.
 
-use ashlar_backend::{Backend, ByteRange, Durability, Sender};
+use ashlar_backend::{Backend, ByteRange, Durability, Sender, WriteData};
 use ashlar_nvme::Status;
 
 use super::check::{Action, Request};
@@ -104,10 +104,14 @@ async fn write<B: Backend, P: DataPort>(
     port: &P,
     durability: Durability,
 ) -> Result<(), Status> {
-    let data = port.fetch(0, range.len as u32).await?;
+    let mut data = port.fetch(0, range.len as u32).await?;
     let _running = match namespace.try_start_write(range, port)? {
         Some(running) => running,
-        None => namespace.start_write(range, port).await?,
+        None => {
+            // The gate stays closed while a device hangs, and all connections of a thread share the receive buffers.
+            data = WriteData::Buffer(data.into_buffer());
+            namespace.start_write(range, port).await?
+        }
     };
     port.cancel_token().check().map_err(error_status)?;
     port.backend_started();

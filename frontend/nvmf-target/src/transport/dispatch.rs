@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_nvme::Sqe;
 use ashlar_nvme::command::FusedOperation;
-use ashlar_nvme::opcode::{DataDirection, FABRICS};
+use ashlar_nvme::opcode::{FABRICS, NvmOpcode};
 use ashlar_nvme::pdu::HeaderError;
 
 use crate::backend::OpenBackend;
@@ -22,9 +22,9 @@ pub(super) fn start_command<F: OpenBackend>(
     mut capsule: CapsuleData,
 ) -> Result<(), HeaderError> {
     let Some(running) = queue.begin_command(sqe)? else { return Ok(()) };
-    // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one. Any
-    // other command could pin it indefinitely: an event request, for example, may never complete.
-    if queue.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
+    // Receive buffers are shared by a whole thread, so only a Write, which consumes its data at once, may borrow one.
+    // Other commands could pin it indefinitely: an event request may never complete, and a Compare may flush first.
+    if queue.qid.is_admin() || sqe.opcode != NvmOpcode::Write.code() {
         capsule.bytes.make_owned();
     }
     match &queue.role {
