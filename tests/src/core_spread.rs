@@ -1,13 +1,13 @@
 //! Measures how storage work spreads over 32 data cores and 8 devices.
 //!
-//! The cores are unpinned threads that never poll, and one rate-limited host queue supplies the load. Work is counted
-//! per thread, so the result does not depend on the number of CPUs.
+//! Each core has an unpinned thread that never polls, and one rate-limited host queue supplies the load. Work is
+//! counted per thread, so the result does not depend on the number of CPUs.
 
 use crate::cluster::NO_GRAY_FAILURE_DETECTION;
 use crate::testbed::{Build, Endpoint, Pair, Server, pools};
 
 const CORES: &str =
-    "count = 32\npin = false\nspin_us = 0\n[buffers]\nblocks = 256\ncapsules = 16\nslices = 32";
+    "count = 32\nthreads = 32\npin = false\nspin_us = 0\n[buffers]\nblocks = 256\ncapsules = 16\nslices = 32";
 const DEVICES: usize = 8;
 const DEVICE_OPTIONS: &str = "--create 4g --sparse";
 /// Enough extents for every shard to have the same number.
@@ -69,7 +69,7 @@ fn used_devices(server: &Server) -> usize {
 }
 
 fn submissions(server: &Server) -> Vec<f64> {
-    server.series("ashlar_core_submissions_total", "")
+    server.series("ashlar_thread_submissions_total", "")
 }
 
 /// Returns the submissions of each core while `action` runs.

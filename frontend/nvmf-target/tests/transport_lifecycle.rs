@@ -12,7 +12,7 @@ use crate::fixture::wire::{
 };
 use crate::fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
-use ashlar_reactor::CoreId;
+use ashlar_reactor::{CoreId, CoresConfig, Threads};
 use ashlar_target::inventory::{AnaState, HostAccess, Permission};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
@@ -504,6 +504,11 @@ fn stall(fixture: &Fixture, core: u16) -> impl FnOnce() + use<> {
     }
 }
 
+/// Returns cores of which one continues while the other is stalled.
+fn two_independent_cores() -> CoresConfig {
+    CoresConfig { threads: Threads::Fixed(2), ..CoresConfig::unpinned(2) }
+}
+
 /// A stall that the target notices.
 const LONG_STALL: Duration = Duration::from_millis(400);
 
@@ -577,7 +582,7 @@ fn stall_keeps_only_one_of_two_paths_with_commands() {
 /// The target never learns that the host has abandoned the first path, as if its link were down.
 #[test]
 fn stalled_write_does_not_follow_its_retry_on_a_standby_path() {
-    let fixture = Fixture::start_with(&ashlar_reactor::CoresConfig::unpinned(2), Limits::default());
+    let fixture = Fixture::start_with(&two_independent_cores(), Limits::default());
     let [mut old, mut new] = two_paths(&fixture);
     let resume = stall(&fixture, 0);
     let capsule = old.io.capsule(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
@@ -595,7 +600,7 @@ fn stalled_write_does_not_follow_its_retry_on_a_standby_path() {
 #[test]
 fn abandoned_write_does_not_follow_its_retry_on_another_core() {
     let fixture = Fixture::start_with(
-        &ashlar_reactor::CoresConfig::unpinned(2),
+        &two_independent_cores(),
         Limits { stall_max: Duration::from_secs(3600), ..Limits::default() },
     );
     // These keep core 0 ahead, so that both queues of the next host go to core 1.

@@ -46,26 +46,49 @@ export default board(
     ],
     CPU: [
       graphPanel({
-        title: 'Busiest cores',
-        description: 'Top 20 data cores by utilization. Latency rises as a core approaches 100%.',
+        title: 'CPU usage',
+        description: 'Top 20 nodes by busy time, as a share of what all their data threads could do.',
         unit: 'percentunit',
         queries: {
-          '{{node_name}} core {{core}}': top(
+          '{{node_name}}': top(
             20,
-            'rate(ashlar_core_time_seconds_total{state="busy"}[$__rate_interval])',
+            'avg by (instance) (rate(ashlar_thread_time_seconds_total{state="busy"}[$__rate_interval]))',
           ),
+        },
+      }),
+      graphPanel({
+        title: 'Threads in use',
+        description: 'Top 20 nodes by data threads that run cores. The number follows the load.',
+        unit: 'short',
+        queries: { '{{node_name}}': top(20, 'count by (instance) (ashlar_thread_cores > 0)') },
+      }),
+      graphPanel({
+        title: 'Busiest threads',
+        description: 'Top 20 data threads. A light load shares one thread. Only one that stays near 100% is a limit.',
+        unit: 'percentunit',
+        queries: {
+          '{{node_name}} thread {{thread}}': top(
+            20,
+            'rate(ashlar_thread_time_seconds_total{state="busy"}[$__rate_interval])',
+          ),
+        },
+      }),
+      graphPanel({
+        title: 'Thread time by state',
+        description: 'Share of data thread time spent busy, spinning and sleeping.',
+        unit: 'percentunit',
+        queries: {
+          '{{state}}':
+            'sum by (state) (rate(ashlar_thread_time_seconds_total[$__rate_interval]))' +
+            ' / on () group_left () sum(rate(ashlar_thread_time_seconds_total[$__rate_interval]))',
         },
         span: 12,
       }),
       graphPanel({
-        title: 'Core time by state',
-        description: 'Share of data core time spent busy, spinning and sleeping.',
-        unit: 'percentunit',
-        queries: {
-          '{{state}}':
-            'sum by (state) (rate(ashlar_core_time_seconds_total[$__rate_interval]))' +
-            ' / on () group_left () sum(rate(ashlar_core_time_seconds_total[$__rate_interval]))',
-        },
+        title: 'Core moves',
+        description: 'Top 20 nodes by moves of cores between threads. A steady load causes none.',
+        unit: 'ops',
+        queries: { '{{node_name}}': top(20, 'rate(ashlar_core_moves_total[$__rate_interval])') },
         span: 12,
       }),
     ],
@@ -121,7 +144,7 @@ export default board(
         queries: {
           '{{node_name}}': top(
             20,
-            'sum by (instance) (rate(ashlar_core_syscalls_total[$__rate_interval]))' +
+            'sum by (instance) (rate(ashlar_thread_syscalls_total[$__rate_interval]))' +
               ' / (sum by (instance) (rate(ashlar_volume_operations_total[$__rate_interval])) > 0)',
           ),
         },

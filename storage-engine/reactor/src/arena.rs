@@ -158,7 +158,7 @@ pub(crate) struct Pool {
     arena: Arc<Arena>,
     core: CoreId,
     free: RefCell<[Vec<u32>; CLASS_BYTES.len()]>,
-    /// Whether the arena is registered with the ring, which enables fixed reads and writes.
+    /// Whether the arena is registered with the ring of the core's thread, which enables fixed reads and writes.
     registered: Cell<bool>,
 }
 
@@ -169,8 +169,8 @@ impl Pool {
         Self { arena, core, free: RefCell::new(free), registered: Cell::new(false) }
     }
 
-    pub(crate) fn set_registered(&self) {
-        self.registered.set(true);
+    pub(crate) fn set_registered(&self, registered: bool) {
+        self.registered.set(registered);
     }
 
     pub(crate) fn is_registered(&self) -> bool {

@@ -12,7 +12,7 @@ use std::sync::atomic::AtomicU32;
 use std::{fmt, slice};
 
 use crate::arena::{Arena, Pool};
-use crate::core;
+use crate::context::{try_with_core, with_core};
 use crate::core_id::CoreId;
 
 pub use crate::arena::{ALIGNMENT, BufferCounts, CLASS_BYTES};
@@ -26,7 +26,7 @@ impl BufferCounts {
     /// # Panics
     /// If called outside a data core.
     pub fn current() -> Self {
-        core::with(|core| core.pool.counts())
+        with_core(|core| core.pool.counts())
     }
 }
 
@@ -52,7 +52,7 @@ impl IoBuf {
     /// exceeds the largest class (128 KiB).
     pub fn take(len: usize) -> Option<IoBuf> {
         let class = class_for(len)?;
-        core::with(|core| {
+        with_core(|core| {
             let buffer = IoBuf::from_pool(&core.pool, class, len);
             if buffer.is_none() && class == 0 { IoBuf::from_pool(&core.pool, 1, len) } else { buffer }
         })
@@ -82,7 +82,7 @@ impl IoBuf {
     /// deferred.
     pub fn take_spare(len: usize) -> Option<IoBuf> {
         let class = class_for(len)?;
-        let mostly_free = core::with(|core| core.pool.is_mostly_free(class));
+        let mostly_free = with_core(|core| core.pool.is_mostly_free(class));
         if mostly_free { IoBuf::take(len) } else { None }
     }
 
@@ -149,7 +149,7 @@ impl IoBuf {
         if self.is_on_heap() {
             return None;
         }
-        core::with(|core| {
+        with_core(|core| {
             let same = std::ptr::eq(self.arena, Arc::as_ptr(core.pool.arena()));
             (same && core.pool.is_registered()).then_some(self.owner.0)
         })
@@ -197,7 +197,7 @@ impl Drop for IoBuf {
             return;
         }
         let class = self.class as usize;
-        let released_locally = core::try_with(|core| {
+        let released_locally = try_with_core(|core| {
             let is_owner = core.id == self.owner && std::ptr::eq(self.arena, Arc::as_ptr(core.pool.arena()));
             if is_owner {
                 core.pool.release(class, self.index);

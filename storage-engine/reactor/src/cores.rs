@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
@@ -13,19 +13,26 @@ use atomic_waker::AtomicWaker;
 use crossbeam_queue::ArrayQueue;
 
 use crate::arena::{Arena, BufferCounts};
+use crate::balancing::BalancerThread;
 use crate::clock::Instant;
-use crate::core::{Core, Leftovers};
-use crate::limits::{CANCEL_WAIT, CORE_NICE, SPIN_MAX};
+use crate::core::{Core, SendCore};
+use crate::layout::{Layout, Machine, Threads};
+use crate::limits::{CORE_NICE, SPIN_MAX};
 use crate::numa::{NumaNode, Topology};
 use crate::remote::Remote;
-use crate::spin::Spin;
 use crate::stages::Stages;
+use crate::sys::ThreadHandle;
+use crate::thread::{DataThread, RemoteThread, Request, Shared};
 use crate::{CoreId, Error, sys};
 
 #[derive(Debug, Clone)]
 pub struct CoresConfig {
-    /// One entry per data core: the CPU to pin its thread to, or `None` to leave it unpinned.
+    /// One entry per data core: the CPU that it contributes, or `None` to leave the threads unpinned. A core stays on
+    /// the NUMA node of its CPU, and threads are pinned to these CPUs while a node has several.
     pub cpus: Vec<Option<usize>>,
+    /// Whether threads stay on `cpus`. Otherwise the only thread of a NUMA node may use any of that node's CPUs.
+    pub is_confined: bool,
+    pub threads: Threads,
     /// Buffers per core.
     pub buffers: BufferCounts,
     /// Whether to register the buffers with io_uring. That speeds up file I/O but not sockets, and counts against the
@@ -36,10 +43,12 @@ pub struct CoresConfig {
 }
 
 impl CoresConfig {
-    /// Returns a configuration for `count` unpinned cores.
+    /// Returns a configuration for `count` unpinned cores, each with a thread of its own.
     pub fn unpinned(count: usize) -> Self {
         Self {
             cpus: vec![None; count],
+            is_confined: false,
+            threads: Threads::for_tests(Threads::Fixed(count)),
             buffers: BufferCounts::default(),
             register_buffers: true,
             spin: SPIN_MAX,
@@ -48,17 +57,24 @@ impl CoresConfig {
 }
 
 /// The running data cores. Dropping it without [`Cores::stop`] stops them without waiting for their tasks.
-#[derive(Debug)]
 pub struct Cores {
     handle: CoresHandle,
-    threads: Vec<thread::JoinHandle<Option<StoppedCore>>>,
-    drain_until: Arc<AtomicU64>,
+    shared: Shared,
+    threads: Vec<thread::JoinHandle<Vec<SendCore>>>,
+    balancer: Option<BalancerThread>,
+}
+
+impl fmt::Debug for Cores {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cores").field("handle", &self.handle).finish_non_exhaustive()
+    }
 }
 
 /// A handle to the data cores that can be used from any thread.
 #[derive(Clone)]
 pub struct CoresHandle {
     remotes: Arc<[Arc<Remote>]>,
+    threads: Arc<[Arc<RemoteThread>]>,
 }
 
 impl fmt::Debug for CoresHandle {
@@ -67,56 +83,54 @@ impl fmt::Debug for CoresHandle {
     }
 }
 
-struct StoppedCore {
-    core: Core,
-    leftovers: Leftovers,
-}
-
-// SAFETY: the core is sent only after its loop has exited and its tasks are dropped, so it is never used by two
-// threads. The receiver only reads counts and drops it.
-unsafe impl Send for StoppedCore {}
-
 /// Activity counters of one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CoreCounters {
+    /// Task polls.
+    pub polls: u64,
+    /// Current number of tasks.
+    pub tasks: u64,
+    /// Moves to another thread.
+    pub moves: u64,
+    /// The thread that runs the core now, as an index into [`CoresHandle::thread_counters`].
+    pub thread: usize,
+}
+
+/// Activity counters of one data thread. The three times add up to the time since it started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ThreadCounters {
     /// Event loop iterations.
     pub iterations: u64,
     /// `io_uring_enter` system calls.
     pub enters: u64,
     pub submissions: u64,
     pub completions: u64,
-    pub polls: u64,
+    /// Nanoseconds spent working, or waiting for a CPU to work on.
+    pub busy_ns: u64,
     /// Nanoseconds spent busy-polling.
     pub spin_ns: u64,
-    /// Nanoseconds asleep in the kernel. Busy time is elapsed time minus `spin_ns` and `sleep_ns`.
+    /// Nanoseconds asleep in the kernel, including a sleep in progress.
     pub sleep_ns: u64,
-    /// Current number of tasks.
-    pub tasks: u64,
+    /// The number of cores that the thread runs now.
+    pub cores: usize,
 }
 
 impl Cores {
-    /// Starts one thread per configured core and waits until all are running. On failure, no core is left running.
+    /// Starts the configured cores. On failure, no thread is left running.
     pub fn start(config: &CoresConfig) -> Result<Self, Error> {
-        let (mut cores, launchers) = Self::prepare(config, &Topology::system(), sys::bind_memory)?;
-        let count = launchers.len();
-        let (started, outcomes) = mpsc::channel();
-        for launcher in launchers {
-            let id = launcher.remote.id;
-            let started = started.clone();
-            let thread = thread::Builder::new()
-                .name(format!("core-{}", id.0))
-                .spawn(move || launcher.run(&started))
-                .map_err(|source| Error::Start { core: id, operation: "spawn thread", source })?;
-            cores.threads.push(thread);
-        }
-        drop(started);
-        for outcome in outcomes.iter().take(count) {
-            outcome?;
+        let topology = Topology::system();
+        let layout = Layout::plan(config, &topology, &Machine::detect())?;
+        let (mut cores, arena) = Self::prepare(config, &layout, &topology, sys::bind_memory)?;
+        let handles = cores.spawn_threads(&layout).inspect_err(|_| cores.shared.exit_threads())?;
+        cores.send_cores(&arena);
+        if config.threads == Threads::Balanced && layout.can_move_cores() {
+            let balancer = BalancerThread::start(layout, cores.shared.clone(), handles);
+            cores.balancer = Some(balancer.map_err(|source| Error::Balancer { source })?);
         }
         Ok(cores)
     }
 
-    /// Runs an async function using the calling thread as the only core, then stops the core like [`Cores::stop`].
+    /// Runs an async function on one core, using only the calling thread, then stops the core like [`Cores::stop`].
     /// Useful for instruction-level profiling, because no other thread is involved.
     ///
     /// # Panics
@@ -128,47 +142,49 @@ impl Cores {
         Fut: Future<Output = T> + 'static,
     {
         assert_eq!(config.cpus.len(), 1, "run_here requires exactly one core");
-        let (cores, launchers) = Self::prepare(config, &Topology::system(), sys::bind_memory)?;
+        let config = CoresConfig { threads: Threads::Fixed(1), ..config.clone() };
+        let topology = Topology::system();
+        let layout = Layout::plan(&config, &topology, &Machine::detect())?;
+        let (cores, arena) = Self::prepare(&config, &layout, &topology, sys::bind_memory)?;
+        let (thread, _) = set_up_thread(0, layout.initial_cpus(0), cores.shared.clone())?;
+        cores.send_cores(&arena);
         let handle = cores.handle();
-        let drain_until = Arc::clone(&cores.drain_until);
         let reply = cores.handle.run_on(CoreId(0), move || async move {
             let value = function().await;
-            handle.request_stop(&drain_until, drain);
+            handle.request_stop(drain);
             value
         });
-        let (started, outcomes) = mpsc::channel();
-        let stopped_cores = launchers.into_iter().filter_map(|launcher| launcher.run(&started)).collect();
-        drop(started);
-        for outcome in outcomes.iter() {
-            outcome?;
-        }
-        Self::check_leaks(stopped_cores)?;
+        Self::check_leaks(run_or_abort(0, thread))?;
         reply.wait()
     }
 
-    /// Allocates the state that the cores need before their threads start. `bind` assigns memory to a NUMA node.
+    /// Allocates the state that cores and threads share. `bind` assigns memory to a NUMA node.
     fn prepare(
         config: &CoresConfig,
+        layout: &Layout,
         topology: &Topology,
         mut bind: impl FnMut(libc::iovec, NumaNode) -> std::io::Result<()>,
-    ) -> Result<(Self, Vec<CoreLauncher>), Error> {
-        if config.cpus.is_empty() {
-            return Err(Error::NoCores);
-        }
-        let mut remotes = Vec::with_capacity(config.cpus.len());
-        for (index, cpu) in config.cpus.iter().enumerate() {
-            let id = CoreId(index as u16);
-            let event_fd = sys::event_fd().map_err(|source| Error::Start {
-                core: id,
-                operation: "create eventfd",
+    ) -> Result<(Self, Arc<Arena>), Error> {
+        let count = config.cpus.len();
+        let mut threads = Vec::new();
+        for index in 0..layout.thread_count() {
+            let thread = RemoteThread::new(index).map_err(|source| Error::Start {
+                thread: index,
+                operation: "create an eventfd and receive buffers",
                 source,
             })?;
-            let numa_node = cpu.and_then(|cpu| topology.cpu_node(cpu));
-            remotes.push(Remote::new(id, config.cpus.len(), numa_node, event_fd));
+            threads.push(Arc::new(thread));
         }
-        let arena = Arena::new(config.buffers, remotes.len())
-            .map_err(|source| Error::Arena { bytes: remotes.len() * config.buffers.bytes(), source })?;
-        // The first ring to register the arena faults in all of it, by default on the node of that ring's core.
+        let threads: Arc<[Arc<RemoteThread>]> = threads.into();
+        let mut remotes = Vec::with_capacity(count);
+        for (index, cpu) in config.cpus.iter().enumerate() {
+            let id = CoreId(index as u16);
+            let numa_node = cpu.and_then(|cpu| topology.cpu_node(cpu));
+            remotes.push(Remote::new(id, count, numa_node, Arc::clone(&threads), layout.initial_thread(id)));
+        }
+        let arena = Arena::new(config.buffers, count)
+            .map_err(|source| Error::Arena { bytes: count * config.buffers.bytes(), source })?;
+        // The first ring to register the arena faults in all of it, by default on the node of that ring's thread.
         for (region, remote) in arena.regions().into_iter().zip(&remotes) {
             if let Some(node) = remote.numa_node
                 && let Err(error) = bind(region, node)
@@ -178,19 +194,42 @@ impl Cores {
             }
         }
         let arena = Arc::new(arena);
-        let drain_until = Arc::new(AtomicU64::new(u64::MAX));
-        let handle = CoresHandle { remotes: remotes.into() };
-        let launchers = handle.remotes.iter().zip(&config.cpus).map(|(remote, cpu)| CoreLauncher {
-            remote: Arc::clone(remote),
-            arena: Arc::clone(&arena),
-            register_buffers: config.register_buffers,
-            cpu: *cpu,
+        let handle = CoresHandle { remotes: remotes.into(), threads };
+        let shared = Shared {
+            threads: Arc::clone(&handle.threads),
+            cores: Arc::clone(&handle.remotes),
+            arena: config.register_buffers.then(|| Arc::clone(&arena)),
             spin: config.spin,
-            drain_until: Arc::clone(&drain_until),
-            peers: handle.clone(),
-        });
-        let launchers = launchers.collect();
-        Ok((Cores { handle, threads: Vec::new(), drain_until }, launchers))
+            rotates: matches!(config.threads, Threads::Rotating(_)),
+            running: Arc::new(AtomicUsize::new(count)),
+        };
+        Ok((Cores { handle, shared, threads: Vec::new(), balancer: None }, arena))
+    }
+
+    /// Starts the data threads, and waits until all have their rings.
+    fn spawn_threads(&mut self, layout: &Layout) -> Result<Vec<ThreadHandle>, Error> {
+        let mut outcomes = Vec::new();
+        for index in 0..layout.thread_count() {
+            let (started, outcome) = mpsc::channel();
+            let cpus = layout.initial_cpus(index).to_vec();
+            let shared = self.shared.clone();
+            let thread = thread::Builder::new()
+                .name(format!("data-{index}"))
+                .spawn(move || thread_main(index, &cpus, shared, &started))
+                .map_err(|source| Error::Start { thread: index, operation: "spawn thread", source })?;
+            self.threads.push(thread);
+            outcomes.push(outcome);
+        }
+        outcomes.iter().map(|outcome| outcome.recv().expect("a thread reports how it started")).collect()
+    }
+
+    /// Creates the cores, and sends each to its first thread.
+    fn send_cores(&self, arena: &Arc<Arena>) {
+        for remote in self.handle.remotes.iter() {
+            let core = Core::new(remote.id, Arc::clone(&self.handle.remotes), Arc::clone(arena));
+            let thread = remote.assigned.load(Ordering::Relaxed);
+            self.handle.threads[thread].send(Request::Adopt(SendCore::new(Box::new(core))));
+        }
     }
 
     /// Returns a handle that can be used from any thread.
@@ -207,29 +246,28 @@ impl Cores {
     }
 
     fn stop_all(&mut self, drain: Duration) -> Result<(), Error> {
-        self.handle.request_stop(&self.drain_until, drain);
-        let mut stopped_cores = Vec::new();
-        for thread in self.threads.drain(..) {
-            // A panic aborts the process, and a thread that failed to start returns `None`.
-            if let Ok(Some(stopped)) = thread.join() {
-                stopped_cores.push(stopped);
-            }
-        }
-        Self::check_leaks(stopped_cores)
+        // The balancer must not bind a thread that has exited, because its ID can be reused.
+        self.balancer = None;
+        self.handle.request_stop(drain);
+        // A panic aborts the process, so joining cannot fail.
+        let stopped_cores = self.threads.drain(..).filter_map(|thread| thread.join().ok()).flatten();
+        Self::check_leaks(stopped_cores.collect())
     }
 
     /// Returns an error if any core stopped with unfinished tasks, operations or buffers.
-    fn check_leaks(stopped_cores: Vec<StoppedCore>) -> Result<(), Error> {
+    fn check_leaks(stopped_cores: Vec<SendCore>) -> Result<(), Error> {
         let mut result = Ok(());
-        for stopped in stopped_cores {
-            let buffers = stopped.core.pool.outstanding();
-            let Leftovers { tasks, operations } = stopped.leftovers;
+        for core in stopped_cores.into_iter().map(SendCore::into_inner) {
+            let tasks = core.dropped_tasks();
+            let operations = core.ops.borrow().live();
+            let buffers = core.pool.outstanding();
             if tasks + operations + buffers > 0 {
-                result = Err(Error::Leaked { core: stopped.core.id, tasks, operations, buffers });
+                result = Err(Error::Leaked { core: core.id, tasks, operations, buffers });
             }
             if operations + buffers > 0 {
-                // The kernel or a buffer's owner may still write to the arena, so leak it instead of unmapping it.
-                std::mem::forget(stopped);
+                // The kernel or a buffer's owner may still write to the arena or to a receive buffer, so leak them
+                // instead of unmapping them.
+                std::mem::forget(core);
             }
         }
         result
@@ -245,59 +283,56 @@ impl Drop for Cores {
     }
 }
 
-struct CoreLauncher {
-    remote: Arc<Remote>,
-    arena: Arc<Arena>,
-    register_buffers: bool,
-    cpu: Option<usize>,
-    spin: Duration,
-    drain_until: Arc<AtomicU64>,
-    peers: CoresHandle,
-}
-
-impl CoreLauncher {
-    fn run(self, started: &mpsc::Sender<Result<(), Error>>) -> Option<StoppedCore> {
-        let id = self.remote.id;
-        // Abort on panic: the surviving cores could otherwise acknowledge writes that are never executed.
-        let guard = AbortOnPanic(id);
-        let set_up = || {
-            sys::set_thread_nice(CORE_NICE);
-            if let Some(cpu) = self.cpu {
-                sys::pin_to_cpu(cpu).map_err(|source| Error::Start {
-                    core: id,
-                    operation: "pin thread to CPU",
-                    source,
-                })?;
-            }
-            Core::new(id, self.peers.remotes, self.arena, self.register_buffers)
-        };
-        let core = match set_up() {
-            Ok(core) => core,
-            Err(error) => {
-                // The receiver is only gone if startup has already failed.
-                let _ = started.send(Err(error));
-                std::mem::forget(guard);
-                return None;
-            }
-        };
-        let _ = started.send(Ok(()));
-        let until = || {
-            let ns = self.drain_until.load(Ordering::Acquire);
-            (ns != u64::MAX).then(|| Instant::from_ns(ns))
-        };
-        core.run(&mut Spin::new(self.spin), until);
-        let leftovers = core.shut_down(CANCEL_WAIT);
-        core.clear_current();
-        std::mem::forget(guard);
-        Some(StoppedCore { core, leftovers })
+fn thread_main(
+    index: usize,
+    cpus: &[usize],
+    shared: Shared,
+    started: &mpsc::Sender<Result<ThreadHandle, Error>>,
+) -> Vec<SendCore> {
+    // The receiver is only gone if startup has already failed.
+    match set_up_thread(index, cpus, shared) {
+        Ok((thread, handle)) => {
+            let _ = started.send(Ok(handle));
+            run_or_abort(index, thread)
+        }
+        Err(error) => {
+            let _ = started.send(Err(error));
+            Vec::new()
+        }
     }
 }
 
-struct AbortOnPanic(CoreId);
+/// Makes the calling thread a data thread. It is bound to `cpus`, unless that is empty.
+fn set_up_thread(index: usize, cpus: &[usize], shared: Shared) -> Result<(DataThread, ThreadHandle), Error> {
+    sys::set_thread_nice(CORE_NICE);
+    let handle = ThreadHandle::current().map_err(|source| Error::Start {
+        thread: index,
+        operation: "find the thread's CPU clock",
+        source,
+    })?;
+    if !cpus.is_empty() {
+        handle.bind(cpus).map_err(|source| Error::Start {
+            thread: index,
+            operation: "pin thread to CPU",
+            source,
+        })?;
+    }
+    Ok((DataThread::new(index, shared)?, handle))
+}
+
+/// Aborts on a panic: the surviving cores could otherwise acknowledge writes that are never executed.
+fn run_or_abort(index: usize, thread: DataThread) -> Vec<SendCore> {
+    let guard = AbortOnPanic(index);
+    let stopped_cores = thread.run();
+    std::mem::forget(guard);
+    stopped_cores
+}
+
+struct AbortOnPanic(usize);
 
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
-        eprintln!("data core {} panicked; aborting the process", self.0);
+        eprintln!("data thread {} panicked; aborting the process", self.0);
         std::process::abort();
     }
 }
@@ -305,11 +340,10 @@ impl Drop for AbortOnPanic {
 type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
 impl CoresHandle {
-    fn request_stop(&self, drain_until: &AtomicU64, drain: Duration) {
-        drain_until.store((crate::clock::read() + drain).as_ns(), Ordering::Release);
+    fn request_stop(&self, drain: Duration) {
+        let deadline = crate::clock::read() + drain;
         for remote in self.remotes.iter() {
-            remote.stopping.store(true, Ordering::Release);
-            remote.notify();
+            remote.request_stop(deadline);
         }
     }
 
@@ -342,18 +376,18 @@ impl CoresHandle {
     /// Returns a core's counters, or zeroes if the core does not exist.
     pub fn counters(&self, core: CoreId) -> CoreCounters {
         let Some(remote) = self.remotes.get(core.index()) else { return CoreCounters::default() };
-        let load = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let counters = &remote.counters;
         CoreCounters {
-            iterations: load(&counters.iterations),
-            enters: load(&counters.enters),
-            submissions: load(&counters.submissions),
-            completions: load(&counters.completions),
-            polls: load(&counters.polls),
-            spin_ns: load(&counters.spin_ns),
-            sleep_ns: load(&counters.sleep_ns),
-            tasks: load(&counters.tasks),
+            polls: counters.polls.load(Ordering::Relaxed),
+            tasks: counters.tasks.load(Ordering::Relaxed),
+            moves: counters.moves.get(),
+            thread: counters.thread.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns the counters of all data threads, including those that run no core now.
+    pub fn thread_counters(&self) -> Vec<ThreadCounters> {
+        self.threads.iter().map(|thread| read_counters(thread, crate::clock::read())).collect()
     }
 
     /// Returns the per-stage latency of host commands, summed over all cores.
@@ -385,11 +419,27 @@ impl CoresHandle {
     fn spawn_on(&self, core: CoreId, create: Box<dyn FnOnce() -> BoxedTask + Send>) {
         let Some(remote) = self.remotes.get(core.index()) else { return };
         let closure = move || crate::spawn_now(crate::allocations::as_management(create));
-        if crate::core::try_with(|current| Arc::ptr_eq(&current.peers, &self.remotes)) == Some(true) {
+        if crate::context::try_with_core(|current| Arc::ptr_eq(&current.peers, &self.remotes)) == Some(true) {
             crate::post(core, closure);
         } else {
             remote.push_control_closure(Box::new(closure));
         }
+    }
+}
+
+fn read_counters(thread: &RemoteThread, now: Instant) -> ThreadCounters {
+    let counters = &thread.counters;
+    let spin_ns = counters.spin_ns.get();
+    let sleep_ns = counters.sleep.total_ns(now);
+    ThreadCounters {
+        iterations: counters.iterations.get(),
+        enters: counters.enters.get(),
+        submissions: counters.submissions.get(),
+        completions: counters.completions.get(),
+        busy_ns: (now.since(thread.created).as_nanos() as u64).saturating_sub(spin_ns + sleep_ns),
+        spin_ns,
+        sleep_ns,
+        cores: counters.cores.load(Ordering::Relaxed),
     }
 }
 
@@ -487,7 +537,6 @@ impl<T> Reply<T> {
 #[cfg(test)]
 mod tests {
     use std::sync::Barrier;
-    use std::sync::atomic::AtomicUsize;
 
     use super::*;
 
@@ -545,15 +594,17 @@ mod tests {
     fn buffers_of_pinned_cores_are_bound_before_any_ring_exists() {
         let sysfs = crate::numa::tests::four_sockets();
         let config =
-            CoresConfig { cpus: vec![Some(7), None, Some(0), Some(5), Some(2)], ..CoresConfig::unpinned(0) };
+            CoresConfig { cpus: vec![Some(7), None, Some(0), Some(5), Some(2)], ..CoresConfig::unpinned(5) };
         let mut bound = Vec::new();
         let bind = |region: libc::iovec, node: NumaNode| {
             bound.push((region.iov_base, region.iov_len, node.0));
             // A failure must not prevent startup or further bindings.
             Err(std::io::ErrorKind::PermissionDenied.into())
         };
-        let (cores, launchers) = Cores::prepare(&config, &Topology::at(sysfs.path()), bind).expect("prepare");
-        let regions = launchers[0].arena.regions();
+        let topology = Topology::at(sysfs.path());
+        let layout = Layout::plan(&config, &topology, &Machine::detect()).expect("plan threads");
+        let (cores, arena) = Cores::prepare(&config, &layout, &topology, bind).expect("prepare");
+        let regions = arena.regions();
         let expected = [(0, 3), (2, 0), (3, 1), (4, 2)];
         assert_eq!(bound, expected.map(|(core, node)| (regions[core].iov_base, regions[core].iov_len, node)));
         assert_eq!(cores.handle().numa_node(CoreId(0)), Some(NumaNode(3)));
@@ -561,7 +612,7 @@ mod tests {
 
     #[test]
     fn run_on_nonexistent_core_fails_immediately() {
-        let handle = CoresHandle { remotes: Arc::new([]) };
+        let handle = CoresHandle { remotes: Arc::new([]), threads: Arc::new([]) };
         let result = handle.run_on(CoreId(0), || async {}).wait();
         assert!(matches!(result, Err(Error::Stopped { core: CoreId(0) })));
     }

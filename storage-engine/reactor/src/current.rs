@@ -1,32 +1,32 @@
-//! Functions that act on the data core of the calling thread.
+//! Functions that act on the data core that runs the caller.
 
 use std::future::Future;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 
 use crate::clock::Instant;
-use crate::core::{self, Core};
+use crate::context::{try_with_core, with_core};
+use crate::core::Core;
 use crate::core_id::CoreId;
 
 /// Returns the ID of the current data core, or `None` on any other thread.
 #[inline]
 pub fn current_core() -> Option<CoreId> {
-    core::try_with(|core| core.id)
+    try_with_core(|core| core.id)
 }
 
 /// Returns the number of cores that were started together with the current one, or zero outside a data core.
 #[inline]
 pub fn core_count() -> usize {
-    core::try_with(|core| core.peers.len()).unwrap_or(0)
+    try_with_core(|core| core.peers.len()).unwrap_or(0)
 }
 
-/// Returns the cached time, which is updated once per loop iteration after the kernel call.
+/// Returns the cached time, which is updated before each of the core's turns.
 ///
 /// # Panics
 /// If called outside a data core.
 #[inline]
 pub fn now() -> Instant {
-    core::with(Core::now)
+    with_core(Core::now)
 }
 
 /// Spawns a task on the current core.
@@ -35,7 +35,7 @@ pub fn now() -> Instant {
 /// If called outside a data core.
 #[inline(always)]
 pub fn spawn(future: impl Future<Output = ()> + 'static) {
-    core::with(|core| core.spawn(|| future));
+    with_core(|core| core.spawn(|| future));
 }
 
 /// Spawns a task on the current core and polls it immediately. A future that completes on the first poll is never
@@ -54,7 +54,7 @@ pub fn spawn_now(future: impl Future<Output = ()> + 'static) {
 /// If called outside a data core.
 #[inline(always)]
 pub fn spawn_now_with<F: Future<Output = ()> + 'static>(create: impl FnOnce() -> F) {
-    core::with(|core| core.spawn_now(create));
+    with_core(|core| core.spawn_now(create));
 }
 
 /// Waits until shutdown is requested. Long-running tasks select on this to exit.
@@ -62,7 +62,7 @@ pub fn spawn_now_with<F: Future<Output = ()> + 'static>(create: impl FnOnce() ->
 /// # Panics
 /// If called outside a data core.
 pub async fn stop_requested() {
-    let stop = core::with(|core| Rc::clone(&core.stop));
+    let stop = with_core(|core| Rc::clone(&core.stop));
     while !is_stopping() {
         stop.notified().await;
     }
@@ -73,5 +73,5 @@ pub async fn stop_requested() {
 /// # Panics
 /// If called outside a data core.
 pub fn is_stopping() -> bool {
-    core::with(|core| core.remote.stopping.load(Ordering::Acquire))
+    with_core(|core| core.remote.is_stopping())
 }

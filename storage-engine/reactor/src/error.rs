@@ -3,6 +3,7 @@
 use std::io;
 
 use crate::core_id::CoreId;
+use crate::limits::CORES_MAX;
 
 /// Returns the suggested fix for a failed io_uring setup.
 fn remedy(error: &io::Error) -> &'static str {
@@ -18,9 +19,23 @@ fn remedy(error: &io::Error) -> &'static str {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No core was configured.
-    #[error("no data cores are configured; at least one is required")]
-    NoCores,
+    /// The number of cores is out of range.
+    #[error("{count} data cores are configured; use 1 to {CORES_MAX}")]
+    CoreCount {
+        /// The configured number.
+        count: usize,
+    },
+    /// The fixed number of threads is out of range.
+    #[error("{count} data threads are configured; use 1 to {max}")]
+    ThreadCount {
+        /// The configured number.
+        count: usize,
+        /// The largest number that is allowed.
+        max: usize,
+    },
+    /// The thread that balances the load could not be started.
+    #[error("failed to start the balancer thread: {source}")]
+    Balancer { source: io::Error },
     /// The buffer arena could not be mapped.
     #[error("failed to map {bytes} bytes for I/O buffers: {source}")]
     Arena {
@@ -29,17 +44,17 @@ pub enum Error {
         source: io::Error,
     },
     /// The io_uring could not be created.
-    #[error("core {core}: failed to create io_uring: {source}; {}", remedy(source))]
+    #[error("data thread {thread}: failed to create io_uring: {source}; {}", remedy(source))]
     Ring {
-        /// The core that was starting.
-        core: CoreId,
+        /// The thread that was starting.
+        thread: usize,
         source: io::Error,
     },
     /// Another startup step failed.
-    #[error("core {core}: failed to {operation}: {source}")]
+    #[error("data thread {thread}: failed to {operation}: {source}")]
     Start {
-        /// The core that was starting.
-        core: CoreId,
+        /// The thread that was starting.
+        thread: usize,
         /// The step that failed.
         operation: &'static str,
         source: io::Error,

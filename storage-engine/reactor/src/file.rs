@@ -1,5 +1,6 @@
 //! File and block device I/O on io_uring: direct I/O, registered files and buffers, sync, hole punching.
 
+use std::cell::RefCell;
 use std::ffi::CString;
 use std::fmt;
 use std::future::Future;
@@ -14,11 +15,12 @@ use std::task::{Context, Poll, ready};
 use io_uring::{opcode, squeue, types};
 
 use crate::buffer::IoBuf;
-use crate::core;
+use crate::context::{with_core, with_ring};
 use crate::frozen::{FrozenBuf, StableBytes};
 use crate::limits::INLINE_FILE_TRANSFERS_MAX;
 use crate::ops::{Op, close_descriptor, no_cleanup};
 use crate::sys;
+use crate::thread::{Ring, RingRequest};
 
 /// How to open a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -86,26 +88,50 @@ pub struct File {
 
 #[derive(Debug)]
 struct FileInner {
-    fd: OwnedFd,
-    /// Slot in the ring's file table.
-    slot: Option<u32>,
+    fd: Rc<OwnedFd>,
+    /// Replaced by the first operation after the core has moved.
+    registration: RefCell<Rc<Registration>>,
     is_block_device: bool,
 }
 
-/// Keeps a file open during a transfer, and counts the transfer if the file is regular.
-type TransferGuard = (Rc<FileInner>, Option<Rc<()>>);
+/// A file's place in the ring of one thread. Each operation holds a reference, because the kernel may look up the slot
+/// long after the submission, and must not find another file there.
+#[derive(Debug)]
+struct Registration {
+    fd: Rc<OwnedFd>,
+    thread: usize,
+    /// `None` if the ring's file table is full.
+    slot: Option<u32>,
+}
 
-impl Drop for FileInner {
-    fn drop(&mut self) {
-        let Some(slot) = self.slot else { return };
-        core::with(|core| {
-            // After unregistering, the kernel releases the file once in-flight operations complete.
-            if core.with_ring(|ring| ring.submitter().register_files_update(slot, &[-1])).is_ok() {
-                core.fixed_files.borrow_mut().push(slot);
-            }
-        });
+impl Registration {
+    #[cold]
+    fn new(ring: &Ring, fd: &Rc<OwnedFd>) -> Rc<Self> {
+        Rc::new(Self { fd: Rc::clone(fd), thread: ring.index, slot: ring.register_file(fd.as_raw_fd()) })
+    }
+
+    /// Builds a submission entry using the fixed file slot if there is one, or else the descriptor.
+    #[inline(always)]
+    fn entry(&self, build: impl FnOnce(types::Fd) -> squeue::Entry) -> squeue::Entry {
+        let (fd, flags) = match self.slot {
+            // With FIXED_FILE, the descriptor field holds the slot index.
+            Some(slot) => (slot as i32, squeue::Flags::FIXED_FILE),
+            None => (self.fd.as_raw_fd(), squeue::Flags::empty()),
+        };
+        build(types::Fd(fd)).flags(flags)
     }
 }
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        if let Some(slot) = self.slot {
+            with_ring(|ring| ring.request(self.thread, RingRequest::ReleaseFile(slot)));
+        }
+    }
+}
+
+/// Keeps a file open during a transfer, and counts the transfer if the file is regular.
+type TransferGuard = (Rc<Registration>, Option<Rc<()>>);
 
 impl File {
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
@@ -134,18 +160,10 @@ impl File {
     /// Registers an open descriptor with the current core. Several cores may use duplicates of one descriptor; a lock
     /// or exclusive open is then held until the last operation on any of them completes.
     pub fn adopt(fd: OwnedFd) -> File {
-        let slot = core::with(|core| {
-            let slot = core.fixed_files.borrow_mut().pop()?;
-            let update =
-                |ring: &io_uring::IoUring| ring.submitter().register_files_update(slot, &[fd.as_raw_fd()]);
-            if core.with_ring(update).is_ok() {
-                return Some(slot);
-            }
-            core.fixed_files.borrow_mut().push(slot);
-            None
-        });
+        let fd = Rc::new(fd);
+        let registration = RefCell::new(with_ring(|ring| Registration::new(ring, &fd)));
         let is_block_device = matches!(sys::block_device_number(fd.as_fd()), Ok(Some(_)));
-        File { shared: Rc::new(FileInner { fd, slot, is_block_device }) }
+        File { shared: Rc::new(FileInner { fd, registration, is_block_device }) }
     }
 
     /// Returns the size and alignment. Reads sysfs for a block device, so avoid it on the hot path.
@@ -158,30 +176,29 @@ impl File {
         std::fs::File::from(self.shared.fd.try_clone()?).set_len(bytes)
     }
 
-    /// Builds a submission entry using the fixed file slot if there is one, or else the descriptor.
+    /// Returns the file's place in the ring that the next operation is submitted to.
     #[inline(always)]
-    fn entry(&self, build: impl FnOnce(types::Fd) -> squeue::Entry) -> squeue::Entry {
-        let (fd, flags) = match self.shared.slot {
-            // With FIXED_FILE, the descriptor field holds the slot index.
-            Some(slot) => (slot as i32, squeue::Flags::FIXED_FILE),
-            None => (self.shared.fd.as_raw_fd(), squeue::Flags::empty()),
-        };
-        build(types::Fd(fd)).flags(flags)
+    fn registration(&self) -> Rc<Registration> {
+        let mut registration = self.shared.registration.borrow_mut();
+        if registration.thread != with_ring(|ring| ring.index) {
+            *registration = with_ring(|ring| Registration::new(ring, &self.shared.fd));
+        }
+        Rc::clone(&registration)
     }
 
     /// Returns the guard and the submission flags of a new transfer (see [`INLINE_FILE_TRANSFERS_MAX`]).
     #[inline(always)]
     fn begin_transfer(&self) -> (TransferGuard, squeue::Flags) {
-        let file = Rc::clone(&self.shared);
+        let file = self.registration();
         if self.shared.is_block_device {
             return ((file, None), squeue::Flags::empty());
         }
-        core::with(|core| {
-            let is_busy = Rc::strong_count(&core.file_transfers) > INLINE_FILE_TRANSFERS_MAX;
-            let flags = if is_busy { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
-            let guard = (file, Some(Rc::clone(&core.file_transfers)));
-            (guard, flags)
-        })
+        let transfer = with_core(|core| Rc::clone(&core.file_transfers));
+        // The core and this transfer have one reference each.
+        let others = Rc::strong_count(&transfer) - 2;
+        let is_inline = others < INLINE_FILE_TRANSFERS_MAX && crate::core_count() == 1;
+        let flags = if is_inline { squeue::Flags::empty() } else { squeue::Flags::ASYNC };
+        ((file, Some(transfer)), flags)
     }
 
     /// Reads `buffer.len()` bytes at `offset`. A short read occurs only at the end of the file.
@@ -191,10 +208,10 @@ impl File {
         // SAFETY: the bytes belong to the buffer, which the operation owns; moving an `IoBuf` does not move
         // them.
         Transfer(unsafe {
-            Op::submit((buffer, guard), no_cleanup, |(buffer, _)| {
+            Op::submit((buffer, guard), no_cleanup, |(buffer, (file, _))| {
                 let pointer = buffer.pointer();
                 let len = buffer.len() as u32;
-                self.entry(|fd| match buffer.fixed_index() {
+                file.entry(|fd| match buffer.fixed_index() {
                     Some(index) => opcode::ReadFixed::new(fd, pointer, len, index).offset(offset).build(),
                     None => opcode::Read::new(fd, pointer, len).offset(offset).build(),
                 })
@@ -233,10 +250,10 @@ impl File {
                 (buffer, guard),
                 no_cleanup,
                 #[inline(always)]
-                |(buffer, _)| {
+                |(buffer, (file, _))| {
                     let (pointer, len) = buffer.stable_bytes();
                     let region = buffer.registered_region();
-                    self.entry(|fd| match region {
+                    file.entry(|fd| match region {
                         Some(region) => opcode::WriteFixed::new(fd, pointer, len, region)
                             .offset(offset)
                             .rw_flags(flags)
@@ -253,8 +270,8 @@ impl File {
     pub async fn sync_data(&self) -> io::Result<()> {
         // SAFETY: the operation references no memory.
         let op = unsafe {
-            Op::submit(Rc::clone(&self.shared), no_cleanup, |_| {
-                self.entry(|fd| opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build())
+            Op::submit(self.registration(), no_cleanup, |file| {
+                file.entry(|fd| opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build())
             })
         };
         let (completion, _) = op.await;
@@ -279,8 +296,8 @@ impl File {
     async fn fallocate(&self, offset: u64, len: u64, mode: i32) -> io::Result<()> {
         // SAFETY: the operation references no memory.
         let op = unsafe {
-            Op::submit(Rc::clone(&self.shared), no_cleanup, |_| {
-                self.entry(|fd| opcode::Fallocate::new(fd, len).offset(offset).mode(mode).build())
+            Op::submit(self.registration(), no_cleanup, |file| {
+                file.entry(|fd| opcode::Fallocate::new(fd, len).offset(offset).mode(mode).build())
             })
         };
         let (completion, _) = op.await;

@@ -2,26 +2,40 @@
 
 use std::time::Duration;
 
+/// Cores in one set, and threads too. A completion names its core, and a receive buffer its thread, in a few bits.
+pub const CORES_MAX: usize = 128;
+
+/// Turns that a thread gives in one iteration beyond one for each active core. Cores that keep calling each other must
+/// not starve submissions and completions. Enough for a batch to visit 48 cores and return twice.
+pub const EXTRA_TURNS_PER_ITERATION: usize = 128;
+
+/// Kernel workers per thread, which perform flushes and transfers on regular files. They exist only while others are
+/// blocked. The kernel's default is four per CPU, which the operations of one hung device would all occupy.
+pub const KERNEL_WORKERS_MAX: u32 = 512;
+
+/// How often the balancer reads the CPU quota and the affinity mask, which can change while the process runs.
+pub const CPU_LIMIT_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Submission queue entries per ring. Enough for one iteration in which 32 queues each send, receive and write several
 /// times; larger batches are submitted early.
 pub const SUBMISSION_ENTRIES: u32 = 1024;
 
-/// Completion queue entries: multishot operations complete without being submitted again, so there are
-/// more completions than submissions. Beyond this the kernel keeps an overflow list and nothing is lost.
+/// Completion queue entries: the operations of many iterations can complete together. Beyond this the kernel keeps an
+/// overflow list and nothing is lost.
 pub const COMPLETION_ENTRIES: u32 = 8192;
 
-/// Maximum tasks polled per loop iteration, so that a long run queue does not starve completions and timers.
+/// Maximum tasks polled per turn of a core, so that a long run queue does not starve completions and timers.
 pub const TASKS_PER_ITERATION: usize = 512;
 
-/// Maximum cross-core requests and replies delivered per loop iteration, for the same reason.
+/// Maximum cross-core requests and replies delivered per turn, for the same reason.
 pub const MESSAGES_PER_ITERATION: usize = 512;
 
-/// Messages for one core that are published without waiting for the end of the iteration, so that the receiver can
+/// Messages for one core that are published without waiting for the end of the turn, so that the receiver can
 /// work in parallel with the sender.
 pub const CALL_BATCH_MAX: usize = 32;
 
-/// Loop iterations after which a busy core stops polling the queues of idle senders.
-pub const IDLE_SENDER_ITERATIONS: u64 = 1024;
+/// Turns after which a busy core stops polling the queues of idle senders.
+pub const IDLE_SENDER_TURNS: u64 = 1024;
 
 /// Largest task or cross-core call whose memory is reused, in bytes. Larger ones are allocated each time.
 pub const CACHED_ALLOCATION_BYTES_MAX: usize = 32 * 1024;
@@ -29,15 +43,15 @@ pub const CACHED_ALLOCATION_BYTES_MAX: usize = 32 * 1024;
 /// Unused task and call allocations that a core keeps per size class: two for each command of 32 queues of depth 128.
 pub const CACHED_ALLOCATIONS_MAX: usize = 8192;
 
-/// Nice value requested for core threads. A stalled core delays all its hosts and replicas, so cores take
-/// priority over other work. An idle core sleeps.
+/// Nice value requested for data threads. A stalled core delays all its hosts and replicas, so cores take
+/// priority over other work. An idle thread sleeps.
 pub const CORE_NICE: i32 = -10;
 
 /// Maximum busy-poll time before sleeping. Waking a thread costs about 16 µs in a virtual machine. A round trip at
 /// queue depth 1 takes 10–40 µs, so 50 µs avoids that cost.
 pub const SPIN_MAX: Duration = Duration::from_micros(50);
 
-/// Minimum busy-poll time. Below it, a core whose polling repeatedly finds no work stops polling.
+/// Minimum busy-poll time. Below it, a thread whose polling repeatedly finds no work stops polling.
 pub const SPIN_MIN: Duration = Duration::from_micros(2);
 
 /// Attempts to lock memory at startup. The limit is shared by all of a user's processes, and another process can
@@ -52,10 +66,12 @@ pub const FIXED_FILES: u32 = 1024;
 
 /// Reads and writes of regular files that a core has in flight before it hands further ones to kernel workers. A file
 /// system blocks the submitting thread while the disk's queue is full, which would stall the core. A few transfers
-/// rarely fill the queue, and are faster without the handover.
+/// rarely fill the queue, and are faster without the handover. With several cores, all transfers are handed over:
+/// the queue may be full of those of another core, and a stall would reach all cores that share the thread or move to
+/// it.
 pub const INLINE_FILE_TRANSFERS_MAX: usize = 8;
 
-/// Buffers in a core's provided-buffer ring. Must be a power of two.
+/// Buffers in a thread's provided-buffer ring. Must be a power of two.
 pub const PROVIDED_BUFFERS: u16 = 256;
 
 /// Size of a provided buffer. Holds 62 in-capsule writes of 4 KiB, which share the cost of one receive and one send,

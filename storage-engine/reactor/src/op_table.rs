@@ -1,11 +1,11 @@
 //! The table of a core's in-flight io_uring operations, which routes each completion to its future.
 
 use std::any::Any;
-use std::collections::VecDeque;
 use std::io;
 use std::task::Waker;
 
-use io_uring::cqueue;
+use crate::core_id::CoreId;
+use crate::limits::CORES_MAX;
 
 /// Result and flags of a completion queue entry.
 #[derive(Debug, Clone, Copy)]
@@ -24,32 +24,25 @@ impl Completion {
 /// Releases the descriptor or buffer delivered by a completion whose future was dropped.
 pub(crate) type Cleanup = fn(Completion);
 
-/// What becomes of the completions of an operation.
-pub(crate) enum Slot {
-    /// The only one waits in [`Entry::completion`]. Also the state of a vacant entry, so that the common operations
-    /// never change it.
-    Single,
-    Stream {
-        arrived: VecDeque<Completion>,
-        ended: bool,
-    },
-    /// The future was dropped.
-    Orphan {
-        _resource: Box<dyn Any>,
-        cleanup: Cleanup,
-    },
+/// An operation whose future was dropped.
+pub(crate) struct Orphan {
+    pub(crate) _resource: Box<dyn Any>,
+    pub(crate) cleanup: Cleanup,
 }
 
 pub(crate) struct Entry {
     generation: u32,
     /// The next vacant entry, while this one is vacant.
     next_free: u32,
+    /// The thread whose ring has the operation.
+    pub(crate) thread: usize,
     pub(crate) completion: Option<Completion>,
-    pub(crate) waker: Option<Waker>,
-    pub(crate) slot: Slot,
+    waker: Option<Waker>,
+    pub(crate) orphan: Option<Orphan>,
 }
 
-/// Identifies an operation in the table. The generation guards against a late completion for a reused slot.
+/// Identifies an operation among those of all cores. The generation keeps a late cancellation from hitting the next
+/// operation in the slot. It starts at the ID of the core, and advances in steps of [`CORES_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Key {
     index: u32,
@@ -65,68 +58,69 @@ impl Key {
     pub(crate) fn from_user_data(data: u64) -> Self {
         Self { index: data as u32, generation: (data >> 32) as u32 }
     }
+
+    pub(crate) fn core(self) -> CoreId {
+        CoreId((self.generation % GENERATION_STEP) as u16)
+    }
 }
 
 const FREE_LIST_END: u32 = u32::MAX;
 const GENERATION_MASK: u32 = 0x7fff_ffff;
+const GENERATION_STEP: u32 = CORES_MAX as u32;
+const _: () = assert!(GENERATION_STEP.is_power_of_two(), "a generation keeps its core when it wraps");
 
 /// The in-flight operations of a core.
 pub(crate) struct OpTable {
+    core: CoreId,
     entries: Vec<Entry>,
     free: u32,
     live: usize,
 }
 
 impl OpTable {
-    pub(crate) fn new() -> Self {
-        Self { entries: Vec::with_capacity(4096), free: FREE_LIST_END, live: 0 }
+    pub(crate) fn new(core: CoreId) -> Self {
+        Self { core, entries: Vec::with_capacity(4096), free: FREE_LIST_END, live: 0 }
     }
 
     pub(crate) fn live(&self) -> usize {
         self.live
     }
 
-    /// Adds an operation with [`Slot::Single`].
+    /// Adds an operation that is submitted to the ring of `thread`.
     #[inline(always)]
-    pub(crate) fn insert(&mut self) -> Key {
+    pub(crate) fn insert(&mut self, thread: usize) -> Key {
         self.live += 1;
         let index = self.free;
-        let Some(entry) = self.entries.get(index as usize) else { return self.grow() };
+        let Some(entry) = self.entries.get_mut(index as usize) else { return self.grow(thread) };
         self.free = entry.next_free;
+        entry.thread = thread;
         Key { index, generation: entry.generation }
     }
 
     #[cold]
-    fn grow(&mut self) -> Key {
+    fn grow(&mut self, thread: usize) -> Key {
         let index = self.entries.len() as u32;
+        let generation = u32::from(self.core.0);
         let entry = Entry {
-            generation: 0,
+            generation,
             next_free: FREE_LIST_END,
+            thread,
             completion: None,
             waker: None,
-            slot: Slot::Single,
+            orphan: None,
         };
         self.entries.push(entry);
-        Key { index, generation: 0 }
+        Key { index, generation }
     }
 
-    /// Frees an entry that has no completion and no waker, and whose slot is [`Slot::Single`].
+    /// Frees an entry that has no completion, waker or orphan.
     #[inline(always)]
     fn vacate(&mut self, key: Key) {
         let entry = &mut self.entries[key.index as usize];
-        entry.generation = (entry.generation + 1) & GENERATION_MASK;
+        entry.generation = (entry.generation + GENERATION_STEP) & GENERATION_MASK;
         entry.next_free = self.free;
         self.free = key.index;
         self.live -= 1;
-    }
-
-    pub(crate) fn remove(&mut self, key: Key) -> Slot {
-        let entry = &mut self.entries[key.index as usize];
-        entry.completion = None;
-        entry.waker = None;
-        let slot = std::mem::replace(&mut entry.slot, Slot::Single);
-        self.vacate(key);
-        slot
     }
 
     #[inline(always)]
@@ -134,7 +128,7 @@ impl OpTable {
         self.entries.get_mut(key.index as usize).filter(|entry| entry.generation == key.generation)
     }
 
-    /// Removes an operation with [`Slot::Single`] if it has completed.
+    /// Removes an operation if it has completed.
     #[inline(always)]
     pub(crate) fn take_completion(&mut self, key: Key) -> Option<Completion> {
         let entry = self.get(key).expect("an operation is not polled after its completion");
@@ -152,21 +146,20 @@ impl OpTable {
 
     #[inline(always)]
     pub(crate) fn complete(&mut self, key: Key, completion: Completion) -> Outcome {
-        let more = cqueue::more(completion.flags);
         let Some(entry) = self.get(key) else { return Outcome::Nothing };
-        match &mut entry.slot {
-            Slot::Single => entry.completion = Some(completion),
-            Slot::Stream { arrived, ended } => {
-                arrived.push_back(completion);
-                *ended |= !more;
-            }
-            Slot::Orphan { cleanup, .. } => {
-                let cleanup = *cleanup;
-                let resource = if more { None } else { Some(self.remove(key)) };
-                return Outcome::CleanUp(cleanup, resource);
-            }
+        let waker = entry.waker.take();
+        if entry.orphan.is_some() {
+            return self.remove_orphan(key);
         }
-        entry.waker.take().map_or(Outcome::Nothing, Outcome::Wake)
+        entry.completion = Some(completion);
+        waker.map_or(Outcome::Nothing, Outcome::Wake)
+    }
+
+    #[cold]
+    fn remove_orphan(&mut self, key: Key) -> Outcome {
+        let orphan = self.entries[key.index as usize].orphan.take();
+        self.vacate(key);
+        orphan.map_or(Outcome::Nothing, Outcome::CleanUp)
     }
 }
 
@@ -175,7 +168,7 @@ impl OpTable {
 pub(crate) enum Outcome {
     Nothing,
     Wake(Waker),
-    CleanUp(Cleanup, Option<Slot>),
+    CleanUp(Orphan),
 }
 
 impl Outcome {
@@ -184,10 +177,7 @@ impl Outcome {
         match self {
             Outcome::Nothing => {}
             Outcome::Wake(waker) => waker.wake(),
-            Outcome::CleanUp(cleanup, resource) => {
-                cleanup(completion);
-                drop(resource);
-            }
+            Outcome::CleanUp(orphan) => (orphan.cleanup)(completion),
         }
     }
 }
@@ -196,15 +186,16 @@ impl Outcome {
 mod tests {
     use super::*;
 
+    const DONE: Completion = Completion { result: 7, flags: 0 };
+
     #[test]
     fn late_completion_for_reused_slot_is_ignored() {
-        let mut table = OpTable::new();
-        let first = table.insert();
-        table.remove(first);
-        let second = table.insert();
+        let mut table = OpTable::new(CoreId(0));
+        let first = table.insert(0);
+        table.vacate(first);
+        let second = table.insert(0);
         assert_eq!(first.index, second.index);
-        let late = Completion { result: 7, flags: 0 };
-        assert!(matches!(table.complete(first, late), Outcome::Nothing));
+        assert!(matches!(table.complete(first, DONE), Outcome::Nothing));
         assert!(table.take_completion(second).is_none());
     }
 
@@ -216,15 +207,23 @@ mod tests {
     }
 
     #[test]
-    fn orphan_keeps_resource_until_final_completion() {
-        let mut table = OpTable::new();
-        let key = table.insert();
-        table.get(key).expect("find entry").slot = Slot::Orphan { _resource: Box::new(5u8), cleanup: |_| {} };
-        let more = Completion { result: 1, flags: 2 };
-        assert!(matches!(table.complete(key, more), Outcome::CleanUp(_, None)));
+    fn key_names_its_core_when_the_generation_wraps() {
+        let core = CoreId(CORES_MAX as u16 - 1);
+        let mut table = OpTable::new(core);
+        assert_eq!(table.insert(0).core(), core);
+        table.entries[0].generation = GENERATION_MASK;
+        table.vacate(Key { index: 0, generation: GENERATION_MASK });
+        assert_eq!(table.insert(0), Key { index: 0, generation: u32::from(core.0) });
+    }
+
+    #[test]
+    fn orphan_keeps_resource_until_completion() {
+        let mut table = OpTable::new(CoreId(0));
+        let key = table.insert(0);
+        table.get(key).expect("find entry").orphan =
+            Some(Orphan { _resource: Box::new(5u8), cleanup: |_| {} });
         assert_eq!(table.live(), 1);
-        let last = Completion { result: -125, flags: 0 };
-        assert!(matches!(table.complete(key, last), Outcome::CleanUp(_, Some(_))));
+        assert!(matches!(table.complete(key, DONE), Outcome::CleanUp(_)));
         assert_eq!(table.live(), 0);
     }
 }

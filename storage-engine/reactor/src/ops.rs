@@ -1,20 +1,19 @@
 //! Futures for in-flight io_uring operations.
 //!
 //! An operation owns its *resource*: the buffer, message header or descriptor that the kernel uses. If the future is
-//! dropped early, the operation is canceled and the table keeps the resource until the final completion. This prevents
+//! dropped early, the operation is canceled and the table keeps the resource until the completion. This prevents
 //! reuse of memory that the kernel may still write to, and of a descriptor that a submission still references.
 
-use std::any::Any;
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use io_uring::{opcode, squeue};
+use io_uring::squeue;
 
-use crate::core::{self, Core};
-use crate::op_table::{Cleanup, Completion, Entry, Key, Slot};
+use crate::context::{with_core, with_ring};
+use crate::op_table::{Cleanup, Completion, Key, Orphan};
 use crate::sys;
+use crate::thread::RingRequest;
 
 pub(crate) fn no_cleanup(_: Completion) {}
 
@@ -25,7 +24,7 @@ pub(crate) fn close_descriptor(completion: Completion) {
     }
 }
 
-/// An operation that completes once.
+/// An operation in flight. It stays in the ring that it was submitted to, even if its core moves.
 pub(crate) struct Op<T: 'static> {
     key: Key,
     resource: Option<T>,
@@ -53,12 +52,12 @@ impl<T: 'static> Op<T> {
 /// Adds an operation to the current core's table, and queues its entry.
 ///
 /// # Safety
-/// See [`Core::push`].
+/// See [`crate::thread::Ring::push`].
 unsafe fn start(entry: squeue::Entry) -> Key {
-    core::with(|core| {
-        let key = core.ops.borrow_mut().insert();
+    with_ring(|ring| {
+        let key = with_core(|core| core.ops.borrow_mut().insert(ring.index));
         // SAFETY: by this function's contract.
-        unsafe { core.push(entry.user_data(key.user_data())) };
+        unsafe { ring.push(entry.user_data(key.user_data())) };
         key
     })
 }
@@ -66,7 +65,7 @@ unsafe fn start(entry: squeue::Entry) -> Key {
 /// Removes an operation from the current core's table if it has completed.
 #[inline(always)]
 fn take_completion(key: Key) -> Option<Completion> {
-    core::with(
+    with_core(
         #[inline(always)]
         |core| core.ops.borrow_mut().take_completion(key),
     )
@@ -74,7 +73,7 @@ fn take_completion(key: Key) -> Option<Completion> {
 
 fn register(key: Key, waker: &Waker) {
     let waker = waker.clone();
-    core::with(|core| core.ops.borrow_mut().register(key, waker));
+    with_core(|core| core.ops.borrow_mut().register(key, waker));
 }
 
 impl<T: 'static> Future for Op<T> {
@@ -106,97 +105,18 @@ impl<T: 'static> Op<T> {
     /// Cancels the operation, or cleans up after it if it has completed.
     #[cold]
     fn abandon(&mut self) {
-        let resource: Box<dyn Any> = Box::new(self.resource.take());
-        core::with(|core| {
+        if let Some(completion) = take_completion(self.key) {
+            (self.cleanup)(completion);
+            return;
+        }
+        let orphan = Orphan { _resource: Box::new(self.resource.take()), cleanup: self.cleanup };
+        let thread = with_core(|core| {
             let mut ops = core.ops.borrow_mut();
-            let Some(entry) = ops.get(self.key) else { return };
-            if let Some(completion) = entry.completion {
-                ops.remove(self.key);
-                drop(ops);
-                (self.cleanup)(completion);
-            } else {
-                entry.slot = Slot::Orphan { _resource: resource, cleanup: self.cleanup };
-                drop(ops);
-                cancel(core, self.key);
-            }
+            let entry =
+                ops.get(self.key).expect("an operation is in the table until its completion is taken");
+            entry.orphan = Some(orphan);
+            entry.thread
         });
+        with_ring(|ring| ring.request(thread, RingRequest::Cancel(self.key)));
     }
-}
-
-/// An operation that completes many times (multishot).
-pub(crate) struct StreamOp<T: 'static> {
-    key: Key,
-    resource: Option<T>,
-    cleanup: Cleanup,
-}
-
-impl<T: 'static> StreamOp<T> {
-    /// Submits the entry returned by `build` on the current core.
-    ///
-    /// # Safety
-    /// Same requirements as [`Op::submit`].
-    pub(crate) unsafe fn submit(
-        resource: T,
-        cleanup: Cleanup,
-        build: impl FnOnce(&T) -> squeue::Entry,
-    ) -> Self {
-        // SAFETY: by this function's contract; the table keeps the resource if the stream is dropped.
-        let key = unsafe { start(build(&resource)) };
-        core::with(|core| {
-            let mut ops = core.ops.borrow_mut();
-            let entry = ops.get(key).expect("completions are reaped only between tasks");
-            entry.slot = Slot::Stream { arrived: VecDeque::new(), ended: false };
-        });
-        Self { key, resource: Some(resource), cleanup }
-    }
-
-    /// Polls for the next completion. Yields `None` after the final one.
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Completion>> {
-        core::with(|core| {
-            let mut ops = core.ops.borrow_mut();
-            let Some(Entry { waker, slot: Slot::Stream { arrived, ended }, .. }) = ops.get(self.key) else {
-                return Poll::Ready(None);
-            };
-            if let Some(completion) = arrived.pop_front() {
-                return Poll::Ready(Some(completion));
-            }
-            if !*ended {
-                *waker = Some(context.waker().clone());
-                return Poll::Pending;
-            }
-            ops.remove(self.key);
-            self.resource = None;
-            Poll::Ready(None)
-        })
-    }
-}
-
-impl<T: 'static> Drop for StreamOp<T> {
-    fn drop(&mut self) {
-        let Some(resource) = self.resource.take() else { return };
-        core::with(|core| {
-            let (arrived, ended) = {
-                let mut ops = core.ops.borrow_mut();
-                let Some(Entry { slot, .. }) = ops.get(self.key) else { return };
-                let orphan = Slot::Orphan { _resource: Box::new(resource), cleanup: self.cleanup };
-                let Slot::Stream { arrived, ended } = std::mem::replace(slot, orphan) else { return };
-                if ended {
-                    ops.remove(self.key);
-                }
-                (arrived, ended)
-            };
-            for completion in arrived {
-                (self.cleanup)(completion);
-            }
-            if !ended {
-                cancel(core, self.key);
-            }
-        });
-    }
-}
-
-fn cancel(core: &Core, key: Key) {
-    let entry = opcode::AsyncCancel::new(key.user_data()).build().user_data(core::IGNORED);
-    // SAFETY: a cancellation references no memory.
-    unsafe { core.push(entry) };
 }

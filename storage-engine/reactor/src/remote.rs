@@ -1,12 +1,8 @@
-//! The thread-safe part of a core: its incoming queues, its counters and the wakeup eventfd.
-//!
-//! Sleep protocol: the core sets `sleeping`, rechecks the queues and `notified`, then waits in the kernel. A producer
-//! publishes its work, then checks `sleeping`. Both sides fence between the two steps, so either the core sees the work
-//! or the producer sees that it must wake the core.
+//! The thread-safe part of a core: its incoming queues and its counters. A producer publishes its work here, and then
+//! wakes the core (see `wakeup`).
 
 use std::collections::BTreeMap;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Weak};
 
 use crossbeam_queue::SegQueue;
@@ -14,11 +10,23 @@ use crossbeam_utils::CachePadded;
 use parking_lot::RwLock;
 
 use crate::call::Inbox;
+use crate::clock::Instant;
 use crate::core_id::{CoreId, CoreKey};
 use crate::numa::NumaNode;
+use crate::op_table::{Completion, Key};
 use crate::stages::StageLatencies;
-use crate::sys;
 use crate::task::TaskId;
+use crate::thread::{Counter, NEVER, RemoteThread};
+use crate::wakeup::Parking;
+
+/// Neither is part of ordinary I/O: the reply to a call wakes its task locally, and so does a completion unless the
+/// core has moved.
+pub(crate) enum Event {
+    /// A task was woken outside its core.
+    Woken(TaskId),
+    /// An operation has completed in the ring of a thread that the core has left.
+    Completed(Key, Completion),
+}
 
 /// A function to run on a core. It may spawn tasks there.
 pub(crate) type Closure = Box<dyn FnOnce() + Send>;
@@ -32,38 +40,37 @@ pub(crate) struct Remote {
     pub(crate) numa_node: Option<NumaNode>,
     /// See [`crate::CoresHandle::set_lane_count`].
     pub(crate) lanes: AtomicUsize,
-    /// Descriptor of the core's ring, −1 before it exists and after it stopped.
-    pub(crate) ring_fd: AtomicI32,
-    event_fd: OwnedFd,
-    sleeping: CachePadded<AtomicBool>,
-    /// Tasks woken by other threads. Not used for I/O: the reply to a call wakes its task locally.
-    woken: SegQueue<TaskId>,
+    /// The thread that is to run the core. The thread that runs it now hands it over after its next turn.
+    pub(crate) assigned: AtomicUsize,
+    threads: Arc<[Arc<RemoteThread>]>,
+    pub(crate) parking: Parking,
+    events: SegQueue<Event>,
     /// Calls and replies from data cores.
     pub(crate) inbox: Inbox,
     /// Closures sent by control threads. Unbounded so that host load cannot make them fail; the queue stays short
     /// because each sender waits for its reply.
     control_inbox: SegQueue<Closure>,
-    pub(crate) stopping: AtomicBool,
+    /// When the remaining tasks are dropped, in nanoseconds; [`NEVER`] until shutdown is requested.
+    stop_deadline: AtomicU64,
     /// The core no longer runs closures.
     stopped: AtomicBool,
-    /// There is work outside the queues: a buffer was returned or shutdown was requested.
+    /// There is work outside the queues: a move or shutdown was requested.
     notified: AtomicBool,
     pub(crate) counters: CachePadded<Counters>,
     /// Written only by the owning core.
     pub(crate) stages: CachePadded<StageLatencies>,
 }
 
-/// Counters written by the owning core and readable from any thread.
+/// Counters written by the core's thread and readable from any thread.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) iterations: AtomicU64,
-    pub(crate) enters: AtomicU64,
-    pub(crate) submissions: AtomicU64,
-    pub(crate) completions: AtomicU64,
     pub(crate) polls: AtomicU64,
-    pub(crate) spin_ns: AtomicU64,
-    pub(crate) sleep_ns: AtomicU64,
     pub(crate) tasks: AtomicU64,
+    /// The duration of the turns that the core had on a thread with other cores.
+    pub(crate) work_ns: Counter,
+    pub(crate) moves: Counter,
+    /// The thread that runs the core.
+    pub(crate) thread: AtomicUsize,
 }
 
 impl Drop for Remote {
@@ -73,20 +80,26 @@ impl Drop for Remote {
 }
 
 impl Remote {
-    /// Creates the state of core `id` in a set of `cores` cores.
-    pub(crate) fn new(id: CoreId, cores: usize, numa_node: Option<NumaNode>, event_fd: OwnedFd) -> Arc<Self> {
+    /// Creates the state of core `id` in a set of `cores` cores. It starts on `thread`.
+    pub(crate) fn new(
+        id: CoreId,
+        cores: usize,
+        numa_node: Option<NumaNode>,
+        threads: Arc<[Arc<RemoteThread>]>,
+        thread: usize,
+    ) -> Arc<Self> {
         let remote = Arc::new(Self {
             id,
             key: CoreKey::unique(),
             numa_node,
             lanes: AtomicUsize::new(0),
-            ring_fd: AtomicI32::new(-1),
-            event_fd,
-            sleeping: CachePadded::new(AtomicBool::new(false)),
-            woken: SegQueue::new(),
+            assigned: AtomicUsize::new(thread),
+            threads,
+            parking: Parking::new(),
+            events: SegQueue::new(),
             inbox: Inbox::new(cores),
             control_inbox: SegQueue::new(),
-            stopping: AtomicBool::new(false),
+            stop_deadline: AtomicU64::new(NEVER.as_ns()),
             stopped: AtomicBool::new(false),
             notified: AtomicBool::new(false),
             counters: CachePadded::default(),
@@ -100,17 +113,19 @@ impl Remote {
         REGISTRY.read().get(&key)?.upgrade()
     }
 
-    pub(crate) fn raw_event_fd(&self) -> RawFd {
-        self.event_fd.as_raw_fd()
+    /// The caller must then wake the core.
+    pub(crate) fn push_woken(&self, task: TaskId) {
+        self.events.push(Event::Woken(task));
     }
 
     /// The caller must then wake the core.
-    pub(crate) fn push_woken(&self, task: TaskId) {
-        self.woken.push(task);
+    pub(crate) fn push_completion(&self, key: Key, completion: Completion) {
+        self.events.push(Event::Completed(key, completion));
     }
 
-    pub(crate) fn pop_woken(&self) -> Option<TaskId> {
-        pop(&self.woken)
+    #[inline(always)]
+    pub(crate) fn pop_event(&self) -> Option<Event> {
+        pop(&self.events)
     }
 
     pub(crate) fn push_control_closure(&self, closure: Closure) {
@@ -139,64 +154,59 @@ impl Remote {
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.woken.is_empty()
+        !self.events.is_empty()
             || self.inbox.has_messages()
             || !self.control_inbox.is_empty()
             || self.notified.load(Ordering::Relaxed)
     }
 
-    /// Forces the core to run another loop iteration.
-    pub(crate) fn notify(&self) {
+    /// Makes the core drop the tasks that have not finished by `deadline`, and stop.
+    pub(crate) fn request_stop(&self, deadline: Instant) {
+        self.stop_deadline.store(deadline.as_ns().min(NEVER.as_ns() - 1), Ordering::Release);
+        self.notify();
+    }
+
+    #[inline]
+    pub(crate) fn stop_deadline(&self) -> Instant {
+        Instant::from_ns(self.stop_deadline.load(Ordering::Acquire))
+    }
+
+    #[inline]
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop_deadline() != NEVER
+    }
+
+    /// Moves the core to `thread` after its next turn.
+    pub(crate) fn assign(&self, thread: usize) {
+        if self.assigned.swap(thread, Ordering::Relaxed) != thread {
+            self.notify();
+        }
+    }
+
+    /// Forces the core to take another turn.
+    fn notify(&self) {
         self.notified.store(true, Ordering::SeqCst);
         self.wake();
     }
 
-    /// Clears the notification. The core calls this before checking for returned buffers and shutdown.
+    /// Clears the notification. The core calls this before it or its thread checks for shutdown and moves.
     pub(crate) fn clear_notification(&self) {
         if self.notified.load(Ordering::Relaxed) {
             self.notified.swap(false, Ordering::SeqCst);
         }
     }
 
-    /// Marks the core as sleeping. Returns false, leaving it awake, if there is pending work.
-    pub(crate) fn prepare_sleep(&self) -> bool {
+    /// Parks the core on `thread`, which runs it. Returns false, leaving it active, if there is pending work.
+    #[inline]
+    pub(crate) fn park(&self, thread: usize) -> bool {
         self.inbox.deactivate_idle_senders();
-        self.sleeping.store(true, Ordering::SeqCst);
-        fence(Ordering::SeqCst);
-        if self.has_work() {
-            self.sleeping.store(false, Ordering::SeqCst);
-            return false;
-        }
-        true
+        self.parking.park(thread, || self.has_work())
     }
 
-    pub(crate) fn mark_awake(&self) {
-        self.sleeping.store(false, Ordering::SeqCst);
-    }
-
-    /// Returns whether the core sleeps and the caller is the one that must wake it.
-    fn claim_wakeup(&self) -> bool {
-        fence(Ordering::SeqCst);
-        self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel)
-    }
-
-    /// Wakes the core if it sleeps, through its eventfd.
+    /// Makes sure that the core gets a turn. A data thread uses [`crate::thread::Ring::wake_core`] instead.
     pub(crate) fn wake(&self) {
-        if self.claim_wakeup() {
-            sys::signal_event_fd(&self.event_fd);
-        }
-    }
-
-    /// Like [`Self::wake`], but saves the system call: `send` queues a message to the ring with the given descriptor.
-    pub(crate) fn wake_through_ring(&self, send: impl FnOnce(RawFd)) {
-        if !self.claim_wakeup() {
-            return;
-        }
-        let fd = self.ring_fd.load(Ordering::Acquire);
-        if fd < 0 {
-            sys::signal_event_fd(&self.event_fd);
-        } else {
-            send(fd);
+        if let Some(thread) = self.parking.claim() {
+            self.threads[thread].wake_core(self.id);
         }
     }
 }

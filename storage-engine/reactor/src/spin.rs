@@ -1,4 +1,4 @@
-//! Adaptive, bounded busy-polling before a core sleeps.
+//! Adaptive, bounded busy-polling before a thread sleeps.
 
 use std::time::Duration;
 
@@ -8,8 +8,9 @@ use crate::limits::{SPIN_MAX, SPIN_MIN};
 /// Number of polls between clock reads, to amortize their cost.
 const POLLS_PER_CLOCK_READ: u32 = 16;
 
-/// A core's busy-poll budget. It doubles, up to the limit, when polling finds work or the following sleep is short
-/// enough that longer polling would have avoided it. It halves after a long sleep, so a mostly idle core stops polling.
+/// A thread's busy-poll budget. It doubles, up to the limit, when polling finds work or the following sleep is short
+/// enough that longer polling would have avoided it. It halves after a long sleep, so a mostly idle thread stops
+/// polling.
 #[derive(Debug)]
 pub(crate) struct Spin {
     budget: Duration,
@@ -28,14 +29,8 @@ impl Spin {
     }
 
     /// Polls `found` until it returns true, the budget is spent, or `deadline` passes.
-    pub(crate) fn poll(
-        &mut self,
-        start: Instant,
-        deadline: Option<Instant>,
-        mut found: impl FnMut() -> bool,
-    ) {
-        let end = start + self.budget;
-        let end = deadline.map_or(end, |deadline| deadline.min(end));
+    pub(crate) fn poll(&mut self, start: Instant, deadline: Instant, mut found: impl FnMut() -> bool) {
+        let end = deadline.min(start + self.budget);
         loop {
             for _ in 0..POLLS_PER_CLOCK_READ {
                 if found() {
@@ -49,7 +44,7 @@ impl Spin {
         }
     }
 
-    /// Adjusts the budget based on how long the core slept after polling found no work.
+    /// Adjusts the budget based on how long the thread slept after polling found no work.
     pub(crate) fn record_sleep(&mut self, time: Duration) {
         if self.max_budget.is_zero() {
             return;
@@ -77,12 +72,12 @@ mod tests {
         let mut spin = Spin::new(SPIN_MAX);
         let past = Instant::from_ns(0);
         for _ in 0..10 {
-            spin.poll(past, Some(past), || false);
+            spin.poll(past, past, || false);
             spin.record_sleep(Duration::from_millis(1));
         }
         assert!(!spin.has_budget());
         for _ in 0..10 {
-            spin.poll(past, None, || true);
+            spin.poll(past, past, || true);
         }
         assert_eq!(spin.budget, SPIN_MAX);
     }

@@ -9,7 +9,8 @@ use std::task::{Context, Poll, Waker};
 
 pub use ashlar_io::sync::{FifoMutex, FifoMutexGuard, Notified, Notify};
 
-use crate::core::{self, Core};
+use crate::context::with_core;
+use crate::core::Core;
 
 /// A handle for awaiting a task's result on the same core. Dropping it detaches the task.
 pub struct JoinHandle<T> {
@@ -89,7 +90,7 @@ pub async fn next_iteration() {
         if std::mem::replace(&mut waited, true) {
             return Poll::Ready(());
         }
-        core::with(|core| core.on_next_iteration(context.waker().clone()));
+        with_core(|core| core.on_next_iteration(context.waker().clone()));
         Poll::Pending
     })
     .await;
@@ -98,9 +99,9 @@ pub async fn next_iteration() {
 /// Waits until the core has run its ready tasks and incoming calls, or as many as one loop iteration allows. Operations
 /// started afterwards are still submitted in the same iteration, so this forms batches without adding latency.
 pub async fn drained() {
-    let before = core::with(Core::drains);
+    let before = with_core(Core::drains);
     poll_fn(|context| {
-        core::with(|core| {
+        with_core(|core| {
             if core.drains() != before {
                 return Poll::Ready(());
             }

@@ -6,10 +6,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::NonNull;
+use std::time::Duration;
 
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::rand::{GetRandomFlags, getrandom};
-use rustix::thread::{CpuSet, sched_setaffinity};
+use rustix::thread::{CpuSet, Pid, gettid, sched_getaffinity, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, SockAddr, Socket, Type};
 
@@ -30,13 +31,53 @@ pub(crate) fn signal_event_fd(event_fd: &OwnedFd) {
     let _ = rustix::io::write(event_fd, &1u64.to_ne_bytes());
 }
 
-pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
-    if cpu >= CpuSet::MAX_CPU {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
+/// Lets other threads of the process measure and bind a thread.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ThreadHandle {
+    id: Pid,
+    cpu_clock: libc::clockid_t,
+}
+
+impl ThreadHandle {
+    pub(crate) fn current() -> io::Result<Self> {
+        let mut cpu_clock = 0;
+        // SAFETY: the calling thread exists, and the call writes one clock ID through the pointer.
+        match unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut cpu_clock) } {
+            0 => Ok(Self { id: gettid(), cpu_clock }),
+            error => Err(io::Error::from_raw_os_error(error)),
+        }
     }
-    let mut set = CpuSet::new();
-    set.set(cpu);
-    Ok(sched_setaffinity(None, &set)?)
+
+    /// Returns the time for which the thread has had a CPU, or `None` if it has exited.
+    pub(crate) fn cpu_time(self) -> Option<Duration> {
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: the call writes one timespec through the pointer, and rejects an invalid clock.
+        let result = unsafe { libc::clock_gettime(self.cpu_clock, &raw mut time) };
+        (result == 0).then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+    }
+
+    /// Lets the thread run only on `cpus`.
+    pub(crate) fn bind(self, cpus: &[usize]) -> io::Result<()> {
+        let mut set = CpuSet::new();
+        for &cpu in cpus {
+            if cpu >= CpuSet::MAX_CPU {
+                return Err(io::Error::from_raw_os_error(libc::EINVAL));
+            }
+            set.set(cpu);
+        }
+        Ok(sched_setaffinity(Some(self.id), &set)?)
+    }
+}
+
+/// Returns the CPUs in the calling thread's affinity mask, or nothing on failure.
+pub(crate) fn allowed_cpus() -> Vec<usize> {
+    let Ok(set) = sched_getaffinity(None) else { return Vec::new() };
+    (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()
+}
+
+/// Returns how many threads can run at once: the smaller of the affinity mask and the cgroup's quota. Reads files.
+pub(crate) fn parallelism() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Sets the calling thread's nice value, ignoring failure.

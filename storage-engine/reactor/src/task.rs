@@ -200,6 +200,11 @@ impl Tasks {
         }
     }
 
+    /// Forgets all wakeups, once the futures have been taken.
+    pub(crate) fn clear_run_queue(&mut self) {
+        self.run_queue.clear();
+    }
+
     /// Takes the future of any task, for shutdown.
     pub(crate) fn take_any(&mut self) -> Option<TaskFuture> {
         self.slots.iter_mut().find_map(|slot| slot.future.take())

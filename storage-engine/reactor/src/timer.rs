@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::core;
+use crate::context::with_core;
 use crate::sync::first;
 use crate::timer_heap::TimerId;
 
@@ -31,7 +31,7 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        core::with(|core| {
+        with_core(|core| {
             let mut timers = core.timers.borrow_mut();
             if core.now() >= self.deadline {
                 if let Some(id) = self.armed.take() {
@@ -56,7 +56,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.armed.take() {
-            core::with(|core| core.timers.borrow_mut().disarm(id));
+            with_core(|core| core.timers.borrow_mut().disarm(id));
         }
     }
 }

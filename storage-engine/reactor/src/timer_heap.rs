@@ -1,5 +1,5 @@
 //! Per-core timers, stored in a binary heap. Only the earliest deadline is passed to the kernel, as the timeout of the
-//! core's sleep.
+//! thread's sleep.
 //!
 //! Most timers are timeouts that never fire. Canceling one leaves its heap entry behind; such entries are skipped at
 //! the top of the heap and swept when they outnumber the others. Nothing allocates in steady state.
@@ -64,6 +64,12 @@ impl Timers {
             }
             self.deadlines.pop();
         }
+    }
+
+    /// Returns false if no timer is due. True can also stand for a canceled one.
+    #[inline(always)]
+    pub(crate) fn may_be_due(&self, now: Instant) -> bool {
+        self.deadlines.peek().is_some_and(|Reverse((deadline, _))| *deadline <= now)
     }
 
     /// Removes the earliest timer and returns its waker, if it is due.

@@ -2,15 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Event;
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::{
-    BufferCounts, CoreId, Cores, CoresConfig, Error, IoBuf, Notify, call, current_core, drained, first, post,
-    stop_requested, timeout,
+    BufferCounts, CoreId, Cores, CoresConfig, Error, IoBuf, Notify, Threads, call, core_local, current_core,
+    drained, first, post, stop_requested, timeout,
 };
 
 #[global_allocator]
@@ -19,14 +18,17 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 const DRAIN: Duration = Duration::from_secs(60);
 
 /// Starts cores that sleep as soon as they are idle, so that a lost wakeup blocks the test.
-fn cores(count: usize) -> Cores {
+fn cores_on(count: usize, threads: Threads) -> Cores {
     let buffers = BufferCounts { blocks: 8, capsules: 1, slices: 1 };
-    Cores::start(&CoresConfig { buffers, spin: Duration::ZERO, ..CoresConfig::unpinned(count) })
+    Cores::start(&CoresConfig { threads, buffers, spin: Duration::ZERO, ..CoresConfig::unpinned(count) })
         .expect("start cores")
 }
 
-fn on_first_of_two_cores<Fut: Future<Output = ()> + 'static>(test: fn() -> Fut) {
-    let cores = cores(2);
+fn cores(count: usize) -> Cores {
+    cores_on(count, Threads::for_tests(Threads::Fixed(count)))
+}
+
+fn on_first_core<Fut: Future<Output = ()> + 'static>(cores: Cores, test: fn() -> Fut) {
     let reply = cores.handle().run_on(CoreId(0), move || timeout(DRAIN, test()));
     reply.wait().expect("run on core").expect("finish test");
     cores.stop(DRAIN).expect("stop cores without leaks");
@@ -35,12 +37,12 @@ fn on_first_of_two_cores<Fut: Future<Output = ()> + 'static>(test: fn() -> Fut) 
 #[test]
 fn awaited_abandoned_and_posted_calls_start_in_order_between_all_cores() {
     const CORES: usize = 4;
-    thread_local!(static NEXT: [Cell<u32>; CORES] = Default::default());
     let cores = cores(CORES);
     let send = |source: CoreId| async move {
         for number in 0..=6000 {
-            let check =
-                move || assert_eq!(NEXT.with(|next| next[source.index()].replace(number + 1)), number);
+            let check = move || {
+                assert_eq!(core_local::<[Cell<u32>; CORES]>()[source.index()].replace(number + 1), number)
+            };
             for destination in (0..CORES as u16).map(CoreId) {
                 if number % 2 == 1 {
                     post(destination, check);
@@ -68,11 +70,10 @@ fn awaited_abandoned_and_posted_calls_start_in_order_between_all_cores() {
 
 #[test]
 fn blocked_nested_calls_do_not_hold_up_later_calls() {
-    thread_local!(static RESUME: Rc<Event> = Rc::default());
-    on_first_of_two_cores(|| async {
-        let wait = || async { RESUME.with(Rc::clone).wait().await };
+    on_first_core(cores(2), || async {
+        let wait = || async { core_local::<Event>().wait().await };
         let blocked: Vec<_> = (0..10_000).map(|_| call(CoreId(1), move || call(CoreId(0), wait))).collect();
-        post(CoreId(1), || post(CoreId(0), || RESUME.with(|resume| resume.set())));
+        post(CoreId(1), || post(CoreId(0), || core_local::<Event>().set()));
         for reply in blocked {
             reply.await.expect("outer call").expect("inner call");
         }
@@ -81,19 +82,19 @@ fn blocked_nested_calls_do_not_hold_up_later_calls() {
 
 #[test]
 fn unclaimed_result_is_dropped_once_on_the_calling_core() {
-    thread_local!(static DROPPED: RefCell<Vec<u8>> = RefCell::default());
+    type Dropped = RefCell<Vec<u8>>;
     struct Tracked(u8);
     impl Drop for Tracked {
         fn drop(&mut self) {
-            DROPPED.with_borrow_mut(|dropped| dropped.push(self.0));
+            core_local::<Dropped>().borrow_mut().push(self.0);
         }
     }
-    on_first_of_two_cores(|| async {
+    on_first_core(cores(2), || async {
         let replied = call(CoreId(1), || async { Tracked(1) });
         drop(call(CoreId(1), || async { Tracked(2) }));
         call(CoreId(1), || async {}).await.expect("call");
         drop(replied);
-        assert_eq!(DROPPED.take(), [2, 1]);
+        assert_eq!(core_local::<Dropped>().take(), [2, 1]);
     });
 }
 
@@ -138,37 +139,38 @@ fn shutdown_drops_running_calls_and_undeliverable_results() {
 
 #[test]
 fn calls_timers_and_waits_do_not_allocate_in_steady_state() {
-    thread_local!(static RESUME: Rc<Notify> = Rc::default());
     async fn round() -> [u64; 2] {
         let data = IoBuf::take(4096).expect("allocate buffer").freeze();
         let calls = [(); 64].map(|()| {
             let data = data.clone();
             call(CoreId(1), move || async move {
-                RESUME.with(Rc::clone).notified().await;
+                core_local::<Notify>().notified().await;
                 drop(IoBuf::allocate(128 * 1024));
                 let _ = first(Event::new().wait(), timeout(DRAIN, drained())).await;
                 data.len()
             })
         });
-        post(CoreId(1), || RESUME.with(|resume| resume.notify_all()));
+        post(CoreId(1), || core_local::<Notify>().notify_all());
         for reply in calls {
             assert_eq!(reply.await.expect("call"), 4096);
         }
         [call(CoreId(1), || async { allocations::count() }).await.expect("call"), allocations::count()]
     }
-    on_first_of_two_cores(|| async {
-        round().await;
-        let warm = round().await;
-        assert!(!warm.contains(&0), "the counting allocator is not installed");
-        for _ in 0..100 {
-            assert_eq!(round().await, warm);
-        }
-    });
+    for threads in [1, 2] {
+        on_first_core(cores_on(2, Threads::Fixed(threads)), || async {
+            round().await;
+            let warm = round().await;
+            assert!(!warm.contains(&0), "the counting allocator is not installed");
+            for _ in 0..100 {
+                assert_eq!(round().await, warm);
+            }
+        });
+    }
 }
 
 #[test]
 fn call_that_arrives_during_a_stall_sees_the_time_after_it() {
-    let cores = cores(2);
+    let cores = cores_on(2, Threads::Fixed(2));
     let handle = cores.handle();
     let test = move || async move {
         let (stalled, start) = std::sync::mpsc::channel();

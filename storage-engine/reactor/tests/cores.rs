@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use ashlar_reactor::net::{Gather, Listener, Stream, StreamOptions};
 use ashlar_reactor::{
-    BufferCounts, CoreId, Cores, CoresConfig, Error, FifoMutex, IoBuf, Notify, next_iteration, sleep, spawn,
-    spawn_join, spawn_now, stop_requested, timeout, yield_now,
+    BufferCounts, CoreId, Cores, CoresConfig, CoresHandle, Error, FifoMutex, IoBuf, Notify, next_iteration,
+    sleep, spawn, spawn_join, spawn_now, stop_requested, timeout, yield_now,
 };
 
 const DRAIN: Duration = Duration::from_secs(20);
@@ -31,17 +31,27 @@ fn on_core<T: Send + 'static, Fut: Future<Output = T> + 'static>(
     cores.handle().run_on(CoreId(core), f).wait().expect("run on core")
 }
 
+fn iterations(handle: &CoresHandle) -> u64 {
+    handle.thread_counters().iter().map(|thread| thread.iterations).sum()
+}
+
+/// Returns the thread of the first core, and its iteration.
+fn current_iteration(handle: &CoresHandle) -> (usize, u64) {
+    let thread = handle.counters(CoreId(0)).thread;
+    (thread, handle.thread_counters()[thread].iterations)
+}
+
 #[test]
 fn next_iteration_advances_event_loop() {
     let cores = cores(1);
     let handle = cores.handle();
-    let before = handle.counters(CoreId(0)).iterations;
+    let before = iterations(&handle);
     on_core(&cores, 0, || async {
         for _ in 0..1000 {
             next_iteration().await;
         }
     });
-    assert!(handle.counters(CoreId(0)).iterations >= before + 999);
+    assert!(iterations(&handle) >= before + 999);
     cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
@@ -151,7 +161,7 @@ fn drained_resumes_after_ready_tasks_in_the_same_iteration_even_on_a_saturated_c
     let handle = cores.handle();
     on_core(&cores, 0, || async move {
         for (yields, finishes) in [(10, true), (10_000, false)] {
-            let iteration = handle.counters(CoreId(0)).iterations;
+            let iteration = current_iteration(&handle);
             let finished = Rc::new(Cell::new(false));
             let flag = Rc::clone(&finished);
             spawn(async move {
@@ -161,7 +171,7 @@ fn drained_resumes_after_ready_tasks_in_the_same_iteration_even_on_a_saturated_c
                 flag.set(true);
             });
             ashlar_reactor::drained().await;
-            assert_eq!(handle.counters(CoreId(0)).iterations, iteration);
+            assert_eq!(current_iteration(&handle), iteration);
             assert_eq!(finished.get(), finishes);
             next_iteration().await;
         }
@@ -416,14 +426,14 @@ fn pending_reply_fails_when_core_stops() {
 
 #[test]
 fn no_cores_is_an_error() {
-    assert!(matches!(Cores::start(&CoresConfig::unpinned(0)), Err(Error::NoCores)));
+    assert!(matches!(Cores::start(&CoresConfig::unpinned(0)), Err(Error::CoreCount { count: 0 })));
 }
 
 #[test]
 fn an_idle_core_sleeps() {
     let cores = cores(1);
     on_core(&cores, 0, || async { sleep(Duration::from_millis(300)).await });
-    let counters = cores.handle().counters(CoreId(0));
-    assert!(counters.iterations < 1000, "idle core ran {} iterations", counters.iterations);
+    let iterations = iterations(&cores.handle());
+    assert!(iterations < 1000, "idle core ran {iterations} iterations");
     cores.stop(DRAIN).expect("stop cores without leaks");
 }

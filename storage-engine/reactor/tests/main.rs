@@ -5,4 +5,5 @@ mod cores;
 mod disks;
 mod files;
 mod links;
+mod moves;
 mod panic;

@@ -26,5 +26,5 @@ fn core_panic_aborts_process_with_message() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
     assert!(stderr.contains("deliberate"), "{stderr}");
-    assert!(stderr.contains("data core 0 panicked"), "{stderr}");
+    assert!(stderr.contains("panicked; aborting the process"), "{stderr}");
 }

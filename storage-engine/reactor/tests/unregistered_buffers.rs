@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_reactor::file::{Durability, File, OpenOptions};
-use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
+use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf, Threads};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
@@ -46,7 +46,8 @@ async fn write_and_read(path: PathBuf) {
 fn io_works_with_unregistered_buffers() {
     let file = tempfile::NamedTempFile::new().expect("create temp file");
     let run = || {
-        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+        let config = CoresConfig { threads: Threads::Fixed(1), ..CoresConfig::unpinned(1) };
+        let cores = Cores::start(&config).expect("start cores");
         let registered = registered();
         let path = file.path().to_owned();
         cores.handle().run_on(CoreId(0), move || write_and_read(path)).wait().expect("run task on core");

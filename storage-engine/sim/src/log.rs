@@ -1,5 +1,7 @@
 //! Captures the engine's log messages in the simulation trace.
 
+#![expect(clippy::disallowed_methods, reason = "a simulation stays on its thread")]
+
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
 

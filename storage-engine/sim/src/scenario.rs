@@ -1,5 +1,7 @@
 //! The [`Scenario`] trait and the execution of a single seed.
 
+#![expect(clippy::disallowed_methods, reason = "a simulation stays on its thread")]
+
 use std::any::Any;
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};

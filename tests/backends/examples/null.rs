@@ -53,7 +53,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
     let listen: SocketAddr = arguments.next().unwrap_or_else(|| "127.0.0.1:4420".to_owned()).parse()?;
     let cpu = arguments.next().map(|cpu| cpu.parse()).transpose()?;
-    let cores = Cores::start(&CoresConfig { cpus: vec![cpu], ..CoresConfig::unpinned(1) })?;
+    let cores =
+        Cores::start(&CoresConfig { cpus: vec![cpu], is_confined: true, ..CoresConfig::unpinned(1) })?;
     let handle = cores.handle();
     let nqn = Nqn::parse(NQN)?;
     let started = handle.run_on(CoreId(0), {

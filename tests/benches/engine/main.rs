@@ -32,7 +32,7 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use ashlar_reactor::{BufferCounts, Cores, CoresConfig, Error};
+use ashlar_reactor::{BufferCounts, Cores, CoresConfig, Error, Threads};
 
 const BENCHMARKS: [&str; 8] = ["overhead", "writes", "paced", "reads", "cpu", "latency", "startup", "resync"];
 
@@ -120,6 +120,8 @@ where
 {
     let config = CoresConfig {
         cpus: vec![Some(0)],
+        is_confined: true,
+        threads: Threads::Fixed(1),
         buffers: BufferCounts { blocks: 16384, capsules: 64, slices: 256 },
         register_buffers: true,
         spin: Duration::from_micros(50),

@@ -35,7 +35,7 @@ impl Counts {
     fn read(servers: &[&Server]) -> Self {
         let mut counts = Self::default();
         for server in servers {
-            counts.system_calls += total(server, "ashlar_core_syscalls_total", "");
+            counts.system_calls += total(server, "ashlar_thread_syscalls_total", "");
             counts.wakeups += wakeups(server);
             counts.journal_blocks += total(server, "ashlar_device_metadata_io_total", "kind=\"journal\"");
         }

@@ -26,7 +26,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_backend::ByteRange;
-use ashlar_reactor::{CoreId, Notify, call, core_count};
+use ashlar_reactor::{CoreId, Notify, call, core_count, core_local, try_core_local};
 
 /// Identifies a namespace's gate on all cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -39,21 +39,24 @@ impl GateId {
     }
 }
 
-thread_local! {
-    static GATES: RefCell<HashMap<GateId, Rc<Gate>>> = RefCell::default();
-}
+/// The gates of one core.
+#[derive(Default)]
+struct Gates(RefCell<HashMap<GateId, Rc<Gate>>>);
 
 /// Returns this core's gate for a namespace, creating it if necessary.
 pub(super) fn local(id: GateId) -> Rc<Gate> {
-    GATES.with_borrow_mut(|gates| Rc::clone(gates.entry(id).or_default()))
+    Rc::clone(core_local::<Gates>().0.borrow_mut().entry(id).or_default())
 }
 
 /// Removes this core's gate from the table if it is idle and only the caller and the table refer to it.
 pub(super) fn release(id: GateId, gate: &Rc<Gate>) {
     let idle = gate.closed.get().is_none() && !gate.locked.get();
-    if idle && Rc::strong_count(gate) <= 2 {
-        // During thread exit the table may already be destroyed.
-        let _ = GATES.try_with(|gates| gates.borrow_mut().remove(&id));
+    // While the core shuts down, the table may already be gone.
+    if idle
+        && Rc::strong_count(gate) <= 2
+        && let Some(gates) = try_core_local::<Gates>()
+    {
+        gates.0.borrow_mut().remove(&id);
     }
 }
 

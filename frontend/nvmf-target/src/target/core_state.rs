@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use ashlar_backend::BackendError;
 use ashlar_nvme::{Cntlid, Nqn, Nsid, Qid};
-use ashlar_reactor::{CoreId, Instant, Notify, Reply};
+use ashlar_reactor::{CoreId, Instant, Notify, Reply, core_local};
 
 use crate::backend::OpenBackend;
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
@@ -25,16 +25,13 @@ use crate::target::shared::TargetShared;
 use crate::transport::acceptors::Acceptors;
 use crate::transport::queue::{CloseReason, Queue};
 
-thread_local! {
-    /// This core's state for each target in the process.
-    static STATES: RefCell<Vec<(u64, Rc<dyn Any>)>> = const { RefCell::new(Vec::new()) };
-}
+/// One core's state for each target in the process, by target ID.
+#[derive(Default)]
+struct States(RefCell<BTreeMap<u64, Rc<dyn Any>>>);
 
 /// Returns the current core's state for target `id`.
 fn current<F: OpenBackend>(id: u64) -> Option<Rc<CoreState<F>>> {
-    let state = STATES.with_borrow(|states| {
-        states.iter().find(|(existing, _)| *existing == id).map(|(_, state)| Rc::clone(state))
-    })?;
+    let state = Rc::clone(core_local::<States>().0.borrow().get(&id)?);
     state.downcast().ok()
 }
 
@@ -107,17 +104,13 @@ impl<F: OpenBackend> CoreState<F> {
             shared,
         });
         let entry: Rc<dyn Any> = Rc::clone(&state) as Rc<dyn Any>;
-        STATES.with_borrow_mut(|states| states.push((state.shared.id, entry)));
+        core_local::<States>().0.borrow_mut().insert(state.shared.id, entry);
         state
     }
 
     /// Unregisters this state.
     pub(crate) fn remove(&self) {
-        let id = self.shared.id;
-        let removed = STATES.with_borrow_mut(|states| {
-            let index = states.iter().position(|(existing, _)| *existing == id)?;
-            Some(states.swap_remove(index))
-        });
+        let removed = core_local::<States>().0.borrow_mut().remove(&self.shared.id);
         drop(removed);
     }
 

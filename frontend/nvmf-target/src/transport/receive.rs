@@ -214,7 +214,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                 ParsePause::Empty => return Ok(()),
                 ParsePause::Yield => ashlar_reactor::next_iteration().await,
                 ParsePause::Backpressure => {
-                    // The host may never read again, and the core's connections share the receive buffers.
+                    // The host may never read again, and the thread's connections share the receive buffers.
                     if let Source::Shared(received) = &source {
                         source = Source::Owned(received[offset..].to_vec());
                         offset = 0;

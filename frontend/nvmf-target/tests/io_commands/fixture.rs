@@ -12,7 +12,7 @@ use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::reservation::Issuer;
 use ashlar_nvme::sgl::DataPointer;
 use ashlar_nvme::{CommandId, Lba, Nsid, Status, Wire};
-use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, yield_now};
+use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, IoBuf, core_local, yield_now};
 use ashlar_target::WriteCache;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
@@ -27,9 +27,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const NSID: Nsid = Nsid(3);
 
-thread_local! {
-    static NAMESPACE: RefCell<Option<NamespaceCore<Memory>>> = const { RefCell::new(None) };
-}
+#[derive(Default)]
+struct OpenNamespace(RefCell<Option<NamespaceCore<Memory>>>);
 
 /// A fake data port that supplies `data` and records delivered bytes.
 pub(crate) struct FakePort {
@@ -223,14 +222,14 @@ impl Fixture {
             let description = Arc::clone(description);
             self.on_core(core, move || async move {
                 let namespace = shared.open(CoreId(core), description).await.expect("open backend");
-                NAMESPACE.set(Some(namespace));
+                core_local::<OpenNamespace>().0.replace(Some(namespace));
             });
         }
     }
 
     fn close(&self) {
         for core in 0..self.count() {
-            self.on_core(core, || async { NAMESPACE.set(None) });
+            self.on_core(core, || async { drop(core_local::<OpenNamespace>().0.take()) });
         }
     }
 
@@ -276,7 +275,7 @@ impl Fixture {
         function: impl FnOnce(NamespaceCore<Memory>) -> Fut + Send + 'static,
     ) -> ashlar_reactor::Reply<T> {
         self.start_on(core, move || {
-            let namespace = NAMESPACE.with_borrow(Clone::clone).expect("namespace is open");
+            let namespace = core_local::<OpenNamespace>().0.borrow().clone().expect("namespace is open");
             function(namespace)
         })
     }

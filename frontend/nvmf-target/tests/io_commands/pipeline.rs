@@ -9,7 +9,7 @@ use ashlar_backend::{
 };
 use ashlar_nvme::Status;
 use ashlar_nvme::opcode::NvmOpcode;
-use ashlar_reactor::{CoreId, IoBuf, yield_now};
+use ashlar_reactor::{CoreId, IoBuf, core_local, yield_now};
 use ashlar_target::WriteCache;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::LbaSize;
@@ -19,10 +19,9 @@ use ashlar_test_backends::Memory;
 
 use crate::io_commands::fixture::{Fixture, perform, ranged};
 
-thread_local! {
-    /// Number of backend operations that have started and that have finished their delay.
-    static PROGRESS: Cell<(usize, usize)> = const { Cell::new((0, 0)) };
-}
+/// Number of backend operations that have started and that have finished their delay.
+#[derive(Default)]
+struct Progress(Cell<(usize, usize)>);
 
 /// Delays earlier slices longer. Reads return the slice's index, and writes fail.
 #[derive(Clone)]
@@ -30,11 +29,12 @@ struct Reversed(BackendInfo);
 
 async fn delay(range: ByteRange) -> u8 {
     let index = (range.offset / u64::from(SLICE_BYTES)) as u8;
-    PROGRESS.with(|progress| progress.update(|(started, finished)| (started + 1, finished)));
+    let progress = core_local::<Progress>();
+    progress.0.update(|(started, finished)| (started + 1, finished));
     for _ in 0..(8 - index) * 20 {
         yield_now().await;
     }
-    PROGRESS.with(|progress| progress.update(|(started, finished)| (started, finished + 1)));
+    progress.0.update(|(started, finished)| (started, finished + 1));
     index
 }
 
@@ -86,7 +86,7 @@ impl Backend for Reversed {
 
 impl ReservationStore for Reversed {}
 
-/// Runs the largest command with one free pool buffer. Returns its status, its data and the final [`PROGRESS`].
+/// Runs the largest command with one free pool buffer. Returns its status, its data and the final [`Progress`].
 fn run(opcode: NvmOpcode, data: Vec<u8>) -> ((Status, Vec<u8>), (usize, usize)) {
     let fixture = Fixture::start(1, Memory::new(4 << 20), LbaSize::B4096);
     let shared = SharedNamespace::new(Reversed(fixture.info), 1);
@@ -96,7 +96,7 @@ fn run(opcode: NvmOpcode, data: Vec<u8>) -> ((Status, Vec<u8>), (usize, usize)) 
         let mut taken: Vec<_> = std::iter::from_fn(|| IoBuf::take(SLICE_BYTES as usize)).collect();
         taken.pop();
         let command = ranged(opcode, 0, MAX_TRANSFER_BYTES / 4096, MAX_TRANSFER_BYTES);
-        (perform(&namespace, &command, data, WriteCache::Enabled).await, PROGRESS.get())
+        (perform(&namespace, &command, data, WriteCache::Enabled).await, core_local::<Progress>().0.get())
     })
 }
 

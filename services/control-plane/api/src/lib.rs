@@ -118,6 +118,6 @@ pub use device_format::{PrepareError, format_unowned};
 pub use device_probes::DeviceProbes;
 pub use node_addresses::{AddressRequest, NodeAddresses};
 pub use request_metrics::{RequestCounts, RequestMetrics};
-pub use sampler::{CoreSample, PayloadCounts, Sample, Sampler, VolumeTimings};
+pub use sampler::{PayloadCounts, Sample, Sampler, VolumeTimings};
 pub use server::{Listeners, listen, serve};
 pub use target_view::TargetView;

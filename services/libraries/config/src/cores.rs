@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ashlar_reactor::BufferCounts;
 use ashlar_reactor::limits::SPIN_MAX;
+use ashlar_reactor::{BufferCounts, Threads};
 
 use crate::document::{BuffersTable, CoresTable};
 use crate::machine::Machine;
@@ -20,8 +20,11 @@ const BUFFERS_MAX: u32 = 1 << 20;
 /// `[cores]` and `[buffers]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CoreSettings {
-    /// One entry per data core: the CPU to which it is pinned, or `None` to let it float.
+    /// One entry per data core: the CPU that decides its NUMA node and may get a pinned thread, or `None`.
     pub cpus: Vec<Option<usize>>,
+    /// Whether the data threads may use only `cpus`, even under a light load.
+    pub is_confined: bool,
+    pub threads: Threads,
     /// Longest time to poll before sleeping.
     pub spin: Duration,
     /// I/O buffers of each core.
@@ -43,11 +46,27 @@ pub(super) fn settings(
         capsules: validator.integer(buffers.capsules.as_ref(), allowed.clone(), default.capsules),
         slices: validator.integer(buffers.slices.as_ref(), allowed, default.slices),
     };
+    let cpus = cpus(validator, cores, machine);
     CoreSettings {
-        cpus: cpus(validator, cores, machine),
+        threads: threads(validator, cores, cpus.len()),
+        cpus,
+        is_confined: cores.cpus.is_some(),
         spin: Duration::from_micros(spin_us.into()),
         buffers,
     }
+}
+
+fn threads(validator: &mut Validator<'_>, cores: &CoresTable, core_count: usize) -> Threads {
+    let Some(value) = &cores.threads else { return Threads::Balanced };
+    let count = validator.integer(Some(value), 1..=CORES_MAX, 1) as usize;
+    // Without any core, the list of CPUs has already been rejected.
+    if count > core_count && core_count > 0 {
+        validator.reject(
+            value.span(),
+            format!("{count} threads are more than the number of data cores; use at most {core_count}, or add cores"),
+        );
+    }
+    Threads::Fixed(count)
 }
 
 fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<Option<usize>> {

@@ -47,6 +47,7 @@ pub(super) struct CoresTable {
     pub(super) cpus: Option<Spanned<Vec<Spanned<i64>>>>,
     pub(super) count: Option<Spanned<i64>>,
     pub(super) pin: Option<Spanned<bool>>,
+    pub(super) threads: Option<Spanned<i64>>,
     pub(super) spin_us: Option<Spanned<i64>>,
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ashlar_io::LinkSecurity;
+use ashlar_reactor::Threads;
 
 use super::*;
 
@@ -106,6 +107,18 @@ fn parses_cores_buffers_log_metrics_and_portals() {
 }
 
 #[test]
+fn threads_follow_the_load_unless_their_number_is_set() {
+    assert_eq!(config(PORTAL).cores.threads, Threads::Balanced);
+    assert_eq!(config(&format!("{PORTAL}[cores]\nthreads = 4\n")).cores.threads, Threads::Fixed(4));
+}
+
+#[test]
+fn only_a_list_of_cpus_confines_the_threads() {
+    assert!(config(&format!("{PORTAL}[cores]\ncpus = [1]\n")).cores.is_confined);
+    assert!(!config(&format!("{PORTAL}[cores]\ncount = 1\n")).cores.is_confined);
+}
+
+#[test]
 fn unpinned_cores_may_outnumber_cpus() {
     let config = config(&format!("{PORTAL}[cores]\ncount = 9\npin = false\n"));
     assert_eq!(config.cores.cpus, [None; 9]);
@@ -128,7 +141,7 @@ fn unknown_key_reports_line_and_valid_keys() {
         ),
         (
             "[cores]\n\nspin = 1\n",
-            "a.toml:3: cores.spin: unknown key; expected one of `cpus`, `count`, `pin`, `spin_us`",
+            "a.toml:3: cores.spin: unknown key; expected one of `cpus`, `count`, `pin`, `threads`, `spin_us`",
         ),
         (
             "[[portal]]\nlisten = \"::\"\nport = 1\n",
@@ -246,6 +259,11 @@ fn rejects_invalid_core_settings() {
         (
             "[cores]\ncpus = [0]\npin = false\n",
             "a.toml:5: cores.pin: pin = false conflicts with cpus; omit pin, or use count instead of cpus",
+        ),
+        ("[cores]\nthreads = 0\n", "a.toml:4: cores.threads: 0 is invalid; expected 1 to 128"),
+        (
+            "[cores]\ncount = 2\nthreads = 3\n",
+            "a.toml:5: cores.threads: 3 threads are more than the number of data cores; use at most 2, or add cores",
         ),
         ("[cores]\nspin_us = 51\n", "a.toml:4: cores.spin_us: 51 is invalid; expected 0 to 50"),
         ("[buffers]\nslices = 1\n", "a.toml:4: buffers.slices: 1 is invalid; expected 16 to 1048576"),

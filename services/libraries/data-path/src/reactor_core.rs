@@ -1,4 +1,4 @@
-//! Runs a [`DataCore`] on a reactor thread.
+//! Runs a [`DataCore`] on a core of the reactor.
 
 use std::cell::RefCell;
 use std::io;
@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_backend::CancelToken;
-use ashlar_reactor::CoreId;
 use ashlar_reactor::stages::{self, Direction, Stage};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
+use ashlar_reactor::{CoreId, core_local, try_core_local};
 use ashlar_replication::remote::{Identity, Session};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
     CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts, RequestOf, RequestStage,
-    ShardRequest,
+    ShardRequest, ThreadTime,
 };
 use futures_util::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
 
@@ -90,8 +90,12 @@ impl CorePlatform for ReactorCore {
         Box::pin(Lane::open(ReactorWorld, disk, location, slabs, config))
     }
 
-    fn cpu_time(&self) -> Duration {
-        rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    fn thread_time(&self) -> ThreadTime {
+        let cpu_time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        ThreadTime {
+            thread: rustix::thread::gettid().as_raw_pid(),
+            cpu_time: cpu_time.try_into().unwrap_or_default(),
+        }
     }
 
     fn disk_counts(&self, disk: &AnyDisk) -> Vec<OperationCounts> {
@@ -121,19 +125,18 @@ impl CoreCalls for ReactorCore {
     }
 }
 
-thread_local! {
-    static CURRENT: RefCell<Weak<DataCore<ReactorCore>>> = const { RefCell::new(Weak::new()) };
-}
+#[derive(Default)]
+struct CurrentCore(RefCell<Weak<DataCore<ReactorCore>>>);
 
 /// Returns the state of the calling data core, or `None` after its shutdown.
 pub fn current_core() -> Option<Rc<DataCore<ReactorCore>>> {
-    CURRENT.with_borrow(Weak::upgrade)
+    try_core_local::<CurrentCore>()?.0.borrow().upgrade()
 }
 
 /// Creates the calling core's state. A task owns it, so that it is dropped while the reactor is still running.
 pub fn start(id: CoreId, connector: PeerConnector, network: &NetworkThrottle) {
     let core = DataCore::new(id, ReactorCore(connector), network);
-    CURRENT.set(Rc::downgrade(&core));
+    core_local::<CurrentCore>().0.replace(Rc::downgrade(&core));
     ashlar_reactor::spawn(async move {
         ashlar_reactor::stop_requested().await;
         core.shut_down().await;

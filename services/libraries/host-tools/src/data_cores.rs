@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_reactor::limits::SPIN_MAX;
-use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig};
+use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, Threads};
 
 /// Time allowed for the data cores to finish their tasks at exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ pub struct DataCores {
 }
 
 impl DataCores {
-    /// Starts one core per entry, pinned to the given CPU, or unpinned for `None`.
+    /// Starts one core per entry, each on a thread of its own: pinned to the given CPU, or unpinned for `None`.
     pub(crate) fn start(cpus: Vec<Option<usize>>) -> Outcome<Self> {
         Self::with_buffers(cpus, BUFFERS)
     }
@@ -39,8 +39,16 @@ impl DataCores {
             return Err(Failure::usage("starting the data cores", reason)
                 .hint("select other CPUs with --cpus, or use --cores"));
         }
+        let threads = Threads::Fixed(cpus.len());
         // Registration would take most of the default locked-memory limit, and keep this user's daemons from starting.
-        let config = CoresConfig { cpus, buffers, register_buffers: false, spin: SPIN_MAX };
+        let config = CoresConfig {
+            cpus,
+            is_confined: true,
+            threads,
+            buffers,
+            register_buffers: false,
+            spin: SPIN_MAX,
+        };
         let cores = Cores::start(&config).map_err(|error| {
             Failure::new(Exit::Failed, "starting the data cores", error)
                 .hint("io_uring (Linux 6.1 or later) is required; container runtimes may disable it")

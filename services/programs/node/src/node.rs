@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
 use ashlar_data_path::volume_opener::VolumeOpener;
-use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
+use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError, Threads};
 use ashlar_target::Target;
 use ashlar_target::target::ChangeError;
 use ashlar_volume::RestoreSettings;
@@ -97,9 +97,10 @@ impl Node {
         level: LevelHandle,
         restore: RestoreSettings,
     ) -> Result<(Self, Addresses), NodeError> {
-        let cores_started = ashlar_reactor::clock::read();
         let cores = Cores::start(&CoresConfig {
             cpus: config.cores.cpus.clone(),
+            is_confined: config.cores.is_confined,
+            threads: Threads::for_tests(config.cores.threads),
             buffers: config.cores.buffers,
             register_buffers: true,
             spin: config.cores.spin,
@@ -107,8 +108,7 @@ impl Node {
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
         let (cluster, mut pending) =
-            Cluster::start(config, cores.handle(), cores_started, &target, restore, request_metrics.clone())
-                .await?;
+            Cluster::start(config, cores.handle(), &target, restore, request_metrics.clone()).await?;
         let observer = Arc::new(Observer::new(cores.handle(), &cluster, request_metrics));
         let metrics = match config.metrics {
             None => None,

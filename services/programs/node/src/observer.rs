@@ -26,7 +26,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Data source of the metrics and health endpoints.
 pub struct Observer {
     sampler: Arc<Sampler>,
-    /// The highest busy time that a scrape has reported for each core.
+    /// The highest busy time that a scrape has reported for each data thread.
     busy_ns: Mutex<Vec<u64>>,
     health: HealthCheck,
     plane: Arc<ControlPlane>,
@@ -56,7 +56,7 @@ impl Observer {
         let start_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         Self {
             sampler: Arc::clone(&cluster.sampler),
-            busy_ns: Mutex::new(vec![0; cores.count()]),
+            busy_ns: Mutex::new(vec![0; cores.thread_counters().len()]),
             health: HealthCheck::new(cores),
             plane: Arc::clone(&cluster.plane),
             agent: cluster.handle.clone(),
@@ -84,11 +84,11 @@ impl Observer {
 
     /// Returns a sample in which no busy time is lower than in an earlier one. Prometheus would take that for a
     /// restart, and show a spike.
-    async fn sample(&self) -> Sample {
-        let mut sample = self.sampler.sample().await;
-        for (core, reported_ns) in sample.cores.iter_mut().zip(self.busy_ns.lock().iter_mut()) {
-            core.busy_ns = core.busy_ns.max(*reported_ns);
-            *reported_ns = core.busy_ns;
+    fn sample(&self) -> Sample {
+        let mut sample = self.sampler.sample();
+        for (thread, reported_ns) in sample.threads.iter_mut().zip(self.busy_ns.lock().iter_mut()) {
+            thread.busy_ns = thread.busy_ns.max(*reported_ns);
+            *reported_ns = thread.busy_ns;
         }
         sample
     }
@@ -144,7 +144,7 @@ impl Source for Observer {
         let (health, cluster) = self.cluster().await;
         // The Raft thread may be blocked on disk I/O.
         let member = tokio::time::timeout(STATUS_TIMEOUT, self.plane.metrics()).await.ok().flatten();
-        let sample = self.sample().await;
+        let sample = self.sample();
         let calls = self.calls.snapshot();
         volumes.retain(|volume| !self.trashed.lock().contains(&volume.id));
         let hidden_names = self.hidden_names.lock();

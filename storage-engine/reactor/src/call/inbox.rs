@@ -16,6 +16,7 @@ use crossbeam_utils::CachePadded;
 
 use super::message::{Header, Message};
 use crate::core_id::CoreId;
+use crate::limits::CORES_MAX;
 
 /// Head of a queue whose receiver has stopped.
 const CLOSED: *mut Header = ptr::dangling_mut();
@@ -66,7 +67,7 @@ impl Batch {
 /// The incoming queues of one core.
 pub(crate) struct Inbox {
     queues: Box<[CachePadded<AtomicPtr<Header>>]>,
-    active: Box<[CachePadded<AtomicU64>]>,
+    active: CachePadded<[AtomicU64; CORES_MAX.div_ceil(WORD_BITS)]>,
 }
 
 /// Returns the senders whose bits are set in word number `word` of the bitmap.
@@ -85,7 +86,7 @@ impl Inbox {
     pub(crate) fn new(senders: usize) -> Self {
         Self {
             queues: (0..senders).map(|_| CachePadded::default()).collect(),
-            active: (0..senders.div_ceil(WORD_BITS)).map(|_| CachePadded::default()).collect(),
+            active: CachePadded::default(),
         }
     }
 
@@ -127,7 +128,7 @@ impl Inbox {
 
     #[inline]
     fn has_active_senders(&self) -> bool {
-        self.active.iter().any(|bits| bits.load(SeqCst) != 0)
+        self.active.iter().fold(0, |all, bits| all | bits.load(SeqCst)) != 0
     }
 
     /// Stops polling the queues that are empty. Called only by the receiver.
@@ -164,7 +165,7 @@ mod tests {
 
     #[test]
     fn only_senders_with_messages_stay_active() {
-        let inbox = Inbox::new(130);
+        let inbox = Inbox::new(CORES_MAX);
         let cache = AllocationCache::default();
         let send = |sender| {
             let mut batch = Batch::default();
@@ -173,9 +174,9 @@ mod tests {
         };
         assert_eq!([3, 64, 3].map(send), [Ok(()); 3]);
         assert_eq!(inbox.take().count(), 3);
-        assert_eq!(send(129), Ok(()));
+        assert_eq!(send(65), Ok(()));
         inbox.deactivate_idle_senders();
-        assert_eq!(inbox.active.iter().map(|word| word.load(SeqCst)).collect::<Vec<_>>(), [0, 0, 2]);
+        assert_eq!(inbox.active.iter().map(|word| word.load(SeqCst)).collect::<Vec<_>>(), [0, 2]);
         assert_eq!(inbox.close().len(), 1);
         assert_eq!(send(3), Err(1));
     }

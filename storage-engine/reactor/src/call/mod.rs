@@ -6,7 +6,7 @@
 //! bound the number of slots.
 //!
 //! Requests and replies collect in one batch per receiver. A batch is published when it reaches `CALL_BATCH_MAX`
-//! messages or the loop iteration ends, with one atomic operation and at most one wakeup.
+//! messages or the core's turn ends, with one atomic operation and at most one wakeup.
 
 mod inbox;
 mod message;
@@ -20,7 +20,7 @@ pub(crate) use queues::Calls;
 use queues::Wakeup;
 pub use slot::Call;
 
-use crate::core;
+use crate::context::with_core;
 use crate::core_id::CoreId;
 
 /// Runs an async function on a data core, which may be the current one. Does not allocate in steady state.
@@ -41,7 +41,7 @@ where
     F: FnOnce() -> Fut + Send + 'static,
     Fut: Future<Output = T> + 'static,
 {
-    core::with(|core| {
+    with_core(|core| {
         let (message, call) = slot::new_call(core, destination, function);
         core.calls.send(core, message, Wakeup::Required);
         call
@@ -54,7 +54,7 @@ where
 /// If called outside a data core.
 #[inline]
 pub fn post(destination: CoreId, function: impl FnOnce() + Send + 'static) {
-    core::with(|core| {
+    with_core(|core| {
         let message = slot::new_post(&core.allocations, core.id, destination, function);
         core.calls.send(core, message, Wakeup::Required);
     });

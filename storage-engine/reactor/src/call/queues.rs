@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use super::inbox::Batch;
 use super::message::Message;
+use crate::context::with_ring;
 use crate::core::Core;
 use crate::core_id::CoreId;
 use crate::limits::{CALL_BATCH_MAX, MESSAGES_PER_ITERATION};
@@ -70,7 +71,7 @@ impl Calls {
         let Pending { batch, wakeup } = self.batches[receiver.index()].take();
         let remote = &core.peers[receiver.index()];
         match remote.inbox.publish(core.id, batch) {
-            Ok(()) if wakeup == Wakeup::Required => core.wake_peer(remote),
+            Ok(()) if wakeup == Wakeup::Required => with_ring(|ring| ring.wake_core(remote)),
             Ok(()) => {}
             Err(messages) => self.undeliverable.borrow_mut().extend(messages),
         }

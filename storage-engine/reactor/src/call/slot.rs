@@ -14,7 +14,8 @@ use std::task::{Context, Poll};
 use super::message::{Caller, Header, Message, Start};
 use super::queues::Wakeup;
 use crate::allocation_cache::AllocationCache;
-use crate::core::{self, Core};
+use crate::context::{try_with_core, with_core};
+use crate::core::Core;
 use crate::core_id::CoreId;
 use crate::error::Error;
 
@@ -107,7 +108,7 @@ unsafe fn start_post<F: FnOnce()>(message: Message) {
     if let Some(function) = unsafe { take_function::<(), F>(message.as_raw()) } {
         function();
     }
-    core::with(|core| core.calls.send(core, message, Wakeup::Unnecessary));
+    with_core(|core| core.calls.send(core, message, Wakeup::Unnecessary));
 }
 
 /// # Safety
@@ -134,7 +135,7 @@ impl Drop for ReplyOnDrop {
     fn drop(&mut self) {
         // SAFETY: the pointer came from `into_raw`, and this is its only conversion back.
         let message = unsafe { Message::from_raw(self.0) };
-        core::with(|core| core.calls.send(core, message, Wakeup::Required));
+        with_core(|core| core.calls.send(core, message, Wakeup::Required));
     }
 }
 
@@ -163,7 +164,7 @@ impl<T> Call<T> {
         // SAFETY: the message has been consumed, so this is the only handle. `allocation` keeps the slot alive.
         let value = unsafe { result::<T>(slot) }.take();
         if let Some(allocation) = allocation {
-            core::try_with(|core| core.allocations.recycle(allocation));
+            try_with_core(|core| core.allocations.recycle(allocation));
         }
         Poll::Ready(value.ok_or(Error::Stopped { core: destination }))
     }

@@ -1,15 +1,15 @@
-//! Accepting connections: one multishot operation per listener.
+//! Accepting connections.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::ptr;
 use std::rc::Rc;
 
 use io_uring::{opcode, types};
 
 use crate::net::Stream;
-use crate::ops::{StreamOp, close_descriptor};
+use crate::ops::{Op, close_descriptor};
 use crate::{shortage, sys};
 
 /// Length of the kernel's accept queue.
@@ -19,7 +19,8 @@ const BACKLOG: i32 = 1024;
 pub struct Listener {
     fd: Rc<OwnedFd>,
     address: SocketAddr,
-    accepting: Option<StreamOp<Rc<OwnedFd>>>,
+    /// Outlives a canceled call of `accept`, so that no connection is lost.
+    accepting: Option<Op<Rc<OwnedFd>>>,
 }
 
 impl std::fmt::Debug for Listener {
@@ -53,23 +54,19 @@ impl Listener {
     /// Accepts the next connection. Errors affect a single connection (`ECONNABORTED`) or are transient (`EMFILE`), so
     /// callers should back off and retry.
     pub async fn accept(&mut self) -> io::Result<Stream> {
-        loop {
-            let accepting = self.accepting.get_or_insert_with(|| {
-                // SAFETY: the operation references no memory and keeps the descriptor open.
-                unsafe {
-                    StreamOp::submit(Rc::clone(&self.fd), close_descriptor, |fd| {
-                        opcode::AcceptMulti::new(types::Fd(fd.as_raw_fd())).flags(libc::SOCK_CLOEXEC).build()
-                    })
-                }
-            });
-            match poll_fn(|context| accepting.poll_next(context)).await {
-                Some(completion) => {
-                    completion.value().inspect_err(shortage::record)?;
-                    return Ok(Stream::from_fd(sys::adopt(completion.result)));
-                }
-                // The kernel ends a multishot after an error: arm it again.
-                None => self.accepting = None,
+        let accepting = self.accepting.get_or_insert_with(|| {
+            // SAFETY: the operation references no memory and keeps the descriptor open.
+            unsafe {
+                Op::submit(Rc::clone(&self.fd), close_descriptor, |fd| {
+                    opcode::Accept::new(types::Fd(fd.as_raw_fd()), ptr::null_mut(), ptr::null_mut())
+                        .flags(libc::SOCK_CLOEXEC)
+                        .build()
+                })
             }
-        }
+        });
+        let (completion, _) = accepting.await;
+        self.accepting = None;
+        completion.value().inspect_err(shortage::record)?;
+        Ok(Stream::from_fd(sys::adopt(completion.result)))
     }
 }

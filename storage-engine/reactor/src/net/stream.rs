@@ -14,7 +14,7 @@ use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
 use crate::limits::PROVIDED_BUFFER_BYTES;
-use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
+use crate::net::provided::{self, BUFFER_GROUP, ReceivedBuf};
 use crate::net::tcp_status::TcpWatch;
 use crate::net::{Gather, TcpStatus};
 use crate::op_table::{Cleanup, Completion};
@@ -152,11 +152,8 @@ impl Stream {
     /// Like [`Stream::receive`], but receives at most `limit` bytes (at least one).
     pub async fn receive_at_most(&self, limit: usize) -> io::Result<Option<ReceivedBuf>> {
         let limit = limit.clamp(1, PROVIDED_BUFFER_BYTES) as u32;
-        let provided = crate::core::with(|core| core.receive_buffers.clone());
-        let release: Cleanup =
-            |completion| crate::core::with(|core| drop(core.receive_buffers.received(completion)));
+        let release: Cleanup = |completion| drop(ReceivedBuf::selected_by(completion));
         loop {
-            let releases = provided.releases();
             // SAFETY: the kernel chooses a buffer of the group, which outlives the ring.
             let op = unsafe {
                 Op::submit(Rc::clone(&self.fd), release, |fd| {
@@ -169,13 +166,13 @@ impl Stream {
             };
             let (completion, _) = op.await;
             if completion.result == -libc::ENOBUFS {
-                provided.wait(releases).await;
+                provided::available().await;
                 continue;
             }
             self.record_receive(completion);
-            let len = completion.value()?;
             // The kernel may have selected a buffer even at the end of the stream. Dropping it releases it.
-            let received = provided.received(completion);
+            let received = ReceivedBuf::selected_by(completion);
+            let len = completion.value()?;
             return Ok(if len == 0 { None } else { received });
         }
     }

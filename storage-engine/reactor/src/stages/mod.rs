@@ -14,7 +14,7 @@ pub use histograms::{Direction, Size, Stage, Stages};
 /// If called outside a data core.
 #[inline]
 pub fn record(stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
-    crate::core::with(|core| core.remote.stages.record(stage, direction, bytes, elapsed));
+    crate::context::with_core(|core| core.remote.stages.record(stage, direction, bytes, elapsed));
 }
 
 #[cfg(test)]

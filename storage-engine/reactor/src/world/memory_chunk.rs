@@ -20,10 +20,9 @@ pub(super) const CHUNK_BYTES: usize = 2 * 1024 * 1024;
 /// See madvise(2). Not every C library defines it.
 const MADV_COLLAPSE: i32 = 25;
 
-thread_local! {
-    /// Whether the kernel is moving a chunk to a huge page for this core.
-    static IS_COLLAPSING: Cell<bool> = const { Cell::new(false) };
-}
+/// Whether the kernel is moving a chunk to a huge page for this core.
+#[derive(Default)]
+struct IsCollapsing(Cell<bool>);
 
 /// Initially zeroed memory whose pages are allocated when they are first written.
 pub(super) struct MemoryChunk {
@@ -55,16 +54,17 @@ impl MemoryChunk {
     /// milliseconds, so it runs in the background. If it fails, the chunk keeps its small pages.
     #[cold]
     fn request_huge_page(&mut self) {
-        if crate::current_core().is_none() || IS_COLLAPSING.replace(true) {
+        let Some(is_collapsing) = crate::try_core_local::<IsCollapsing>() else { return };
+        if is_collapsing.0.replace(true) {
             return;
         }
         self.written = None;
         let advice = opcode::Madvise::new(self.memory.as_ptr().cast(), CHUNK_BYTES as _, MADV_COLLAPSE);
         // SAFETY: the advice changes no contents, so it is harmless even after the chunk has been unmapped.
         let collapse = unsafe { Op::submit((), no_cleanup, |_| advice.build()) };
-        crate::spawn(async {
+        crate::spawn(async move {
             let _best_effort = collapse.await;
-            IS_COLLAPSING.set(false);
+            is_collapsing.0.set(false);
         });
     }
 

@@ -89,7 +89,7 @@ impl World for ReactorWorld {
 
     #[inline(always)]
     fn spawn_with<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
-        crate::core::with(|core| core.spawn(create));
+        crate::context::with_core(|core| core.spawn(create));
     }
 
     #[inline(always)]

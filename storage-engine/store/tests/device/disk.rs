@@ -1,5 +1,7 @@
 //! Simulated disks with a volatile cache, for tests that run one operation at a time.
 
+#![expect(clippy::disallowed_methods, reason = "a simulation stays on its thread")]
+
 use std::collections::BTreeMap;
 use std::rc::Rc;
 

@@ -25,8 +25,8 @@ pub struct LaneActivity {
 pub struct CoreActivity {
     /// Mean lateness of a timer.
     pub scheduling_delay: Duration,
-    /// CPU time used.
-    pub cpu_time: Duration,
+    /// CPU time that the core's thread has used for all its cores. `None` if the core has moved to another thread.
+    pub cpu_time: Option<Duration>,
     pub lanes: Vec<(DeviceId, LaneActivity)>,
     /// The sessions, with the instance IDs of their remote processes.
     pub sessions: Vec<(Instance, SessionActivity)>,
@@ -69,7 +69,7 @@ impl<C: CoreCalls> DataCore<C> {
         let sessions = self.sessions.borrow();
         let lanes = lanes.iter().map(|(id, lane)| (*id, self.platform.disk_counts(lane.disk()))).collect();
         let before = self.baseline.replace(Baseline {
-            cpu_time: self.platform.cpu_time(),
+            thread_time: self.platform.thread_time(),
             lanes,
             ..Baseline::default()
         });
@@ -82,7 +82,7 @@ impl<C: CoreCalls> DataCore<C> {
             sessions.values().filter_map(|session| Some((session.instance()?, session.take_activity())));
         CoreActivity {
             scheduling_delay: before.lateness / before.timers.max(1),
-            cpu_time: after.cpu_time.saturating_sub(before.cpu_time),
+            cpu_time: after.thread_time.since(before.thread_time),
             lanes: lanes.collect(),
             sessions: sessions.collect(),
         }

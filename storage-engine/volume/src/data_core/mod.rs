@@ -52,7 +52,9 @@ pub use io_gate::{GateCalls, IoGate};
 pub(crate) use lanes::{Deletion, LaneStatus, ProbeFailure, ShardSize};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
-pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage};
+pub use platform::{
+    BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage, ThreadTime,
+};
 pub use request::{Durability, IoError, ShardRequest, ShardResponse};
 pub use resync::{OutOfSyncReplica, ResyncPlan};
 pub use route::ShardRoute;

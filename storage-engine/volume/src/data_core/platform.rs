@@ -24,6 +24,21 @@ pub struct CoreAddress {
     pub core: CoreId,
 }
 
+/// A reading of one thread's CPU clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ThreadTime {
+    /// The kernel's ID of the thread.
+    pub thread: i32,
+    pub cpu_time: Duration,
+}
+
+impl ThreadTime {
+    /// Returns the CPU time used since `earlier`, or `None` if that is a reading of another thread.
+    pub(super) fn since(self, earlier: Self) -> Option<Duration> {
+        (self.thread == earlier.thread).then(|| self.cpu_time.saturating_sub(earlier.cpu_time))
+    }
+}
+
 /// Latency and errors of one type of disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperationCounts {
@@ -115,9 +130,9 @@ pub trait CorePlatform: Sized + 'static {
         Box::pin(Lane::open(self.world().clone(), disk, location, slabs, config))
     }
 
-    /// Returns the CPU time that this core's thread has used, if the platform measures it.
-    fn cpu_time(&self) -> Duration {
-        Duration::ZERO
+    /// Returns the CPU time of the thread that runs this core now, if the platform measures it.
+    fn thread_time(&self) -> ThreadTime {
+        ThreadTime::default()
     }
 
     /// Returns a disk's I/O statistics, if the platform collects them.

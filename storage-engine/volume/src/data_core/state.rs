@@ -19,7 +19,7 @@ use futures_util::future::{OptionFuture, join_all};
 use super::encryption::Protection;
 use super::io_gate::{GateCalls, GateState, IoGate};
 use super::open_volume::{OpenVolume, Peer};
-use super::platform::{BufferOf, CorePlatform, OperationCounts};
+use super::platform::{BufferOf, CorePlatform, OperationCounts, ThreadTime};
 use super::route::ShardRoute;
 use super::server_node::{CoreNode, Server, ServerCalls};
 use crate::ids::LaneId;
@@ -317,7 +317,7 @@ impl<C: CoreCalls> DataCore<C> {
 /// The counters at the previous sample, and the timers measured since.
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
-    pub(super) cpu_time: Duration,
+    pub(super) thread_time: ThreadTime,
     pub(super) lanes: BTreeMap<LaneId, Vec<OperationCounts>>,
     pub(super) timers: u32,
     pub(super) lateness: Duration,

@@ -1,5 +1,7 @@
 //! Fixtures for testing a controller without a network.
 
+#![expect(clippy::disallowed_methods, reason = "these tests run on no data core")]
+
 mod arbitrary_input;
 mod connect;
 mod discovery;

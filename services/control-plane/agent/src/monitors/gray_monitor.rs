@@ -72,7 +72,9 @@ impl Sample {
         measurements.threshold_us = micros(threshold);
         if let Some(worst) = cores.iter().max_by_key(|core| core.scheduling_delay) {
             measurements.scheduling_delay_us = micros(worst.scheduling_delay);
-            measurements.cpu_percent = micros(worst.cpu_time * 100) / micros(elapsed).max(1);
+            // A core that has moved may have been late because its previous thread was busy.
+            let cpu_time = worst.cpu_time.unwrap_or(elapsed);
+            measurements.cpu_percent = micros(cpu_time * 100) / micros(elapsed).max(1);
         }
         if measurements.lacks_cpu(micros(threshold)) {
             suspicious.insert(Subject::Node);

@@ -25,7 +25,8 @@ const FAST_NS: f64 = 1e6;
 /// Commands that are faster than this count as not delayed. The fair queues aim no lower.
 const UNDISTURBED_NS: f64 = 250e3;
 
-/// The utilization from which a core delays everything that it measures.
+/// The utilization from which a data thread delays everything that its cores measure. A thread that can pass cores on
+/// to others does so before it gets this busy.
 const SATURATED: f64 = 0.9;
 
 /// The resource that has the largest part in the latency, with who else uses it.
@@ -195,7 +196,7 @@ fn slowest_resource(measurement: &Measurement, delay: &CommandDelay<'_>) -> Find
     let replicas_ns = delay.replicas_ns();
     let slowest_replica = delay.pools.iter().max_by(|a, b| a.total_ns.total_cmp(&b.total_ns));
     for node in std::iter::once(primary).chain(slowest_replica.map(|delay| &delay.pool.node)) {
-        if measurement.nodes.get(node).is_some_and(|node| node.core_utilization >= SATURATED) {
+        if measurement.nodes.get(node).is_some_and(|node| node.thread_utilization >= SATURATED) {
             return cpu(measurement, node);
         }
     }
@@ -228,9 +229,9 @@ fn on_node(
 }
 
 fn cpu(measurement: &Measurement, node: &str) -> Finding {
-    let remedy = "Raise `count` in the node's `[cores]` table, or move primaries to other nodes with \
-        `ashlar volume move`.";
-    let resource = format!("a saturated CPU core on node {node}");
+    let remedy = "If only a few of the node's data threads are busy, let hosts use more I/O queues. Otherwise give the \
+        node more CPUs and check its `[cores]` table, or move primaries to other nodes with `ashlar volume move`.";
+    let resource = format!("a saturated data thread on node {node}");
     on_node(measurement, node, BottleneckKind::Cpu, resource, remedy.to_owned())
 }
 

@@ -188,9 +188,9 @@ fn neighbor_is_named_only_if_it_is_busy_on_the_slow_resource() {
 }
 
 #[test]
-fn saturated_core_is_not_mistaken_for_a_slow_link() {
+fn saturated_thread_is_not_mistaken_for_a_slow_link() {
     let mut measurement = writing(6000, [0, 200, 5000], [100; 3]);
-    measurement.node("c").core_utilization = 0.99;
+    measurement.node("c").thread_utilization = 0.99;
     assert_eq!(diagnose(&measurement, BottleneckKind::Cpu).nodes, ["c"]);
     measurement.add_neighbor("c", 32);
     assert_eq!(diagnose(&measurement, BottleneckKind::Neighbor).neighbor, "batch");

@@ -9,26 +9,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_control::ids::{ReplicaId, VolumeId};
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoKind, PrimaryIo, ReplicaIo};
-use ashlar_proto::v1::CoreLoad;
+use ashlar_proto::v1::ThreadLoad;
+use ashlar_reactor::{CoreCounters, ThreadCounters};
 use ashlar_replication::timing::{LaneTiming, LaneTimingKey, RequestKind, Timing};
 use ashlar_target::target::{Counts, Operation};
 use ashlar_volume::data_core::{CoreTimings, PrimaryTimings};
 
 use super::rates;
-use super::sample::{CoreSample, PayloadCounts, Sample, VolumeTimings};
+use super::sample::{PayloadCounts, Sample, VolumeTimings};
 
 /// Returns what has happened between two samples, for all volumes.
 pub(super) fn between(before: &Sample, after: &Sample) -> Interval {
     let hosts = host_io(before, after);
-    let mut cores = Vec::new();
-    for (core, (earlier, later)) in (0..).zip(before.cores.iter().zip(&after.cores)) {
-        cores.push(CoreLoad { core, busy_ratio: busy_ratio(earlier, later) });
+    let mut threads = Vec::new();
+    for (thread, (earlier, later)) in (0..).zip(before.threads.iter().zip(&after.threads)) {
+        threads.push(ThreadLoad {
+            thread,
+            busy_ratio: busy_ratio(earlier, later),
+            cores: later.cores as u32,
+        });
     }
     let mut interval = Interval {
         elapsed_ns: after.at.as_ns().saturating_sub(before.at.as_ns()),
         total: Some(rates::total(&hosts)),
         hosts,
-        cores,
+        threads,
         sent_bytes: sent_bytes(after.payload).saturating_sub(sent_bytes(before.payload)),
         received_bytes: received_bytes(after.payload).saturating_sub(received_bytes(before.payload)),
         ..Interval::default()
@@ -36,7 +41,7 @@ pub(super) fn between(before: &Sample, after: &Sample) -> Interval {
     if let (Some(earlier), Some(later)) = (&before.timings, &after.timings) {
         interval.devices = device_io(earlier, later);
         interval.primary = primary_io(before, after);
-        interval.core_utilization = core_utilization(earlier, later, &interval.cores);
+        interval.thread_utilization = thread_utilization(earlier, later, &after.cores, &interval.threads);
     }
     interval
 }
@@ -49,9 +54,9 @@ fn received_bytes(payload: PayloadCounts) -> u64 {
     payload.hosts_received.wrapping_add(payload.background_received)
 }
 
-/// Divides by the core's own times and not by the interval, so that the result is always between 0 and 1.
-fn busy_ratio(earlier: &CoreSample, later: &CoreSample) -> f64 {
-    let idle_ns = |core: &CoreSample| core.counters.spin_ns + core.counters.sleep_ns;
+/// Divides by the thread's own times and not by the interval, so that the result is always between 0 and 1.
+fn busy_ratio(earlier: &ThreadCounters, later: &ThreadCounters) -> f64 {
+    let idle_ns = |thread: &ThreadCounters| thread.spin_ns + thread.sleep_ns;
     let busy_ns = later.busy_ns.saturating_sub(earlier.busy_ns);
     let total_ns = busy_ns + idle_ns(later).saturating_sub(idle_ns(earlier));
     busy_ns as f64 / total_ns.max(1) as f64
@@ -251,11 +256,18 @@ fn has_served(volume: VolumeId, earlier: &CoreTimings, later: &CoreTimings) -> b
     has_sent || lanes.any(|(key, timing)| earlier.lanes.get(key) != Some(timing))
 }
 
-fn core_utilization(before: &VolumeTimings, after: &VolumeTimings, loads: &[CoreLoad]) -> f64 {
+/// Returns the highest load of the threads that now run the volume's cores. A busy thread that a core has left no
+/// longer delays it.
+fn thread_utilization(
+    before: &VolumeTimings,
+    after: &VolumeTimings,
+    cores: &[CoreCounters],
+    threads: &[ThreadLoad],
+) -> f64 {
     let mut highest = 0.0_f64;
-    for ((earlier, later), load) in before.cores.iter().zip(&after.cores).zip(loads) {
+    for ((earlier, later), core) in before.cores.iter().zip(&after.cores).zip(cores) {
         if has_served(after.volume, earlier, later) {
-            highest = highest.max(load.busy_ratio);
+            highest = highest.max(threads[core.thread].busy_ratio);
         }
     }
     highest

@@ -32,4 +32,4 @@ mod tests;
 pub(crate) use history::{RETENTION_S, STEP, step_start_s};
 pub use reader::Sampler;
 pub(crate) use requests::{check_duration, cost};
-pub use sample::{CoreSample, PayloadCounts, Sample, VolumeTimings};
+pub use sample::{PayloadCounts, Sample, VolumeTimings};

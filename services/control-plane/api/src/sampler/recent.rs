@@ -37,7 +37,7 @@ impl Recent {
         let latest = self.latest.as_ref().filter(|(_, end)| now.since(*end) <= CURRENT_AGE_MAX);
         let current = latest.map(|(interval, _)| Interval {
             hosts: interval.hosts.iter().filter(|io| selection.contains(&io.volume)).cloned().collect(),
-            cores: interval.cores.clone(),
+            threads: interval.threads.clone(),
             devices: Vec::new(),
             primary: None,
             ..*interval

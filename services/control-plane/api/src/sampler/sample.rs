@@ -2,7 +2,7 @@
 
 use ashlar_control::ids::VolumeId;
 use ashlar_reactor::stages::Stages;
-use ashlar_reactor::{CoreCounters, Instant};
+use ashlar_reactor::{CoreCounters, Instant, ThreadCounters};
 use ashlar_target::target::Metrics;
 use ashlar_volume::data_core::CoreTimings;
 
@@ -11,7 +11,9 @@ use ashlar_volume::data_core::CoreTimings;
 pub struct Sample {
     pub at: Instant,
     /// Indexed by core.
-    pub cores: Vec<CoreSample>,
+    pub cores: Vec<CoreCounters>,
+    /// Indexed by data thread, including those that run no core.
+    pub threads: Vec<ThreadCounters>,
     /// Host I/O latency by stage.
     pub stages: Stages,
     pub payload: PayloadCounts,
@@ -19,14 +21,6 @@ pub struct Sample {
     pub target: Metrics,
     /// Read only for a latency breakdown, because each core has to visit all its shards.
     pub timings: Option<VolumeTimings>,
-}
-
-/// The counters of one data core.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct CoreSample {
-    pub counters: CoreCounters,
-    /// Time spent neither spinning nor sleeping. It includes a sleep in progress, so it can fall a little later on.
-    pub busy_ns: u64,
 }
 
 /// Bytes of volume data that have crossed the network.

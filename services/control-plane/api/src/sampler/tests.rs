@@ -4,7 +4,7 @@ use ashlar_control::ids::{ReplicaId, VolumeId};
 use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_proto::control::v1::{IoCounts, IoKind};
-use ashlar_reactor::{CoreCounters, Instant};
+use ashlar_reactor::{CoreCounters, Instant, ThreadCounters};
 use ashlar_replication::timing::{ReplicaTimings, RequestKind, Timing};
 use ashlar_target::target::{Counts, NamespaceMetrics, Operation};
 use ashlar_volume::data_core::{CoreTimings, PrimaryTimings};
@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::history::Selection;
 use super::interval::between;
 use super::recent::Recent;
-use super::sample::{CoreSample, PayloadCounts, Sample, VolumeTimings};
+use super::sample::{PayloadCounts, Sample, VolumeTimings};
 
 const VOLUME: VolumeId = VolumeId(Uuid::nil());
 
@@ -31,12 +31,17 @@ fn writes(count: u64, total_ns: u64) -> Counts {
     counts
 }
 
-/// The core sleeps for three quarters of the time.
+/// The thread sleeps for three quarters of the time.
 fn sample(time_s: u64, counts: Option<Counts>) -> Sample {
-    let counters = CoreCounters { sleep_ns: time_s * 750_000_000, ..CoreCounters::default() };
+    let thread = ThreadCounters {
+        busy_ns: time_s * 250_000_000,
+        sleep_ns: time_s * 750_000_000,
+        ..ThreadCounters::default()
+    };
     let mut sample = Sample {
         at: instant(time_s),
-        cores: vec![CoreSample { counters, busy_ns: time_s * 250_000_000 }],
+        cores: vec![CoreCounters::default()],
+        threads: vec![thread],
         payload: PayloadCounts {
             hosts_sent: time_s * 70,
             background_sent: time_s * 30,
@@ -112,11 +117,11 @@ fn wait_for_limits_is_part_of_the_latency_and_never_negative() {
 fn utilization_stays_between_zero_and_one() {
     let ratio = |busy_ns, sleep_ns| {
         let mut after = sample(6, None);
-        after.cores[0] = CoreSample { counters: CoreCounters { sleep_ns, ..Default::default() }, busy_ns };
-        between(&sample(4, None), &after).cores[0].busy_ratio
+        after.threads[0] = ThreadCounters { busy_ns, sleep_ns, ..ThreadCounters::default() };
+        between(&sample(4, None), &after).threads[0].busy_ratio
     };
     assert_eq!(ratio(1_500_000_000, 4_500_000_000), 0.25);
-    assert_eq!(ratio(3_100_000_000, 3_000_000_000), 1.0, "the core was read late");
+    assert_eq!(ratio(3_100_000_000, 3_000_000_000), 1.0, "the thread was read late");
     assert_eq!(ratio(900_000_000, 5_100_000_000), 0.0, "the busy time had included a sleep");
 }
 
@@ -130,7 +135,20 @@ fn commands_are_stalled_only_if_none_completes() {
     assert_eq!(moving.stalled_commands, 0);
     assert!(moving.stalled_replicas.is_empty());
     assert_eq!([moving.replicas[0].count, moving.replicas[0].total_ns], [2, 2000]);
-    assert_eq!([measure(5).core_utilization, measure(7).core_utilization], [0.0, 0.25]);
+    assert_eq!([measure(5).thread_utilization, measure(7).thread_utilization], [0.0, 0.25]);
+}
+
+#[test]
+fn busy_thread_counts_only_for_the_volumes_of_its_cores() {
+    let utilization = |thread| {
+        let mut before = timed_sample(0, 1, 5);
+        let mut after = timed_sample(2, 1, 7);
+        before.threads.push(ThreadCounters::default());
+        after.threads.push(ThreadCounters { busy_ns: 2_000_000_000, ..ThreadCounters::default() });
+        after.cores[0].thread = thread;
+        between(&before, &after).thread_utilization
+    };
+    assert_eq!([utilization(0), utilization(1)], [0.25, 1.0]);
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(super) fn node_load(current: &Interval) -> NodeLoad {
     let mut io = RateSum::default();
     io.add(&current.total.unwrap_or_default(), current.elapsed_ns);
     NodeLoad {
-        cores: current.cores.clone(),
+        threads: current.threads.clone(),
         io: Some(io.rates()),
         sent_bytes_per_second: Some(rates::per_second(current.sent_bytes, current.elapsed_ns)),
         received_bytes_per_second: Some(rates::per_second(current.received_bytes, current.elapsed_ns)),

@@ -33,7 +33,7 @@ pub const BUSY_DEVICE_RATE: u64 = 2_000;
 /// Blocks per second from which a node's own traffic may explain the latency of its links: a third of 1 Gbit/s.
 pub const BUSY_NODE_RATE: u64 = 10_000;
 
-/// The share of a CPU from which a core with late timers is busy rather than starved.
+/// The share of a CPU from which a thread with late timers is busy rather than starved.
 const BUSY_CPU_PERCENT: u64 = 20;
 
 /// The result of probing a device or link.
@@ -70,7 +70,7 @@ pub struct Measurements {
     pub requests_probes: bool,
     /// Mean timer lateness of the worst data core, in microseconds.
     pub scheduling_delay_us: u64,
-    /// The share of a CPU that this core has used.
+    /// The share of a CPU that this core's thread has used, for all the cores that it runs.
     pub cpu_percent: u64,
     /// Blocks per second on all devices, or on all outgoing sessions if that is more.
     pub load: u64,
@@ -93,7 +93,7 @@ impl Measurements {
         self.requests_probes && (has_poor_links || self.lacks_cpu(self.threshold_us))
     }
 
-    /// Returns whether a data core runs late although it uses little CPU time.
+    /// Returns whether a data core runs late although its thread uses little CPU time.
     pub fn lacks_cpu(&self, threshold_us: u64) -> bool {
         self.scheduling_delay_us / 2 >= threshold_us && self.cpu_percent < BUSY_CPU_PERCENT
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::units::{parse_duration, parse_size};
 use ashlar_initiator::{HostError, Session};
-use ashlar_reactor::{CoreId, Reply};
+use ashlar_reactor::{CoreId, Reply, core_local};
 use clap::Args;
 use serde::Serialize;
 
@@ -79,15 +79,13 @@ impl std::fmt::Display for PathStats {
     }
 }
 
-thread_local! {
-    static SESSION: RefCell<Option<Rc<Session>>> = const { RefCell::new(None) };
-}
+#[derive(Default)]
+struct CurrentSession(RefCell<Option<Rc<Session>>>);
 
 /// Returns the session of the current core.
 pub(crate) fn current() -> Outcome<Rc<Session>> {
-    SESSION
-        .with_borrow(Clone::clone)
-        .ok_or_else(|| Failure::new(Exit::Failed, "using the namespace", "not connected"))
+    let session = core_local::<CurrentSession>().0.borrow().clone();
+    session.ok_or_else(|| Failure::new(Exit::Failed, "using the namespace", "not connected"))
 }
 
 /// A connected namespace and the data core that owns its session.
@@ -136,7 +134,7 @@ impl SessionHandle {
                 transfer_max: u64::from(session.transfer_max()),
                 nguid: namespace.identify.nguid,
             };
-            SESSION.set(Some(Rc::new(session)));
+            core_local::<CurrentSession>().0.replace(Some(Rc::new(session)));
             Ok(info)
         });
         let info = match info {
@@ -201,7 +199,7 @@ impl SessionHandle {
     pub(crate) fn close(self) {
         // The I/O is complete, so errors during disconnect are ignored.
         let _ = self.run(|| async {
-            if let Some(session) = SESSION.take().and_then(Rc::into_inner) {
+            if let Some(session) = core_local::<CurrentSession>().0.take().and_then(Rc::into_inner) {
                 let _: Result<(), HostError> = session.close().await;
             }
             Ok(())

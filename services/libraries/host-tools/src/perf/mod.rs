@@ -28,7 +28,7 @@ use ashlar_initiator::{
 use ashlar_nvme::Qid;
 use ashlar_nvme::identify::controller::vwc;
 use ashlar_nvme::log::AnaState;
-use ashlar_reactor::{CoreCounters, CoreId, now, sleep, spawn_join};
+use ashlar_reactor::{CoreId, CoresHandle, ThreadCounters, core_local, now, sleep, spawn_join};
 use clap::Args;
 
 use self::plan::{GroupSpec, Pattern, Plan, Rw, Workload};
@@ -64,7 +64,7 @@ pub struct PerfArgs {
     /// Queue depth
     #[arg(short, long, default_value_t = 128)]
     depth: u16,
-    /// Number of I/O queues (TCP connections), distributed across the cores
+    /// Number of I/O queues (TCP connections), distributed across the worker threads
     #[arg(short, long, default_value_t = 1)]
     queues: u16,
     /// Number of unpinned worker threads
@@ -100,15 +100,11 @@ pub struct PerfArgs {
     yes: bool,
 }
 
-thread_local! {
-    /// Connections that this core holds between the stages of a run.
-    static CONNECTIONS: RefCell<CoreConnections> =
-        const { RefCell::new(CoreConnections { controller: None, queues: Vec::new() }) };
-}
-
+/// Connections that a core holds between the stages of a run.
+#[derive(Default)]
 struct CoreConnections {
-    controller: Option<Controller>,
-    queues: Vec<ConnectedQueue>,
+    controller: RefCell<Option<Controller>>,
+    queues: RefCell<Vec<ConnectedQueue>>,
 }
 
 impl PerfArgs {
@@ -199,10 +195,9 @@ pub fn run(args: &PerfArgs, format: Format) -> Outcome {
     for core in 0..cpus.len() as u16 {
         // Drop the queues before their controller, and both before the core stops.
         let _ = data_cores.run_on(core, || async {
-            let CoreConnections { controller, queues } =
-                CONNECTIONS.replace(CoreConnections { controller: None, queues: Vec::new() });
-            drop(queues);
-            if let Some(controller) = controller {
+            let connections = core_local::<CoreConnections>();
+            drop(connections.queues.take());
+            if let Some(controller) = connections.controller.take() {
                 // The measurement is complete, so errors during shutdown are ignored.
                 let _ = controller.shut_down().await;
             }
@@ -355,7 +350,7 @@ fn attach(args: &PerfArgs, target: Target, data_cores: &DataCores, plan: &Plan) 
             io_queues: info.io_queues,
             queue_entries: info.queue_entries,
         };
-        CONNECTIONS.with_borrow_mut(|connections| connections.controller = Some(controller));
+        core_local::<CoreConnections>().controller.replace(Some(controller));
         Ok(setup)
     })
 }
@@ -380,8 +375,10 @@ fn connect_queues(
                     .await
                     .map_err(|error| action.failed(&error))?;
                 disabled &= queue.flow_control_is_disabled();
-                CONNECTIONS.with_borrow_mut(|connections| {
-                    connections.queues.push(ConnectedQueue { queue, index, plan })
+                core_local::<CoreConnections>().queues.borrow_mut().push(ConnectedQueue {
+                    queue,
+                    index,
+                    plan,
                 });
             }
             Ok(disabled)
@@ -393,11 +390,16 @@ fn connect_queues(
     Ok(flow_control)
 }
 
-/// Core counters at the start and end of the measurement, and the time between them.
+/// The counters of each core's thread at the start and end of the measurement.
 struct CounterSamples {
-    before: Vec<CoreCounters>,
-    after: Vec<CoreCounters>,
-    seconds: f64,
+    before: Vec<ThreadCounters>,
+    after: Vec<ThreadCounters>,
+}
+
+/// Returns the counters of each core's thread, by core.
+fn thread_counters(cores: &CoresHandle) -> Vec<ThreadCounters> {
+    let threads = cores.thread_counters();
+    cores.ids().map(|core| threads[cores.counters(core).thread]).collect()
 }
 
 /// Runs the workload on all cores and shows progress until it completes.
@@ -418,8 +420,7 @@ fn drive(
             let live = Arc::clone(live);
             let stop = Arc::clone(&stop);
             handle.run_on(CoreId(core as u16), move || async move {
-                let queues =
-                    CONNECTIONS.with_borrow_mut(|connections| std::mem::take(&mut connections.queues));
+                let queues = core_local::<CoreConnections>().queues.take();
                 // Spawn a separate task, because this future is polled while the core is processing its inbox.
                 let work = spawn_join(worker::drive_all(queues, range, window, live, stop));
                 work.await.unwrap_or_default()
@@ -427,8 +428,6 @@ fn drive(
         })
         .collect();
 
-    let counters = || (0..live.len() as u16).map(|core| handle.counters(CoreId(core))).collect::<Vec<_>>();
-    let mut samples = CounterSamples { before: counters(), after: Vec::new(), seconds: 1.0 };
     let watcher = {
         let ended = Arc::clone(&ended);
         let live = live.to_vec();
@@ -442,8 +441,7 @@ fn drive(
         })
     };
     std::thread::sleep(window.measure.since(ashlar_reactor::clock::read()));
-    let measured_from = ashlar_reactor::clock::read();
-    samples.before = counters();
+    let before = thread_counters(&handle);
 
     let mut results: Vec<QueueResult> = Vec::new();
     let mut core_error = None;
@@ -453,8 +451,7 @@ fn drive(
             Err(error) => core_error = Some(core_failure(error)),
         }
     }
-    samples.after = counters();
-    samples.seconds = ashlar_reactor::clock::read().since(measured_from).as_secs_f64();
+    let samples = CounterSamples { before, after: thread_counters(&handle) };
     ended.store(true, Ordering::Relaxed);
     watcher.thread().unpark();
     // The progress thread has no result.
@@ -485,17 +482,20 @@ fn stats_by_queue(plan: &Plan, results: Vec<QueueResult>) -> Outcome<Vec<QueueSt
     Ok(stats)
 }
 
+fn busy_share(before: &ThreadCounters, after: &ThreadCounters) -> f64 {
+    let busy_ns = after.busy_ns.saturating_sub(before.busy_ns);
+    let idle_ns = (after.sleep_ns + after.spin_ns).saturating_sub(before.sleep_ns + before.spin_ns);
+    busy_ns as f64 / (busy_ns + idle_ns).max(1) as f64
+}
+
 fn core_reports(cpus: &[Option<usize>], samples: &CounterSamples) -> Vec<CoreReport> {
     cpus.iter()
         .zip(samples.before.iter().zip(&samples.after))
-        .map(|(cpu, (before, after))| {
-            let idle_ns = (after.sleep_ns - before.sleep_ns) + (after.spin_ns - before.spin_ns);
-            CoreReport {
-                cpu: *cpu,
-                busy_share: (1.0 - idle_ns as f64 / 1e9 / samples.seconds).clamp(0.0, 1.0),
-                enters: after.enters - before.enters,
-                iterations: after.iterations - before.iterations,
-            }
+        .map(|(cpu, (before, after))| CoreReport {
+            cpu: *cpu,
+            busy_share: busy_share(before, after),
+            enters: after.enters - before.enters,
+            iterations: after.iterations - before.iterations,
         })
         .collect()
 }

@@ -49,9 +49,9 @@ use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::volume_opener::VolumeOpener;
+use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
-use ashlar_reactor::{CoresHandle, Instant};
 use ashlar_store::qos::NetworkThrottle;
 use ashlar_target::Target;
 use ashlar_target::target::ChangeError;
@@ -228,12 +228,10 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
 }
 
 impl Cluster {
-    /// Starts all services. The control plane member runs only if the node has joined a cluster. For
-    /// `cores_started`, see [`Sampler::start`].
+    /// Starts all services. The control plane member runs only if the node has joined a cluster.
     pub(crate) async fn start(
         config: &Config,
         cores: CoresHandle,
-        cores_started: Instant,
         target: &Target<VolumeOpener>,
         restore: RestoreSettings,
         request_metrics: RequestMetrics,
@@ -277,8 +275,7 @@ impl Cluster {
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
-        let sampler =
-            Sampler::start(cores.clone(), cores_started, Box::new(target.clone()), network, handle.clone());
+        let sampler = Sampler::start(cores.clone(), Box::new(target.clone()), network, handle.clone());
         let cluster = Self { plane, handle, transfers, sampler, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;

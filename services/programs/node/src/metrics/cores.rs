@@ -1,24 +1,28 @@
-//! Data core metrics: CPU time, system calls, queues and latency.
+//! Metrics of the data cores and their threads: CPU time, system calls, queues and latency.
 
 use std::fmt;
 
-use ashlar_api::CoreSample;
-use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::Histogram;
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
+use ashlar_reactor::{CoreCounters, ThreadCounters};
 use ashlar_target::target::{CoreMetrics, Metrics};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::encoding::{Descriptor, Labels, counters, gauges};
+use super::encoding::{Descriptor, Labels, counter, counters, gauges};
 use super::latency;
 
 const TIME: Descriptor =
-    Descriptor::seconds("core_time", "Data core time by state: busy, spinning or sleeping.");
-const ITERATIONS: Descriptor = Descriptor::count("core_iterations", "Event loop iterations on a data core.");
-const SYSCALLS: Descriptor = Descriptor::count("core_syscalls", "Calls to io_uring_enter on a data core.");
-const SUBMISSIONS: Descriptor = Descriptor::count("core_submissions", "Operations submitted to the kernel.");
+    Descriptor::seconds("thread_time", "Data thread time by state: busy, spinning or sleeping.");
+const ITERATIONS: Descriptor =
+    Descriptor::count("thread_iterations", "Event loop iterations on a data thread.");
+const SYSCALLS: Descriptor =
+    Descriptor::count("thread_syscalls", "Calls to io_uring_enter on a data thread.");
+const SUBMISSIONS: Descriptor =
+    Descriptor::count("thread_submissions", "Operations submitted to the kernel.");
 const COMPLETIONS: Descriptor =
-    Descriptor::count("core_completions", "Completions received from the kernel.");
+    Descriptor::count("thread_completions", "Completions received from the kernel.");
+const CORES: Descriptor = Descriptor::count("thread_cores", "Data cores that a data thread runs.");
+const MOVES: Descriptor = Descriptor::count("core_moves", "Moves of data cores to another thread.");
 const POLLS: Descriptor = Descriptor::count("core_task_polls", "Task polls on a data core.");
 const QUEUES: Descriptor =
     Descriptor::count("core_queues", "NVMe queues on a data core, one TCP connection each.");
@@ -31,26 +35,41 @@ const STAGES: Descriptor =
     Descriptor::seconds("stage_latency", "Latency of each stage of host reads and writes, by I/O size.");
 const TASKS: Descriptor = Descriptor::count("core_tasks", "Live tasks on a data core.");
 
-pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreSample]) -> Result<(), fmt::Error> {
-    let labeled: Vec<(String, &CoreSample)> =
-        cores.iter().enumerate().map(|(core, sample)| (core.to_string(), sample)).collect();
-    counters(encoder, &TIME, labeled.iter().flat_map(|(core, sample)| time(core, sample)))?;
-    type Value = fn(&CoreCounters) -> u64;
-    let series: [(&Descriptor, Value); 5] = [
-        (&ITERATIONS, |counters| counters.iterations),
-        (&SYSCALLS, |counters| counters.enters),
-        (&SUBMISSIONS, |counters| counters.submissions),
-        (&COMPLETIONS, |counters| counters.completions),
-        (&POLLS, |counters| counters.polls),
+pub(super) fn encode_threads(
+    encoder: &mut DescriptorEncoder<'_>,
+    threads: &[ThreadCounters],
+) -> Result<(), fmt::Error> {
+    let labeled: Vec<(String, &ThreadCounters)> =
+        threads.iter().enumerate().map(|(thread, counts)| (thread.to_string(), counts)).collect();
+    counters(encoder, &TIME, labeled.iter().flat_map(|(thread, counts)| time(thread, counts)))?;
+    type Value = fn(&ThreadCounters) -> u64;
+    let series: [(&Descriptor, Value); 4] = [
+        (&ITERATIONS, |counts| counts.iterations),
+        (&SYSCALLS, |counts| counts.enters),
+        (&SUBMISSIONS, |counts| counts.submissions),
+        (&COMPLETIONS, |counts| counts.completions),
     ];
     for (name, value) in series {
         counters(
             encoder,
             name,
-            labeled.iter().map(|(core, sample)| (labels(core), value(&sample.counters))),
+            labeled.iter().map(|(thread, counts)| (thread_labels(thread), value(counts))),
         )?;
     }
-    gauges(encoder, &TASKS, labeled.iter().map(|(core, sample)| (labels(core), sample.counters.tasks)))
+    gauges(
+        encoder,
+        &CORES,
+        labeled.iter().map(|(thread, counts)| (thread_labels(thread), counts.cores as u64)),
+    )
+}
+
+pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, cores: &[CoreCounters]) -> Result<(), fmt::Error> {
+    let labeled: Vec<(String, &CoreCounters)> =
+        cores.iter().enumerate().map(|(core, counts)| (core.to_string(), counts)).collect();
+    let moves: u64 = cores.iter().map(|counts| counts.moves).sum();
+    counter(encoder, &MOVES, moves)?;
+    counters(encoder, &POLLS, labeled.iter().map(|(core, counts)| (labels(core), counts.polls)))?;
+    gauges(encoder, &TASKS, labeled.iter().map(|(core, counts)| (labels(core), counts.tasks)))
 }
 
 /// Encodes the per-core metrics of the NVMe-oF target.
@@ -91,9 +110,12 @@ fn labels(core: &str) -> Labels<'_, 1> {
     Labels([("core", core)])
 }
 
-/// Returns a core's time in seconds, by state.
-fn time<'a>(core: &'a str, sample: &CoreSample) -> [(Labels<'a, 2>, f64); 3] {
-    let CoreSample { counters, busy_ns } = sample;
-    [("busy", *busy_ns), ("spin", counters.spin_ns), ("sleep", counters.sleep_ns)]
-        .map(|(state, ns)| (Labels([("core", core), ("state", state)]), ns as f64 / 1e9))
+fn thread_labels(thread: &str) -> Labels<'_, 1> {
+    Labels([("thread", thread)])
+}
+
+/// Returns a thread's time in seconds, by state.
+fn time<'a>(thread: &'a str, counts: &ThreadCounters) -> [(Labels<'a, 2>, f64); 3] {
+    [("busy", counts.busy_ns), ("spin", counts.spin_ns), ("sleep", counts.sleep_ns)]
+        .map(|(state, ns)| (Labels([("thread", thread), ("state", state)]), ns as f64 / 1e9))
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `cluster` | `ashlar_cluster_…` |
 //! | `control` | `ashlar_control_…` |
-//! | `cores` | `ashlar_core_…`, `ashlar_stage_…` |
+//! | `cores` | `ashlar_core_…`, `ashlar_thread_…`, `ashlar_stage_…` |
 //! | `devices` | `ashlar_device_…` |
 //! | `encoding` | descriptors, labels, counters and gauges |
 //! | `exemplars` | trace exemplars for volume write latency |
@@ -88,6 +88,7 @@ impl Collector for Snapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         node::encode(&mut encoder, &self.node, self.sample.payload)?;
         node::encode_connections(&mut encoder, &self.sample.target)?;
+        cores::encode_threads(&mut encoder, &self.sample.threads)?;
         cores::encode(&mut encoder, &self.sample.cores)?;
         cores::encode_target(&mut encoder, &self.sample.target)?;
         cores::encode_stages(&mut encoder, &self.sample.stages)?;

@@ -37,7 +37,8 @@ fn check_accepts_a_valid_configuration() {
 
 #[test]
 fn configuration_errors_name_the_line_key_and_valid_values() {
-    let unknown = "FILE:2: cores.cuonts: unknown key; expected one of `cpus`, `count`, `pin`, `spin_us`\n";
+    let unknown =
+        "FILE:2: cores.cuonts: unknown key; expected one of `cpus`, `count`, `pin`, `threads`, `spin_us`\n";
     let range = "FILE:2: scrub.interval_h: -1 is invalid; expected 0 to 8760\n";
     for (text, message) in [("[cores]\ncuonts = 1\n", unknown), ("[scrub]\ninterval_h = -1\n", range)] {
         for arguments in [&[][..], &["--check"]] {

@@ -21,7 +21,7 @@ fn metrics_and_health_are_served() {
     let head = daemon.get("/elsewhere").head;
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
-    assert!(daemon.metric("ashlar_core_iterations_total", &[("core", "1")]) > Some(0.0));
+    assert!(daemon.metric("ashlar_thread_iterations_total", &[("thread", "0")]) > Some(0.0));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_api::{CoreSample, PayloadCounts, RequestCounts, Sample};
+use ashlar_api::{PayloadCounts, RequestCounts, Sample};
 use ashlar_auth::dhchap::Failure;
 use ashlar_control::health::{Kind, VolumeHealth};
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
@@ -18,9 +18,9 @@ use ashlar_node::metrics::{HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_proto::VolumeClaim;
-use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::{BUCKETS, Histogram};
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
+use ashlar_reactor::{CoreCounters, ThreadCounters};
 use ashlar_target::target::{
     AuthenticationMetrics, CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics,
 };
@@ -223,21 +223,23 @@ fn stages(latency: Histogram) -> Stages {
 }
 
 pub(crate) fn snapshot() -> Snapshot {
-    let core = CoreCounters {
+    let core = CoreCounters { polls: 14, tasks: 3, moves: 2, thread: 0 };
+    let thread = ThreadCounters {
         iterations: 10,
         enters: 11,
         submissions: 12,
         completions: 13,
-        polls: 14,
+        busy_ns: 500_000_000,
         spin_ns: 1_000_000_000,
         sleep_ns: 2_500_000_000,
-        tasks: 3,
+        cores: 2,
     };
     let latency = Histogram { buckets: [1; BUCKETS], sum_ns: 4_000_000 };
     let sample = Sample {
         stages: stages(latency),
         payload: PayloadCounts { background_sent: 4096, ..PayloadCounts::default() },
-        cores: vec![CoreSample { counters: core, busy_ns: 500_000_000 }, CoreSample::default()],
+        cores: vec![core, CoreCounters { moves: 3, ..CoreCounters::default() }],
+        threads: vec![thread, ThreadCounters::default()],
         target: Metrics {
             // The local volume, and a volume whose primary is another node.
             namespaces: vec![namespace(VOLUME), namespace(Uuid::from_u128(4))],

@@ -48,7 +48,8 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
     assert!(has_past_writes(&statistics(&members[other], "")));
     assert!(!has_past_writes(&statistics(&members[other], "volumes/idle")));
     let is_complete = |node: &NodeLoad| {
-        node.cores.len() == 2 && node.links.iter().filter(|link| link.connected).count() == 2
+        let cores: u32 = node.threads.iter().map(|thread| thread.cores).sum();
+        cores == 2 && node.links.iter().filter(|link| link.connected).count() == 2
     };
     eventually(
         "all nodes report their cores and links",

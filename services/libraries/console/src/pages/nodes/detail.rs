@@ -55,7 +55,7 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
                 @if !operations.is_empty() { (card("Operations", view::operations(&operations))) }
                 (io_charts(cx, &io))
                 div.grid-2 {
-                    (card("Load", load::cores(load)))
+                    (card("Load", load::threads(load)))
                     (card("Links", load::links(load)))
                 }
                 (devices::devices(cx, Scope::One(node), &devices))

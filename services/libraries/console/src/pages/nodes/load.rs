@@ -1,14 +1,14 @@
-//! A node's current load: its I/O, its cores and its links to other nodes.
+//! A node's current load: its I/O, its data threads and its links to other nodes.
 
 use ashlar_client::units::{format_bytes, format_rate};
-use ashlar_proto::v1::{CoreLoad, GetIoStatisticsResponse, LinkLoad, Node, NodeLoad};
+use ashlar_proto::v1::{GetIoStatisticsResponse, LinkLoad, Node, NodeLoad, ThreadLoad};
 use maud::{Markup, html};
 
 use super::summary::unknown;
 use crate::cluster::{Freshness, Reading};
 use crate::view::{Tone, badge, table};
 
-/// A core that is busier than this is highlighted, because requests start to queue on it.
+/// A thread that is busier than this is highlighted, because requests start to queue on it.
 const SATURATED_PERCENT: u8 = 85;
 
 /// Returns what the node has just reported. An earlier report says nothing about its load now.
@@ -21,8 +21,24 @@ pub(super) fn current<'a>(node: &Node, loads: &'a Reading<GetIoStatisticsRespons
     }
 }
 
-fn busy_percent(core: &CoreLoad) -> u8 {
-    (core.busy_ratio.clamp(0.0, 1.0) * 100.0).round() as u8
+fn busy_percent(thread: &ThreadLoad) -> u8 {
+    (thread.busy_ratio.clamp(0.0, 1.0) * 100.0).round() as u8
+}
+
+fn is_saturated(thread: &ThreadLoad) -> bool {
+    busy_percent(thread) > SATURATED_PERCENT
+}
+
+/// Compares the busy time with all threads, because a light load is packed onto one of them.
+fn cpu_usage(load: Option<&NodeLoad>) -> Markup {
+    let Some(NodeLoad { threads, .. }) = load.filter(|load| !load.threads.is_empty()) else {
+        return unknown();
+    };
+    let busy: f64 = threads.iter().map(|thread| thread.busy_ratio).sum();
+    html! {
+        (format!("{busy:.1} of {}", threads.len()))
+        @if threads.iter().any(is_saturated) { " " (badge(Tone::Warning, "saturated", Freshness::Fresh)) }
+    }
 }
 
 fn bandwidth(bytes_per_second: Option<f64>) -> Markup {
@@ -32,7 +48,6 @@ fn bandwidth(bytes_per_second: Option<f64>) -> Markup {
 /// The three figures on a node's card.
 pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
     let io = load.and_then(|load| load.io.as_ref());
-    let busiest = load.and_then(|load| load.cores.iter().map(busy_percent).max());
     html! {
         dl.node-figures {
             div {
@@ -44,8 +59,8 @@ pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
                 dd { (bandwidth(io.map(|io| io.read_bytes_per_second + io.write_bytes_per_second))) }
             }
             div {
-                dt { "Busiest core" }
-                dd { @if let Some(percent) = busiest { (percent) "%" } @else { (unknown()) } }
+                dt { "Thread load" }
+                dd { (cpu_usage(load)) }
             }
         }
     }
@@ -55,21 +70,23 @@ fn unreported() -> Markup {
     html! { p.muted { "Unknown: there is no current report from this node." } }
 }
 
-pub(super) fn cores(load: Option<&NodeLoad>) -> Markup {
+pub(super) fn threads(load: Option<&NodeLoad>) -> Markup {
     let Some(load) = load else { return unreported() };
-    if load.cores.is_empty() {
+    if load.threads.is_empty() {
         return unreported();
     }
+    let in_use = Vec::from_iter(load.threads.iter().filter(|thread| thread.cores > 0));
     html! {
-        ul.cores {
-            @for core in &load.cores {
-                @let percent = busy_percent(core);
-                li.saturated[percent > SATURATED_PERCENT] {
-                    span.muted { "core " (core.core) }
+        p.muted { "Data threads in use: " (in_use.len()) " of " (load.threads.len()) }
+        ul.threads {
+            @for thread in in_use {
+                @let percent = busy_percent(thread);
+                li.saturated[is_saturated(thread)] {
+                    span.muted { "thread " (thread.thread) }
                     strong { (percent) "%" }
                     svg aria-hidden="true" {
-                        rect.core-track width="100%" height="100%" {}
-                        rect.core-busy width={ (percent) "%" } height="100%" {}
+                        rect.thread-track width="100%" height="100%" {}
+                        rect.thread-busy width={ (percent) "%" } height="100%" {}
                     }
                 }
             }
@@ -134,11 +151,29 @@ mod tests {
         assert_eq!(figures(None).into_string().matches("unknown").count(), 3);
     }
 
+    /// Returns a node with 48 threads, of which the first ones run cores and have these loads.
+    fn node_with(busy_ratios: &[f64]) -> NodeLoad {
+        let mut threads =
+            Vec::from_iter((0..48).map(|thread| ThreadLoad { thread, busy_ratio: 0.0, cores: 0 }));
+        for (thread, busy_ratio) in threads.iter_mut().zip(busy_ratios) {
+            thread.busy_ratio = *busy_ratio;
+            thread.cores = 1;
+        }
+        NodeLoad { threads, ..NodeLoad::default() }
+    }
+
     #[test]
-    fn one_saturated_core_among_many_is_visible() {
-        let core = |core| CoreLoad { core, busy_ratio: if core == 17 { 1.02 } else { 0.1 } };
-        let load = NodeLoad { cores: Vec::from_iter((0..48).map(core)), ..NodeLoad::default() };
-        assert_eq!(cores(Some(&load)).into_string().matches("saturated").count(), 1);
-        assert!(figures(Some(&load)).into_string().contains("100%"));
+    fn load_on_one_of_many_threads_is_light() {
+        let load = node_with(&[0.6]);
+        let card = figures(Some(&load)).into_string();
+        assert!(card.contains("0.6 of 48") && !card.contains("Saturated"), "{card}");
+        assert_eq!(threads(Some(&load)).into_string().matches("<li").count(), 1);
+    }
+
+    #[test]
+    fn one_saturated_thread_among_many_is_visible() {
+        let load = node_with(&[0.1, 1.0, 0.1]);
+        assert_eq!(threads(Some(&load)).into_string().matches("saturated").count(), 1);
+        assert!(figures(Some(&load)).into_string().contains("Saturated"));
     }
 }

@@ -10,7 +10,7 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::progress::ByteCounter;
 use ashlar_initiator::{Fua, Payload};
 use ashlar_nvme::Lba;
-use ashlar_reactor::{Instant, IoBuf, now, spawn_join};
+use ashlar_reactor::{Instant, IoBuf, core_local, now, spawn_join};
 use clap::ValueEnum;
 
 use super::findings::Findings;
@@ -102,13 +102,12 @@ fn disconnects() -> Outcome<u64> {
     Ok(session.reconnects() + session.path_changes())
 }
 
-thread_local! {
-    static WORKER: RefCell<Option<Rc<Worker>>> = const { RefCell::new(None) };
-}
+#[derive(Default)]
+struct CurrentWorker(RefCell<Option<Rc<Worker>>>);
 
 /// Installs a worker on the current core, replacing any previous one.
 pub(crate) fn install(config: WorkerConfig, floors: Vec<u32>, newest_sent: Generation, done: ByteCounter) {
-    WORKER.set(Some(Rc::new(Worker {
+    core_local::<CurrentWorker>().0.replace(Some(Rc::new(Worker {
         config,
         done,
         newest_sent: Cell::new(newest_sent),
@@ -154,13 +153,12 @@ pub(crate) fn longest_pause() -> Outcome<Duration> {
 
 /// Drops the current core's worker.
 pub(crate) fn remove() {
-    WORKER.set(None);
+    core_local::<CurrentWorker>().0.take();
 }
 
 fn current_worker() -> Outcome<Rc<Worker>> {
-    WORKER
-        .with_borrow(Clone::clone)
-        .ok_or_else(|| Failure::new(Exit::Failed, "verifying", "no worker is installed on this core"))
+    let worker = core_local::<CurrentWorker>().0.borrow().clone();
+    worker.ok_or_else(|| Failure::new(Exit::Failed, "verifying", "no worker is installed on this core"))
 }
 
 /// Result of a write pass.
