@@ -30,6 +30,8 @@ storage:
   nonAtomicWrites: false
   # Number of data cores. They are not pinned to CPUs.
   cores: 2
+  # Fixed number of threads that run the cores, at most `cores`. With 0, the number follows the load.
+  threads: 0
   # Directory on each node for its metadata and control plane state. Do not change it after the installation.
   stateDirectory: /var/lib/ashlar
   # Secret that holds the master keys of encrypted volumes under the key `keyring`. It need not exist, and the chart

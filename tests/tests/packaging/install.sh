@@ -9,8 +9,8 @@ check "volume is created" inside ashlar volume create db --size 256M --require a
 check "volume is healthy" inside ashlar volume wait db
 pid=$(main_pid)
 # Field 19 is the nice value (proc(5)).
-nice='^[0-9]* (core-0) \([^ ]* \)\{16\}-10 '
-check "data cores run at nice -10" inside sh -c "grep -q '$nice' /proc/$pid/task/*/stat"
+nice='^[0-9]* (data-0) \([^ ]* \)\{16\}-10 '
+check "data threads run at nice -10" inside sh -c "grep -q '$nice' /proc/$pid/task/*/stat"
 check "the code is locked in memory" prints '^VmLck:.*[0-9]{5} kB' cat "/proc/$pid/status"
 refused "the sandbox causes no warning" prints 'failed to (lock|set|raise)' journalctl -u ashlard
 check "service reloads" inside systemctl reload ashlard

@@ -79,7 +79,7 @@ spec:
               [ ${#NODE_NAME} -le 63 ] || NODE_NAME=${NODE_NAME::54}-$(sha256sum <<< "$NODE_NAME" | head -c 8)
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
-              cores = { count = {{ .Values.storage.cores }}, pin = false }
+              cores = { count = {{ .Values.storage.cores }}, pin = false{{ with .Values.storage.threads }}, threads = {{ . }}{{ end }} }
               metrics = { listen = "$NODE_IP:9420" }
               portal = [{ listen = "$address:4420" }]
               encryption = { keyring = "/run/keyring/keyring" }

@@ -681,7 +681,7 @@ spec:
               [ ${#NODE_NAME} -le 63 ] || NODE_NAME=${NODE_NAME::54}-$(sha256sum <<< "$NODE_NAME" | head -c 8)
               mkdir -p /etc/ashlar
               cat > /etc/ashlar/ashlard.toml << END
-              cores = { count = 4, pin = false }
+              cores = { count = 4, pin = false, threads = 2 }
               metrics = { listen = "$NODE_IP:9420" }
               portal = [{ listen = "$address:4420" }]
               encryption = { keyring = "/run/keyring/keyring" }

@@ -9,6 +9,7 @@ storage:
   seeds: ['storage.example:4421', '[2001:db8::1]:4421']
   nonAtomicWrites: true
   cores: 4
+  threads: 2
   stateDirectory: /srv/ashlar
   keyringSecret: master-keys
   serviceAccountAnnotations: { eks.amazonaws.com/role-arn: 'arn:aws:iam::1:role/backup' }
