@@ -70,11 +70,13 @@ advisories: ## check the dependencies against the RustSec database; needs the in
 test: toolchain ## run the test suite, including Linux hosts in QEMU
 	@ops/scripts/setup test
 	@ops/scripts/run-tests --with-bugs
+	@ASHLAR_ROTATE_CORES=1 ops/scripts/run-tests --profile rotating
 
 test-long: toolchain ## run the slow tests: a second kernel, packaging, Kubernetes and long fault injection
 	@ops/scripts/setup test long
 	$(CARGO) test --locked --workspace --doc --quiet
 	@ops/scripts/run-tests --profile long --run-ignored only
+	@ASHLAR_ROTATE_CORES=1 ops/scripts/run-tests --profile rotating-long --run-ignored all
 
 bench: toolchain ## run the benchmarks of docs/performance.md, or compare with fio on blank DEVICES="..."
 	@ops/scripts/setup bench

@@ -41,6 +41,14 @@ impl LoopDevice {
         Self::new(|file| file.set_len(mib * MIB as u64))
     }
 
+    /// Creates a device on an existing file, which is removed with it.
+    ///
+    /// # Errors
+    /// If the process may not create loop devices.
+    pub fn on_file(file: &Path) -> io::Result<Self> {
+        Ok(Self { path: set_up(file, false)?, file: file.to_owned() })
+    }
+
     fn new(fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);

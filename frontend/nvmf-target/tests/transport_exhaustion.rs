@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::fixture::wire::{Sgl, Wire, admin, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Fixture, eventually, limits};
-use ashlar_reactor::{BufferCounts, CoresConfig};
+use ashlar_reactor::{BufferCounts, CoresConfig, Threads};
 
 /// Receive buffers that the connections of a thread share.
 const RECEIVE_BUFFERS: u16 = 256;
@@ -294,7 +294,9 @@ fn unread_responses_are_bounded_by_queue_size() {
 
 #[test]
 fn commands_complete_after_receive_buffer_exhaustion() {
-    let fixture = Fixture::start(1);
+    // A core that moves would also have the buffers of other threads.
+    let one_thread = CoresConfig { threads: Threads::Fixed(1), ..CoresConfig::unpinned(1) };
+    let fixture = Fixture::start_with(&one_thread, limits());
     let host = fixture.host();
     let mut io = host.io(1, 1023, 0);
     let mut other = host.io(2, 31, 0);

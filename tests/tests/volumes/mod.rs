@@ -4,6 +4,7 @@ mod crashes;
 mod disruptions;
 mod fixture;
 mod growth;
+mod hung_device;
 mod limits;
 mod linux;
 mod resources;
