@@ -12,7 +12,7 @@ FUZZ ?=
 SEEDS ?= 1000
 SEED ?= 1
 SIM ?=
-# Blank devices that `make bench` may overwrite, and the largest number of data cores to try.
+# Blank devices that `make bench` may overwrite, and the number of data cores to use with them.
 DEVICES =
 CORES =
 # Output directory of `make dist`, instead of target/dist/VERSION.
@@ -78,7 +78,7 @@ test-long: toolchain ## run the slow tests: a second kernel, packaging, Kubernet
 	@ops/scripts/run-tests --profile long --run-ignored only
 	@ASHLAR_ROTATE_CORES=1 ops/scripts/run-tests --profile rotating-long --run-ignored all
 
-bench: toolchain ## run the benchmarks of docs/performance.md, or compare with fio on blank DEVICES="..."
+bench: toolchain ## run the benchmarks of docs/performance.md, or its three reports on blank DEVICES="..."
 	@ops/scripts/setup bench
 	@ops/scripts/bench $(if $(DEVICES),--devices $(abspath $(DEVICES)) $(if $(CORES),--cores $(CORES)))
 

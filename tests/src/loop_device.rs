@@ -97,10 +97,25 @@ impl LoopDevice {
     #[must_use]
     pub fn transferred_bytes(&self) -> [f64; 2] {
         const SECTOR_BYTES: f64 = 512.0;
-        let text = fs::read_to_string(self.attribute("stat")).expect("read device statistics");
+        let statistics = self.statistics();
         // Fields 2 and 6 count the sectors that were read and written.
-        let sectors = |field| text.split_whitespace().nth(field)?.parse::<f64>().ok();
-        [2, 6].map(|field| SECTOR_BYTES * sectors(field).expect("parse device statistics"))
+        [2, 6].map(|field| SECTOR_BYTES * statistics[field])
+    }
+
+    /// Returns the number of reads and of writes that have been submitted and have completed.
+    ///
+    /// # Panics
+    /// If the device's statistics cannot be read.
+    #[must_use]
+    pub fn requests(&self) -> [f64; 2] {
+        let statistics = self.statistics();
+        // Each count is followed by that of the requests that the kernel merged into others.
+        [0, 4].map(|field| statistics[field] + statistics[field + 1])
+    }
+
+    fn statistics(&self) -> Vec<f64> {
+        let text = fs::read_to_string(self.attribute("stat")).expect("read device statistics");
+        text.split_whitespace().map(|field| field.parse().expect("parse device statistics")).collect()
     }
 
     fn attribute(&self, name: &str) -> PathBuf {

@@ -50,6 +50,16 @@ impl Build {
         (directory, files)
     }
 
+    /// Returns whether the daemon accepts a configuration. An older build rejects settings that it does not know.
+    #[must_use]
+    pub fn accepts(&self, configuration: &str) -> bool {
+        let file = tempfile::NamedTempFile::new().expect("create file");
+        std::fs::write(file.path(), configuration).expect("write configuration");
+        let mut check = Command::new(self.0.join("ashlard"));
+        check.arg("--check").arg("--config").arg(file.path());
+        check.output().expect("run ashlard").status.success()
+    }
+
     fn cli(&self, arguments: &str) -> Command {
         let mut command = Command::new(self.0.join("ashlar"));
         command.args(arguments.split_whitespace());
@@ -168,6 +178,12 @@ impl Server {
     #[must_use]
     pub fn device_operations(&self, operation: &str) -> f64 {
         self.series("ashlar_device_latency_seconds_count", &format!("operation=\"{operation}\"")).iter().sum()
+    }
+
+    /// Returns the number of `read`, `write` or `flush` commands that all volumes have completed.
+    #[must_use]
+    pub fn volume_operations(&self, operation: &str) -> f64 {
+        self.series("ashlar_volume_operations_total", &format!("operation=\"{operation}\"")).iter().sum()
     }
 
     /// Returns the CPU time of the process, in seconds.

@@ -1,5 +1,6 @@
 //! Tests of the whole system.
 
+mod bench_devices;
 mod cluster;
 mod console;
 mod csi;

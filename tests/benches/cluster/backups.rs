@@ -10,7 +10,7 @@ use ashlar_tests::statistics::median;
 use ashlar_tests::testbed::json;
 
 use crate::Settings;
-use crate::fixture::{Deployment, form, timed};
+use crate::fixture::{Cores, Deployment, form, timed};
 
 const VOLUME_BYTES: u64 = 1 << 30;
 
@@ -136,7 +136,7 @@ impl Bench {
 }
 
 pub(crate) fn run(settings: Settings) {
-    let Deployment { cluster, .. } = form("false", |directory| {
+    let Deployment { cluster, .. } = form(Cores::One, "false", |directory| {
         let device = device(directory).display().to_string();
         succeed(ashlar().args(["device", "format", "--create", "6g", &device]));
         device

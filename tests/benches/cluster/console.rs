@@ -8,7 +8,7 @@ use ashlar_tests::console::{Console, Visitor};
 use ashlar_tests::metrics::api_calls;
 
 use crate::Settings;
-use crate::fixture::{Deployment, percentile, timed};
+use crate::fixture::{Cores, Deployment, percentile, timed};
 use crate::scale::{create_volume, form_for, name, wait_until_all_are_healthy};
 
 /// As in `console.js`.
@@ -48,7 +48,7 @@ fn call_rate(visitors: &[Visitor], metrics: &[SocketAddr]) -> f64 {
 
 /// Runs the benchmark and prints its tables.
 pub(crate) fn run(settings: Settings) {
-    let Deployment { cluster, metrics, .. } = form_for(settings);
+    let Deployment { cluster, metrics, .. } = form_for(settings, Cores::One);
     (0..settings.volumes).for_each(|number| create_volume(&cluster, number));
     wait_until_all_are_healthy(&cluster, settings);
     let credential = |name: &str, role: &str| {

@@ -10,6 +10,7 @@ use procfs_core::FromRead;
 use procfs_core::process::Stat;
 
 use crate::Settings;
+use crate::fixture::Cores;
 use crate::scale::{
     create_volume, form_for, move_all_primaries, wait_for_failover, wait_until_all_are_healthy,
 };
@@ -61,7 +62,7 @@ fn row(figure: &str, seconds: &[f64]) {
 
 /// Runs the benchmark and prints its table.
 pub(crate) fn run(settings: Settings) {
-    let mut cluster = form_for(settings).cluster;
+    let mut cluster = form_for(settings, Cores::One).cluster;
     for number in 0..settings.volumes {
         create_volume(&cluster, number);
     }

@@ -15,9 +15,25 @@ pub(crate) struct Deployment {
     pub(crate) metrics: Vec<SocketAddr>,
 }
 
+/// The data cores of each node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Cores {
+    /// One unpinned core with few buffers.
+    One,
+    /// The daemon's defaults.
+    Default,
+}
+
+/// Returns `configuration` without its tables for cores and buffers, which come before that for metrics.
+fn with_default_cores(configuration: &str) -> String {
+    let start = configuration.find("[cores]").expect("find the cores");
+    let end = configuration.find("[metrics]").expect("find the metrics");
+    format!("{}{}", &configuration[..start], &configuration[end..])
+}
+
 /// Starts three nodes. `insecure` is the value of `cluster.insecure`; `device` creates a device in a node's directory
 /// and returns its path.
-pub(crate) fn form(insecure: &str, device: impl Fn(&Path) -> String) -> Deployment {
+pub(crate) fn form(cores: Cores, insecure: &str, device: impl Fn(&Path) -> String) -> Deployment {
     let ports = free_ports(9).expect("reserve ports");
     let (portals, rest) = ports.split_at(3);
     let (peers, metrics) = rest.split_at(3);
@@ -25,6 +41,10 @@ pub(crate) fn form(insecure: &str, device: impl Fn(&Path) -> String) -> Deployme
     for (index, &portal) in portals.iter().enumerate() {
         let configure = |directory: &Path| {
             let text = configuration_with(directory, NAMES[index], portal, peers[index], &device(directory));
+            let text = match cores {
+                Cores::One => text,
+                Cores::Default => with_default_cores(&text),
+            };
             let metrics = format!("[metrics]\nlisten = \"{}\"", metrics[index]);
             with_insecure(&text, insecure).replace("[metrics]\nenabled = false", &metrics)
         };

@@ -1,7 +1,7 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|cpu|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`. Nodes and
-//! hosts share the machine's cores, so only the ratios carry over to other hardware.
+//! Usage: `cluster [scale|scrapes|cpu|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`.
+//! Nodes and hosts share the machine's cores, so only the ratios carry over to other hardware.
 
 mod backups;
 mod console;
@@ -19,13 +19,13 @@ struct Settings {
     rounds: usize,
     /// Duration of each measurement.
     seconds: u64,
-    /// Number of volumes in the scale, CPU and console benchmarks.
+    /// Number of volumes in the scale, scrape, CPU and console benchmarks.
     volumes: usize,
 }
 
 fn reject(argument: &str) -> ExitCode {
     eprintln!(
-        "bench: invalid argument {argument}; usage: cluster [scale|cpu|replicas|backups|console]... \
+        "bench: invalid argument {argument}; usage: cluster [scale|scrapes|cpu|replicas|backups|console]... \
          [--rounds N] [--seconds N] [--volumes N]"
     );
     ExitCode::FAILURE
@@ -50,16 +50,17 @@ fn main() -> ExitCode {
             }
             // Cargo passes this to every bench.
             "--bench" => {}
-            "scale" | "cpu" | "replicas" | "backups" | "console" => benchmarks.push(argument),
+            "scale" | "scrapes" | "cpu" | "replicas" | "backups" | "console" => benchmarks.push(argument),
             _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale", "cpu", "backups", "console"];
+        benchmarks = vec!["replicas", "scale", "scrapes", "cpu", "backups", "console"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
+            "scrapes" => scale::run_scrapes(settings),
             "cpu" => cpu::run(settings),
             "backups" => backups::run(settings),
             "console" => console::run(settings),

@@ -12,7 +12,7 @@ use ashlar_tests::ports::free_ports;
 use ashlar_tests::statistics::median;
 
 use crate::Settings;
-use crate::fixture::{Deployment, form};
+use crate::fixture::{Cores, Deployment, form};
 
 /// Round trips per round.
 const TRIPS: u32 = 20_000;
@@ -136,11 +136,11 @@ fn round_trip() -> f64 {
 /// Runs the benchmark and prints its tables.
 pub(crate) fn run(settings: Settings) {
     let (_node, local) = local();
-    let Deployment { cluster, portals, .. } = form("\"data\"", |_| "memory:2 GiB".to_owned());
+    let Deployment { cluster, portals, .. } = form(Cores::One, "\"data\"", |_| "memory:2 GiB".to_owned());
     let two = Endpoint::create(&cluster, &portals, "two", "2");
     let three = Endpoint::create(&cluster, &portals, "three", "3");
     let Deployment { cluster: encrypting, portals: encrypted_portals, .. } =
-        form("false", |_| "memory:2 GiB".to_owned());
+        form(Cores::One, "false", |_| "memory:2 GiB".to_owned());
     let encrypted = Endpoint::create(&encrypting, &encrypted_portals, "two", "2");
     let mut depth_1 = Vec::new();
     let mut depth_128 = Vec::new();

@@ -1,4 +1,4 @@
-//! Scale benchmark: API latency, idle CPU, scrape cost and failover time with many volumes.
+//! Scale benchmarks: API latency, idle CPU, memory, scrape cost and failover time with many volumes.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -10,11 +10,14 @@ use std::time::{Duration, Instant};
 use ashlar_tests::cluster::{Cluster, NAMES};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::metrics;
+use ashlar_tests::node::Node;
 use ashlar_tests::statistics::median;
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::fixture::{Deployment, form, percentile, timed};
+use crate::fixture::{Cores, Deployment, form, percentile, timed};
 
 /// Sampling period for idle CPU usage.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
@@ -57,10 +60,10 @@ fn volumes(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// Starts a cluster with capacity for the volumes of [`create_volume`].
-pub(crate) fn form_for(settings: Settings) -> Deployment {
+pub(crate) fn form_for(settings: Settings, cores: Cores) -> Deployment {
     // Space is allocated on first write, so most of the file stays sparse.
     let size = format!("{}m", 64 * settings.volumes + 8_192);
-    form("false", |directory| {
+    form(cores, "false", |directory| {
         let device = ashlar_tests::cluster::device(directory);
         succeed(ashlar().args(["device", "format", "--create", &size, "--sparse"]).arg(&device));
         device.display().to_string()
@@ -108,8 +111,15 @@ fn watch_idle(cluster: &Cluster) {
     thread::sleep(IDLE_PERIOD);
     let shares =
         before.iter().zip(seconds()).map(|(before, after)| (after - before) / IDLE_PERIOD.as_secs_f64());
-    let shares: Vec<String> = shares.map(|share| format!("{:.1}%", share * 100.0)).collect();
-    println!("| CPU of the idle nodes | {} | |\n", shares.join(", "));
+    let shares: Vec<String> = shares.map(|share| format!("{:.2}%", share * 100.0)).collect();
+    println!("| CPU of the idle nodes | {} | |", shares.join(", "));
+    let memory = Vec::from_iter(cluster.nodes.iter().map(|node| format!("{} MiB", resident_mib(node))));
+    println!("| their resident memory | {} | |\n", memory.join(", "));
+}
+
+fn resident_mib(node: &Node) -> u64 {
+    let status = Status::from_file(format!("/proc/{}/status", node.pid())).expect("read process status");
+    status.vmrss.expect("a process has memory") >> 10
 }
 
 /// Makes the first node the primary of every volume.
@@ -246,12 +256,22 @@ fn kill_primary(cluster: &mut Cluster, settings: Settings) {
     println!("| longest | {:.1} s |\n", percentile(&pauses, 100) / 1e3);
 }
 
-/// Runs the benchmark and prints its tables.
+/// Measures nodes with default settings, and prints the tables.
 pub(crate) fn run(settings: Settings) {
-    let Deployment { mut cluster, portals, metrics } = form_for(settings);
+    let mut cluster = form_for(settings, Cores::Default).cluster;
     create_all(&cluster, settings);
     watch_idle(&cluster);
     move_all_primaries(&cluster);
-    scrape(&cluster, portals[0], metrics[0], settings);
     kill_primary(&mut cluster, settings);
+}
+
+/// Measures the scrapes of a node that serves all volumes, and prints the table.
+pub(crate) fn run_scrapes(settings: Settings) {
+    let Deployment { cluster, portals, metrics } = form_for(settings, Cores::One);
+    for number in 0..settings.volumes {
+        create_volume(&cluster, number);
+    }
+    wait_until_all_are_healthy(&cluster, settings);
+    move_all_primaries(&cluster);
+    scrape(&cluster, portals[0], metrics[0], settings);
 }

@@ -19,8 +19,13 @@ pub(crate) const TIME_FACTOR: u64 = 8;
 
 /// Creates sparse loop devices that behave like data center drives.
 pub(crate) fn create_devices(count: usize) -> io::Result<Vec<LoopDevice>> {
+    create_sized_devices(count, DEVICE_MIB)
+}
+
+/// Like [`create_devices`], with the given size.
+pub(crate) fn create_sized_devices(count: usize, mib: u64) -> io::Result<Vec<LoopDevice>> {
     let create = |_| {
-        let device = LoopDevice::sparse(DEVICE_MIB)?;
+        let device = LoopDevice::sparse(mib)?;
         device.without_cache()?;
         // A request that finds the queue full is resubmitted, and the throttle would count it twice.
         device.with_deep_queue()?;

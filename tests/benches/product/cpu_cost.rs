@@ -1,10 +1,10 @@
-//! Workloads on one data core per node.
+//! Workloads on one data core.
 
-use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools};
+use ashlar_tests::testbed::{Build, Endpoint, Server, pools};
 
 use crate::Settings;
 use crate::measure::ONE_CORE;
-use crate::report::{Goal, row, time_ratio};
+use crate::report::{Goal, row};
 
 /// The size of every volume.
 pub(crate) const VOLUME_MIB: u64 = 256;
@@ -28,7 +28,7 @@ pub(crate) fn warm_up(volume: &Endpoint) {
     volume.perf("--rw write --time 6s");
 }
 
-pub(crate) fn mirror(settings: &Settings) {
+pub(crate) fn run(settings: &Settings) {
     let (_server, volume) = memory_mirror(&Build::current());
     warm_up(&volume);
     for rw in ["read", "write"] {
@@ -44,24 +44,4 @@ pub(crate) fn mirror(settings: &Settings) {
         let details = format!("p99 {:.0} µs", latency_us("p99"));
         row(&format!("memory mirror: median µs per {rw}, depth 1"), latency_us("p50"), Goal::None, &details);
     }
-}
-
-pub(crate) fn remote(settings: &Settings) {
-    let pairs = settings.builds().map(|build| {
-        let tables = MEMORY_DEVICES.map(|device| pools(1, &[device]));
-        // Polling would count as CPU time.
-        let pair =
-            Pair::start(&build, "count = 1\npin = false\nspin_us = 0", tables, &format!("{VOLUME_MIB}m"));
-        pair.volume.fill(VOLUME_MIB);
-        warm_up(&pair.volume);
-        pair
-    });
-    let cpu_us = |pair: &Pair| (pair.primary.cpu_seconds() + pair.secondary.cpu_seconds()) * 1e6;
-    let [old, new] = settings.interleave(|index| {
-        let before = cpu_us(&pairs[index]);
-        let report =
-            pairs[index].volume.perf(&format!("--rw write -d 128 --warmup 0s -t {}s", settings.seconds));
-        (cpu_us(&pairs[index]) - before) / report.operations()
-    });
-    time_ratio("CPU per two-node write ÷ baseline", &new, &old, Goal::None);
 }

@@ -15,12 +15,13 @@ use ashlar_tests::loop_device::LoopDevice;
 use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools};
 use tempfile::TempDir;
 
-use crate::counts::{SHARED_CPU, total};
 use crate::report::{Goal, row};
 use crate::{Settings, threads};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts");
 const PROFILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/bench/callgrind");
+/// The CPU of the daemons and the load generator.
+const SHARED_CPU: &str = "0";
 /// Polling would add instructions that depend on timing.
 const CORES: &str = "count = 1\npin = false\nspin_us = 0";
 /// Small, because everything is slow under Valgrind. In a smaller volume, many writes in flight would overlap.
@@ -170,7 +171,7 @@ impl Callgrind {
     /// Returns Valgrind's number of the data core's thread.
     fn data_core(&self, server: &Server) -> u32 {
         // The line has the form "Thread 4: status = VgTs_Runnable (lwpid 25429)".
-        let suffix = format!("(lwpid {})", threads::data_cores(server.node.pid())[0]);
+        let suffix = format!("(lwpid {})", threads::data_threads(server.node.pid())[0]);
         let scheduler = self.monitor(server, "v.info scheduler");
         let line = scheduler.lines().find(|line| line.ends_with(&suffix)).expect("find the data core");
         line.split([' ', ':']).nth(1).and_then(|number| number.parse().ok()).expect("find the thread number")
@@ -205,15 +206,14 @@ impl Callgrind {
         case.load.run(volumes, 2);
 
         // Unlike the report of `ashlar perf`, this includes the requests that are in flight when its time is up.
-        let label = format!("operation=\"{}\"", case.load.operation);
-        let requests_before = total(primary, "ashlar_volume_operations_total", &label);
+        let requests_before = primary.volume_operations(case.load.operation);
         for server in servers {
             self.monitor(server, "zero");
         }
         case.load.run(volumes, settings.rounds * settings.seconds);
         let executed: f64 = servers.iter().map(|server| self.instructions(server)).sum();
         self.save_profile(primary, &case.name.replace(',', "").replace(' ', "-"));
-        let requests = total(primary, "ashlar_volume_operations_total", &label) - requests_before;
+        let requests = primary.volume_operations(case.load.operation) - requests_before;
         let in_sync = primary.series("ashlar_volume_replicas", "state=\"in_sync\"");
         assert!(in_sync.iter().all(|replicas| *replicas == 2.0), "a volume became degraded: {in_sync:?}");
         executed / requests

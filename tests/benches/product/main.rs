@@ -4,12 +4,13 @@
 
 mod background;
 mod capped;
-mod counts;
+mod commits;
 mod cpu_cost;
-mod devices;
+mod deployment;
 mod encryption;
 mod files;
 mod fio;
+mod host;
 mod instructions;
 mod isolation;
 mod large;
@@ -20,11 +21,12 @@ mod plot;
 mod reference_server;
 mod replication;
 mod report;
+mod scaling;
 mod security;
 mod sharing;
+mod small_server;
 mod snapshots;
 mod threads;
-mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -36,20 +38,26 @@ use clap::{Parser, ValueEnum, value_parser};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Suite {
+    /// The mirror report: 32 deep queues of writes, against md raid1 in a guest whose clock counts instructions
+    Mirror,
+    /// The scaling report: reads from 1 to 8 throttled devices (needs root and the cgroup v1 blkio controller)
+    Scaling,
+    /// The starvation report: six readers saturate one device, against nvmet in such a guest
+    Starvation,
     /// User-space instructions per read and write, against the baseline if there is one (needs root)
     Instructions,
-    /// System calls, wakeups, journal blocks and Flush commands, against the baseline (needs root)
-    Counts,
+    /// Flush commands and the rate of commits, against the baseline
+    Commits,
     /// A mirror against md raid1 behind nvmet, in guests whose clocks count instructions
     Md,
-    /// The saturated write rate of a server with 48 cores, from the CPU time of each, against the baseline (needs root)
+    /// The cost of a write on a server with 48 cores, at its peak and with one queue, against the baseline (needs root)
     ReferenceServer,
+    /// Rate, p99 and CPU time on a small server, against the baseline (needs root and the cgroup v1 CPU controller)
+    SmallServer,
     /// A mirror of memory devices
-    Mirror,
+    Memory,
     /// A mirror of two files, against the baseline
     Files,
-    /// CPU time of a write to two nodes, against the baseline
-    Remote,
     /// Reads, resyncs and the death of a secondary, on two nodes (needs root)
     Replication,
     /// Rebuilds, moves, scrubs and reclamation beside hosts (needs root and the cgroup v1 blkio controller)
@@ -82,7 +90,6 @@ enum Suite {
 #[command(bin_name = "ops/scripts/bench")]
 struct Settings {
     /// Suites to run [default: all]
-    #[arg(conflicts_with = "devices")]
     suites: Vec<Suite>,
     /// Measurements per data point
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
@@ -93,21 +100,15 @@ struct Settings {
     /// Duration of each saturating load of the network suite
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
     saturation_seconds: u64,
-    /// Limits the instructions suite to the rows that contain this text
+    /// Limits instructions, reference-server and small-server to the cases whose names contain this text
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     only: String,
-    /// Directory with the binaries of the baseline
+    /// Directory with the binaries of the baseline, or of any other build to compare with
     #[arg(long, env = "ASHLAR_BASELINE_DIR")]
     baseline: Option<PathBuf>,
-    /// Guest kernels of the md suite: 6.1, 6.12 or latest
+    /// Guest kernels of the md suite: 6.1, 6.12 or latest. The reports use the newest
     #[arg(long = "kernel", value_name = "SERIES", default_values = ["latest", "6.1"], value_parser = parse_kernel)]
     kernels: Vec<Kernel>,
-    /// Instead of the suites, compare a mirror on these blank devices with fio
-    #[arg(long, num_args = 1..)]
-    devices: Vec<PathBuf>,
-    /// With --devices: the largest number of data cores [default: two thirds of the CPUs]
-    #[arg(long, requires = "devices", value_parser = value_parser!(u8).range(1..=128))]
-    cores: Option<u8>,
     /// Passed by Cargo
     #[arg(long = "bench", hide = true)]
     _bench: bool,
@@ -127,11 +128,6 @@ fn parse_kernel(series: &str) -> Result<Kernel, String> {
 
 fn main() -> ExitCode {
     let settings = Settings::parse();
-    if !settings.devices.is_empty() {
-        let Err(error) = devices::run(&settings) else { return ExitCode::SUCCESS };
-        eprintln!("bench: {error}");
-        return ExitCode::FAILURE;
-    }
     if !namespaces::is_isolated() {
         report::header();
     }
@@ -140,15 +136,18 @@ fn main() -> ExitCode {
         if settings.suites.is_empty() { Suite::value_variants() } else { settings.suites.as_slice() };
     for suite in suites {
         let run = || match suite {
+            Suite::Mirror => md::mirror_report(&settings),
+            Suite::Scaling => report::or_skipped("scaling report", scaling::run(&settings)),
+            Suite::Starvation => md::starvation_report(&settings),
             Suite::Instructions => report::or_skipped("instructions", instructions::run(&settings)),
-            Suite::Counts => report::or_skipped("counts per write", counts::run(&settings)),
+            Suite::Commits => commits::run(&settings),
             Suite::Md => md::run(&settings),
             Suite::ReferenceServer => {
                 report::or_skipped("reference server", reference_server::run(&settings))
             }
-            Suite::Mirror => cpu_cost::mirror(&settings),
+            Suite::SmallServer => report::or_skipped("small server", small_server::run(&settings)),
+            Suite::Memory => cpu_cost::run(&settings),
             Suite::Files => files::run(&settings),
-            Suite::Remote => cpu_cost::remote(&settings),
             Suite::Replication => report::or_skipped("two nodes", replication::run(&settings)),
             Suite::Background => report::or_skipped("background I/O", background::run(&settings)),
             Suite::Network => network::run(&settings),

@@ -24,6 +24,11 @@ impl From<Vec<f64>> for Samples {
 }
 
 impl Samples {
+    /// Returns one figure of each round's result.
+    pub(crate) fn of<T>(results: &[T], figure: impl Fn(&T) -> f64) -> Self {
+        Self(results.iter().map(figure).collect())
+    }
+
     /// Returns the lower median.
     pub(crate) fn median(&self) -> f64 {
         median(&self.0, |value| *value)
@@ -57,16 +62,21 @@ impl Samples {
 }
 
 /// Measures each of `N` candidates, identified by index, once per round.
-pub(crate) fn interleave<const N: usize>(rounds: u64, mut measure: impl FnMut(usize) -> f64) -> [Samples; N] {
-    let mut samples: [Samples; N] = std::array::from_fn(|_| Samples::default());
+pub(crate) fn alternate<T, const N: usize>(rounds: u64, mut measure: impl FnMut(usize) -> T) -> [Vec<T>; N] {
+    let mut results: [Vec<T>; N] = std::array::from_fn(|_| Vec::new());
     let mut order: [usize; N] = std::array::from_fn(|index| index);
     for _ in 0..rounds {
         for index in order {
-            samples[index].0.push(measure(index));
+            results[index].push(measure(index));
         }
         order.reverse();
     }
-    samples
+    results
+}
+
+/// Like [`alternate`], for a measurement with one figure.
+pub(crate) fn interleave<const N: usize>(rounds: u64, measure: impl FnMut(usize) -> f64) -> [Samples; N] {
+    alternate(rounds, measure).map(Samples)
 }
 
 impl Settings {

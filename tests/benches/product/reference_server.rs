@@ -1,137 +1,140 @@
-//! The saturated write rate of a server with 48 cores and 8 drives, simulated on a smaller machine.
+//! Writes on a server with 48 cores and 8 drives, simulated on a smaller machine, against the baseline.
 //!
-//! The daemon runs 48 data cores, which share the CPUs that there are. If each had its own, the busiest one would set
-//! the pace, so the rate is the number of writes divided by that core's CPU time. The drives' IOPS cap the result. This
-//! includes the placement and the costs of the real code, but neither NUMA nor contention for cache lines. Cores still
-//! sleep between batches, which saturated ones would not, so the ratios mean more than the rates.
+//! At its peak, such a server runs a thread per core, so the peak rows fix that number. If each thread had its own CPU,
+//! the busiest would set the pace. The estimated rate is therefore the number of writes divided by that thread's CPU
+//! time, capped by the drives' IOPS. This includes the placement and the costs of the real code, but neither NUMA nor
+//! contention for cache lines. Threads still sleep between batches, which saturated ones would not, so the ratios mean
+//! more than the rates.
+//!
+//! The rows with one queue leave the number of threads to the node.
 
 use std::io;
-use std::ops::Range;
-use std::process::Stdio;
 
-use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
-use ashlar_tests::loop_device::LoopDevice;
-use ashlar_tests::testbed::{Build, Endpoint, Server};
+use crate::Settings;
+use crate::deployment::{Comparison, Cost, Load, Shape, Threads, Volumes};
+use crate::report::{Goal, row, time_ratio};
 
-use crate::counts::{DEVICES_PER_NODE, cores, total};
-use crate::report::{Goal, iops_ratio};
-use crate::{Settings, threads};
-
-const CORES: usize = 48;
+pub(crate) const CORES: usize = 48;
+const DEVICES: usize = 8;
 const DEVICE_IOPS: f64 = 730_000.0;
-/// Large enough for 16 lanes.
-const DEVICE_MIB: u64 = 1 << 20;
-const QUEUE_DEPTH: u32 = 128;
-/// One extent in each shard of a segment.
-const STRIPE_MIB: u64 = 128;
 
-/// The volumes of a measurement, and their hosts.
-struct Workload {
+/// Long enough that connecting thousands of queue entries is a small part of it.
+const ONE_VOLUME_PEAK: Load = Load { queues: 32, depth: 128, time_factor: 2 };
+const HUNDRED_VOLUMES_PEAK: Load = Load { queues: 1, depth: 128, time_factor: 4 };
+
+/// A saturating load, with its goals as ratios to the baseline.
+struct Peak {
     name: &'static str,
-    volumes: usize,
-    size: &'static str,
-    /// The length of the range of each volume that is written.
-    span_mib: u64,
-    queues_per_volume: usize,
+    volumes: Volumes,
+    devices: usize,
+    busiest_thread_max: f64,
 }
 
-impl Workload {
-    /// Returns the range that is written, in MiB. Spans that are shorter than a stripe are staggered, or they would
-    /// load only the lanes of the first shards.
-    fn range_mib(&self, volume: usize) -> Range<u64> {
-        let start = volume as u64 * self.span_mib % STRIPE_MIB;
-        start..start + self.span_mib
-    }
-}
-
-const WORKLOADS: [Workload; 3] = [
-    Workload { name: "one volume of 1 TiB", volumes: 1, size: "1t", span_mib: 512, queues_per_volume: CORES },
-    Workload {
-        name: "one volume of 32 GiB",
-        volumes: 1,
-        size: "32g",
-        span_mib: 512,
-        queues_per_volume: CORES,
+const PEAKS: [Peak; 5] = [
+    Peak { name: "local, 8 devices", volumes: Volumes::Local, devices: DEVICES, busiest_thread_max: 0.37 },
+    Peak {
+        name: "two nodes, 8 devices",
+        volumes: Volumes::TwoNodes,
+        devices: DEVICES,
+        busiest_thread_max: 0.5,
     },
-    Workload { name: "100 volumes", volumes: 100, size: "4g", span_mib: 32, queues_per_volume: 1 },
+    Peak { name: "local, 2 devices", volumes: Volumes::Local, devices: 2, busiest_thread_max: 0.37 },
+    Peak { name: "two nodes, 2 devices", volumes: Volumes::TwoNodes, devices: 2, busiest_thread_max: 0.5 },
+    Peak { name: "100 volumes", volumes: Volumes::Hundred, devices: DEVICES, busiest_thread_max: 1.05 },
 ];
 
-/// The fields are dropped in order, so the daemon stops before its devices go.
-struct ReferenceServer {
-    server: Server,
-    volumes: Vec<Endpoint>,
-    _devices: Vec<LoopDevice>,
+/// The goals for one host queue.
+struct OneQueue {
+    name: &'static str,
+    volumes: Volumes,
+    /// Per write at depth 1.
+    sleeps_max: f64,
+    /// CPU time ÷ the baseline's, at depth 16.
+    cpu_time_max: f64,
+    /// Per write at depth 128.
+    device_writes_max: f64,
 }
 
-impl ReferenceServer {
-    fn start(build: &Build, workload: &Workload) -> io::Result<Self> {
-        let mut devices = Vec::new();
-        for _ in 0..DEVICES_PER_NODE {
-            let device = LoopDevice::sparse(DEVICE_MIB)?;
-            device.without_cache()?;
-            devices.push(device);
+const ONE_QUEUE: [OneQueue; 2] = [
+    OneQueue {
+        name: "local",
+        volumes: Volumes::Local,
+        sleeps_max: 3.0,
+        cpu_time_max: 0.75,
+        device_writes_max: 2.8,
+    },
+    OneQueue {
+        name: "two nodes",
+        volumes: Volumes::TwoNodes,
+        sleeps_max: 6.0,
+        cpu_time_max: 1.0,
+        device_writes_max: 3.3,
+    },
+];
+
+/// Returns the rate that the busiest thread or the drives would allow.
+fn estimated_iops(cost: &Cost, peak: &Peak) -> f64 {
+    let devices = match peak.volumes {
+        Volumes::Local | Volumes::Hundred => peak.devices,
+        Volumes::TwoNodes => 2 * peak.devices,
+    };
+    f64::min(1e6 / cost.busiest_us, devices as f64 * DEVICE_IOPS / cost.device_writes)
+}
+
+fn measure_peak(settings: &Settings, name: &str, peak: &Peak) -> io::Result<()> {
+    let shape =
+        Shape { volumes: peak.volumes, cores: CORES, devices: peak.devices, threads: Threads::PerCore };
+    let (load, all_threads_goal) = match peak.volumes {
+        Volumes::Local | Volumes::TwoNodes => (ONE_VOLUME_PEAK, Goal::AtMost(1.15)),
+        Volumes::Hundred => (HUNDRED_VOLUMES_PEAK, Goal::None),
+    };
+    let costs = Comparison::start(settings, shape)?.measure(load);
+
+    let [old, new] = costs.samples(|cost| cost.busiest_us);
+    let goal = Goal::AtMost(peak.busiest_thread_max);
+    time_ratio(&format!("{name}: CPU time of the busiest thread ÷ baseline"), &new, &old, goal);
+    let [old, new] = costs.samples(|cost| cost.cpu_us);
+    time_ratio(&format!("{name}: CPU time of all threads ÷ baseline"), &new, &old, all_threads_goal);
+    let [old, new] = costs.samples(|cost| (estimated_iops(cost, peak) / 1e3).round());
+    let details = format!("baseline: {}", old.median());
+    row(&format!("{name}: thousand IOPS, estimated"), new.median(), Goal::None, &details);
+    Ok(())
+}
+
+fn measure_one_queue(settings: &Settings, name: &str, goals: &OneQueue) -> io::Result<()> {
+    let shape = Shape { volumes: goals.volumes, cores: CORES, devices: DEVICES, threads: Threads::Varying };
+    let comparison = Comparison::start(settings, shape)?;
+    for (depth, cpu_time_goal, sleeps_goal, device_writes_goal) in [
+        (1, Goal::None, Goal::AtMost(goals.sleeps_max), Goal::None),
+        (16, Goal::AtMost(goals.cpu_time_max), Goal::None, Goal::None),
+        (128, Goal::AtMost(1.4), Goal::None, Goal::AtMost(goals.device_writes_max)),
+    ] {
+        let costs = comparison.measure(Load::one_queue(depth));
+        let [old, new] = costs.samples(|cost| cost.cpu_us);
+        time_ratio(&format!("{name}, depth {depth}: CPU time ÷ baseline"), &new, &old, cpu_time_goal);
+        for (figure, [old, new], goal) in [
+            ("sleeps", costs.samples(|cost| cost.sleeps), sleeps_goal),
+            ("device writes", costs.samples(|cost| cost.device_writes), device_writes_goal),
+        ] {
+            let details = format!("baseline: {:.2}", old.median());
+            row(&format!("{name}, depth {depth}: {figure} per write"), new.median(), goal, &details);
         }
-        let server = Server::start_cluster(build, &cores(CORES), NO_GRAY_FAILURE_DETECTION);
-        server.add_devices(&Vec::from_iter(devices.iter().map(LoopDevice::path)));
-        let mut volumes = Vec::new();
-        for index in 0..workload.volumes {
-            let volume = server.create_mirror(&format!("db{index}"), workload.size);
-            volume.fill_range(workload.range_mib(index));
-            volumes.push(volume);
-        }
-        Ok(Self { server, volumes, _devices: devices })
     }
-
-    /// Returns the CPU time of each data core, in seconds.
-    fn core_seconds(&self) -> Vec<f64> {
-        let seconds = |thread| threads::cpu_seconds(thread).expect("read CPU time");
-        threads::data_cores(self.server.node.pid()).into_iter().map(seconds).collect()
-    }
-
-    fn writes(&self) -> f64 {
-        total(&self.server, "ashlar_volume_operations_total", "operation=\"write\"")
-    }
-
-    fn load(&self, workload: &Workload, seconds: u64) {
-        let mut hosts = Vec::new();
-        for (index, volume) in self.volumes.iter().enumerate() {
-            let load = format!(
-                "--rw write --depth {QUEUE_DEPTH} --queues {} --offset {}m --length {}m --warmup 0s --time {seconds}s \
-                 --timeout 60s",
-                workload.queues_per_volume,
-                workload.range_mib(index).start,
-                workload.span_mib
-            );
-            hosts.push(volume.perf_command(&load).stdout(Stdio::null()).spawn().expect("start ashlar perf"));
-        }
-        let statuses =
-            Vec::from_iter(hosts.into_iter().map(|mut host| host.wait().expect("wait for ashlar perf")));
-        assert!(statuses.iter().all(|status| status.success()), "a host has failed");
-    }
-
-    fn saturated_iops(&self, workload: &Workload, seconds: u64) -> f64 {
-        let writes_before = self.writes();
-        let device_writes_before = self.server.device_operations("write");
-        let seconds_before = self.core_seconds();
-        self.load(workload, seconds);
-        let spent = self.core_seconds().into_iter().zip(seconds_before).map(|(after, before)| after - before);
-        let busiest_core_seconds = spent.fold(0.0, f64::max);
-        let device_writes = self.server.device_operations("write") - device_writes_before;
-        let device_seconds = device_writes / (DEVICES_PER_NODE as f64 * DEVICE_IOPS);
-        (self.writes() - writes_before) / busiest_core_seconds.max(device_seconds)
-    }
+    Ok(())
 }
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
-    // Long enough that connecting thousands of queue entries is a small part of it.
-    let seconds = 4 * settings.seconds;
-    let [baseline, current] = settings.builds();
-    for workload in &WORKLOADS {
-        let servers =
-            [ReferenceServer::start(&baseline, workload)?, ReferenceServer::start(&current, workload)?];
-        let [old, new] = settings.interleave(|index| servers[index].saturated_iops(workload, seconds));
-        let figure = format!("reference server, {}: saturated writes ÷ baseline", workload.name);
-        iops_ratio(&figure, &new, &old, Goal::AtLeast(1.0));
+    for peak in &PEAKS {
+        let name = format!("peak, {}", peak.name);
+        if name.contains(&settings.only) {
+            measure_peak(settings, &name, peak)?;
+        }
+    }
+    for goals in &ONE_QUEUE {
+        let name = format!("one queue, {}", goals.name);
+        if name.contains(&settings.only) {
+            measure_one_queue(settings, &name, goals)?;
+        }
     }
     Ok(())
 }

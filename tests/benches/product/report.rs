@@ -52,7 +52,7 @@ pub(crate) fn iops_ratio(figure: &str, iops: &Samples, base: &Samples, goal: Goa
 
 /// Prints the ratio of two times given in microseconds.
 pub(crate) fn time_ratio(figure: &str, time: &Samples, base: &Samples, goal: Goal) {
-    ratio(figure, &time.ratios_to(base), goal, &format!("{:.1} ÷ {:.1} µs", time.median(), base.median()));
+    ratio(figure, &time.ratios_to(base), goal, &format!("{:.2} ÷ {:.2} µs", time.median(), base.median()));
 }
 
 /// Prints a row for a suite whose loop devices or cgroup could not be set up.

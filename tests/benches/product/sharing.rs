@@ -15,10 +15,6 @@ const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
 pub(crate) fn fairness(settings: &Settings) {
     let (_server, volume) = memory_mirror(&Build::current());
-    let load = "--rw read --group readers:queues=6,depth=4 --group deep:queues=1,depth=1023";
-    let [fairness] = settings.interleave(|_| settings.perf(&volume, load).number("/groups/0/fairness"));
-    let details = "depth 4, beside one queue of depth 1023";
-    row("slowest ÷ fastest of six readers", fairness.median(), Goal::AtLeast(0.95), details);
     deep_queue(settings, "memory", &volume);
 }
 

@@ -17,9 +17,9 @@ use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
 use crate::cpu_cost::{VOLUME_MIB, warm_up};
+use crate::host::{HOST, Host};
 use crate::measure::{ONE_CORE, Samples, interleave};
 use crate::report::{Goal, iops_ratio, row, time_ratio};
-use crate::writer::{HOST, Writer};
 use crate::{Settings, threads};
 
 const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_BYTES as u64;
@@ -105,7 +105,7 @@ fn reads_and_rebuild(settings: &Settings) {
     let volumes = [("none", 0_u64), ("one", 1), ("many", 256)].map(|(name, snapshots)| {
         let volume = server.create_mirror(name, &format!("{VOLUME_MIB}m"));
         volume.fill(VOLUME_MIB);
-        let writer = Writer::new(describe(&server, name));
+        let writer = Host::new(describe(&server, name));
         let blocks_per_snapshot = changed.len() / snapshots.max(1) as usize;
         for (number, blocks) in (0..snapshots).zip(changed.chunks(blocks_per_snapshot)) {
             snapshot(&server, name, number);
@@ -148,7 +148,7 @@ pub(crate) fn reads_beyond_the_index_limit(settings: &Settings) {
         let volume = server.create_mirror("db", &format!("{MIB}m"));
         volume.fill(MIB);
         snapshot(server, "db", 0);
-        Writer::new(describe(server, "db")).write(changed.clone());
+        Host::new(describe(server, "db")).write(changed.clone());
         volume
     });
     let [fitting, beyond] = settings.iops(volumes.each_ref(), "--rw read --depth 128");
@@ -165,7 +165,7 @@ fn space() {
     const CHANGED_BLOCKS: u64 = BLOCKS * 13 / 10_000;
     let server = start_server(&pools(2, &["memory:128 GiB"; 2]));
     let _volume = server.create_mirror("db", "32g");
-    let writer = Writer::new(describe(&server, "db"));
+    let writer = Host::new(describe(&server, "db"));
     // One block per extent allocates as much space as a full volume has.
     writer.write((0..BLOCKS).step_by(EXTENT_BLOCKS as usize).collect());
     let used_mib = || server.series("ashlar_device_space_bytes", "state=\"used\"")[0] / f64::from(1 << 20);
@@ -202,22 +202,22 @@ fn run_on(cluster: &Cluster, line: &str) {
     cluster.run(&Vec::from_iter(line.split_whitespace().chain(["--timeout", "2m"])));
 }
 
-fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Writer {
+fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Host {
     let create = ["volume", "create", name, "--size", size, "--replicas", "2", "--host", HOST];
     wait_until("the pools have capacity for the volume", || {
         cluster.command(&create).output().is_ok_and(|output| output.status.success())
     });
     cluster.wait_until_healthy(name);
     run_on(cluster, &format!("volume move {name} {primary}"));
-    Writer::new(cluster.volume(name))
+    Host::new(cluster.volume(name))
 }
 
-/// Moves the data cores of a process to CPU 0, and its other threads and future children to CPU 1. As on a server with
-/// more CPUs, the CLI and the control plane then cannot preempt I/O.
+/// Moves the data threads of a process to CPU 0, and its other threads and future children to CPU 1. As on a server
+/// with more CPUs, the CLI and the control plane then cannot preempt I/O.
 fn isolate_cores(pid: u32) {
     for thread in threads::list(pid) {
         let mut cpus = CpuSet::new();
-        cpus.set(usize::from(!thread.is_data_core));
+        cpus.set(usize::from(!thread.is_data_thread));
         let _may_have_exited = sched_setaffinity(Pid::from_raw(thread.id), &cpus);
     }
 }

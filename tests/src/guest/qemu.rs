@@ -55,6 +55,8 @@ pub struct Builder {
     kernel: Kernel,
     memory_mib: u32,
     clock: Clock,
+    /// Additions to the kernel's command line, each after a space.
+    kernel_parameters: String,
     variables: BTreeMap<String, String>,
     forwarded: Vec<u16>,
     disks: Vec<PathBuf>,
@@ -90,6 +92,7 @@ impl Guest {
             kernel,
             memory_mib: MEMORY_MIB_DEFAULT,
             clock: Clock::Host,
+            kernel_parameters: String::new(),
             variables: BTreeMap::new(),
             forwarded: Vec::new(),
             disks: Vec::new(),
@@ -350,6 +353,14 @@ impl Builder {
         self
     }
 
+    /// Adds `NAME=VALUE` to the kernel's command line, which is the only way to configure a built-in module.
+    #[must_use]
+    pub fn kernel_parameter(mut self, parameter: &str) -> Self {
+        self.kernel_parameters.push(' ');
+        self.kernel_parameters.push_str(parameter);
+        self
+    }
+
     /// Gives the guest one CPU and a clock that advances by 1 ns per instruction, whatever the load on this machine.
     /// While the guest is idle, the clock jumps to its next timer, so it must not wait for anything outside.
     #[must_use]
@@ -431,7 +442,7 @@ impl Builder {
         command.args(["-serial", &format!("file:{}", kernel_log_path(log_path).display())]);
         command.args(["-chardev", "stdio,id=script,signal=off", "-serial", "chardev:script"]);
         command.arg("-kernel").arg(image).arg("-initrd").arg(root);
-        command.args(["-append", &kernel_command_line(self.clock)]);
+        command.args(["-append", &(kernel_command_line(self.clock) + &self.kernel_parameters)]);
         let forwards: String = forwarded
             .iter()
             .map(|(guest, local)| format!(",hostfwd=tcp:{}:{}-:{guest}", local.ip(), local.port()))

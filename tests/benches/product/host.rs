@@ -1,6 +1,7 @@
-//! An in-process host, for workloads that `ashlar perf` cannot express: writes to given blocks, and writes that last
+//! An in-process host, for workloads that `ashlar perf` cannot express: I/O to given blocks, and writes that last
 //! exactly as long as another operation.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -14,14 +15,14 @@ use ashlar_tests::command::TIMEOUT;
 use futures_util::stream::{self, StreamExt as _};
 use serde_json::Value;
 
-/// The NQN with which a [`Writer`] connects.
-pub(crate) const HOST: &str = "nqn.2026-01.io.ashlar:writer";
+/// The NQN with which a [`Host`] connects.
+pub(crate) const HOST: &str = "nqn.2026-01.io.ashlar:bench";
 
-/// Queue depth of [`Writer::write`].
+/// Queue depth of [`Host::write`].
 const DEPTH: usize = 32;
 
-/// Writes 4 KiB blocks to one volume.
-pub(crate) struct Writer {
+/// Reads and writes 4 KiB blocks of one volume.
+pub(crate) struct Host {
     cores: Cores,
     volume: Value,
 }
@@ -30,21 +31,29 @@ async fn write_block(session: &Session, block: u64) {
     session.write(Lba(block), Payload::copy_of(&[1; BLOCK_BYTES]), Fua::No).await.expect("write block");
 }
 
-impl Writer {
+async fn read_block(session: &Session, block: u64) {
+    session.read(Lba(block), BLOCK_BYTES as u32).await.expect("read block");
+}
+
+impl Host {
     /// Creates a host for the volume with this JSON description.
     pub(crate) fn new(volume: Value) -> Self {
         let config = CoresConfig { spin: Duration::ZERO, ..CoresConfig::unpinned(1) };
         Self { cores: Cores::start(&config).expect("start core"), volume }
     }
 
-    fn spawn<T: Send + 'static>(&self, work: impl AsyncFnOnce(&Session) -> T + Send + 'static) -> Reply<T> {
+    fn spawn<T: Send + 'static>(
+        &self,
+        io_queues: u16,
+        work: impl AsyncFnOnce(&Session) -> T + Send + 'static,
+    ) -> Reply<T> {
         let portals: Vec<_> =
             serde_json::from_value(self.volume["addresses"].clone()).expect("parse addresses");
         let subsystem = self.volume["subsystem_nqn"].as_str().expect("volume has an NQN");
         let subsystem = Nqn::parse(subsystem).expect("parse NQN");
         let host = Nqn::parse(HOST).expect("parse NQN");
         self.cores.handle().run_on(CoreId(0), move || async move {
-            let config = HostConfig::new(host, HostId([1; 16]));
+            let config = HostConfig { io_queues, ..HostConfig::new(host, HostId([1; 16])) };
             let session =
                 Session::open(&portals, subsystem, Nsid(1), config, TIMEOUT).await.expect("connect");
             let result = work(&session).await;
@@ -55,10 +64,19 @@ impl Writer {
 
     /// Writes each of `blocks`.
     pub(crate) fn write(&self, blocks: Vec<u64>) {
-        let writes = self.spawn(async |session| {
+        let writes = self.spawn(1, async |session| {
             stream::iter(blocks).for_each_concurrent(DEPTH, |block| write_block(session, block)).await;
         });
         writes.wait().expect("run host");
+    }
+
+    /// Reads each of `blocks`, with `depth` reads in flight on all queues together. The result is when it did so.
+    pub(crate) fn start_reading(&self, blocks: Vec<u64>, queues: u16, depth: usize) -> Reply<Range<Instant>> {
+        self.spawn(queues, async move |session| {
+            let start = Instant::now();
+            stream::iter(blocks).for_each_concurrent(depth, |block| read_block(session, block)).await;
+            start..Instant::now()
+        })
     }
 
     /// Writes at depth 1 while `operation` runs, and returns the latency of the slowest write.
@@ -66,7 +84,7 @@ impl Writer {
         let (started, has_started) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
         let is_stopped = Arc::clone(&stop);
-        let writes = self.spawn(async move |session| {
+        let writes = self.spawn(1, async move |session| {
             write_block(session, 0).await;
             started.send(()).expect("signal the start");
             let mut longest = Duration::ZERO;
