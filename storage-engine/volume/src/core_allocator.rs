@@ -94,6 +94,10 @@ impl CoreLoad {
         numa_node.is_some() && self.numa_node != numa_node
     }
 
+    fn used_lanes(&self, lanes_in_use: usize) -> usize {
+        self.lanes.iter().filter(|lane| lane.index < lanes_in_use).count()
+    }
+
     /// Ranks this core for lane `index` of a device, while new volumes use `lanes_in_use` lanes. The lowest is best.
     fn rank(&self, device: &NewDevice, index: usize, lanes_in_use: usize) -> impl Ord + use<> {
         let lanes_of_device = self.lanes.iter().filter(|lane| lane.device == device.id).count();
@@ -178,8 +182,15 @@ impl CoreAllocator {
     }
 
     /// Returns the number of lanes on each core.
-    pub fn lane_counts(&self) -> Vec<usize> {
+    pub(crate) fn lane_counts(&self) -> Vec<usize> {
         self.0.lock().cores.iter().map(|core| core.lanes.len()).collect()
+    }
+
+    /// Returns the number of lanes on each core, without those that new volumes leave empty.
+    pub fn used_lane_counts(&self) -> Vec<usize> {
+        let state = self.0.lock();
+        let lanes_in_use = state.lanes_in_use(0);
+        state.cores.iter().map(|core| core.used_lanes(lanes_in_use)).collect()
     }
 
     /// Returns the core that serves the connections from the source of `key`. It never changes, because only that core
@@ -196,7 +207,7 @@ impl CoreAllocator {
         }
         let lanes_in_use = state.lanes_in_use(0);
         let best = state.cores.iter_mut().min_by_key(|core| {
-            let lanes = core.lanes.iter().filter(|lane| lane.index < lanes_in_use).count();
+            let lanes = core.used_lanes(lanes_in_use);
             let is_wanted = core.id == key.destination() && !core.lanes.is_empty();
             (!is_wanted, lanes + core.connections, lanes, core.is_remote(numa_node))
         });
@@ -234,6 +245,14 @@ mod tests {
         for (device, cores) in devices.iter().zip(four_sockets().assign_lanes(&devices)) {
             assert!(cores[..4].iter().all(|core| Some(core.0 / 8) == device.numa_node), "{cores:?}");
         }
+    }
+
+    #[test]
+    fn cores_with_only_unused_lanes_count_as_spare() {
+        let allocator = CoreAllocator::new([None; 48], |_| false);
+        allocator.assign_lanes(&Vec::from_iter((0..8).map(|number| device(number, 0, 16))));
+        assert!(!allocator.lane_counts().contains(&0));
+        assert_eq!(allocator.used_lane_counts().iter().filter(|lanes| **lanes == 0).count(), 16);
     }
 
     #[test]

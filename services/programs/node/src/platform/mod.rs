@@ -93,7 +93,7 @@ impl Platform for NodePlatform {
     }
 
     fn lanes_changed(&self) {
-        for (core, lanes) in self.cores.ids().zip(self.allocator.lane_counts()) {
+        for (core, lanes) in self.cores.ids().zip(self.allocator.used_lane_counts()) {
             self.cores.set_lane_count(core, lanes);
         }
     }
