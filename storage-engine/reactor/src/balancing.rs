@@ -146,9 +146,11 @@ impl<'a> GroupBalancer<'a> {
     }
 
     fn bind(&self, position: usize, is_lone: bool) {
-        let cpus = self.group.cpus(position, is_lone);
+        // An administrator may have narrowed the affinity of all threads, including this one, since the start.
+        let mut cpus = sys::allowed_cpus();
+        cpus.retain(|cpu| self.group.cpus(position, is_lone).contains(cpu));
         if !cpus.is_empty()
-            && let Err(error) = self.handles[position].bind(cpus)
+            && let Err(error) = self.handles[position].bind(&cpus)
         {
             // The process's cpuset has changed. The kernel keeps the thread on CPUs that are still allowed.
             tracing::debug!(thread = self.group.threads.start + position, ?cpus, %error,
