@@ -81,6 +81,15 @@ impl LoopDevice {
         fs::write(self.attribute("queue/write_cache"), "write back")
     }
 
+    /// Gives the device a request queue of 64, like a SATA drive.
+    ///
+    /// # Errors
+    /// If sysfs cannot be written.
+    pub fn with_short_queue(&self) -> io::Result<()> {
+        fs::write(self.attribute("queue/scheduler"), "mq-deadline")?;
+        fs::write(self.attribute("queue/nr_requests"), "64")
+    }
+
     /// Raises the device's request queue depth to 2048.
     ///
     /// # Errors
@@ -133,7 +142,9 @@ impl Drop for LoopDevice {
     fn drop(&mut self) {
         // Cleanup is best effort.
         if self.path != Path::new("") {
+            // The kernel keeps these settings for the next user of the device.
             let _ = self.with_cache();
+            let _ = fs::write(self.attribute("queue/scheduler"), "none");
             let _ = Command::new("losetup").arg("--detach").arg(&self.path).status();
         }
         let _ = fs::remove_file(&self.file);

@@ -60,6 +60,8 @@ pub struct Geometry {
     pub fua: bool,
     /// The device supports discard.
     pub discard: bool,
+    /// Requests that the device's queue holds. `None` for regular files, and for devices without a queue of their own.
+    pub queue_requests: Option<u32>,
 }
 
 /// Whether a write must be durable when it completes.
@@ -339,6 +341,7 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
             volatile_cache: true,
             fua: false,
             discard: true,
+            queue_requests: None,
         });
     };
     let sys::BlockDeviceSizes { bytes, logical_block_bytes, physical_block_bytes } =
@@ -352,6 +355,7 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
         volatile_cache: has_volatile_cache(number).unwrap_or(true),
         fua: attribute("fua").is_some_and(|fua| fua == "1"),
         discard: attribute("discard_max_bytes").is_some_and(|max_bytes| max_bytes != "0"),
+        queue_requests: attribute("nr_requests").and_then(|requests| requests.parse().ok()),
     })
 }
 

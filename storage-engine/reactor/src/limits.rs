@@ -9,9 +9,17 @@ pub const CORES_MAX: usize = 128;
 /// not starve submissions and completions. Enough for a batch to visit 48 cores and return twice.
 pub const EXTRA_TURNS_PER_ITERATION: usize = 128;
 
-/// Kernel workers per thread, which perform flushes and transfers on regular files. They exist only while others are
-/// blocked. The kernel's default is four per CPU, which the operations of one hung device would all occupy.
-pub const KERNEL_WORKERS_MAX: u32 = 512;
+/// Reads and writes that a disk, and so a lane, may have in the kernel. Further ones wait in user space.
+pub const DISK_TRANSFERS_MAX: u32 = 256;
+
+/// Replaces [`DISK_TRANSFERS_MAX`] if the device's queue holds no more than this, like that of a SATA drive. Most of
+/// the transfers would otherwise occupy a kernel worker whenever the drive is saturated.
+pub const SHORT_QUEUE_TRANSFERS_MAX: u32 = 64;
+
+/// Kernel workers per thread, which perform flushes and the transfers that would block. They exist only while others
+/// are blocked. This is enough for all transfers of 64 lanes, so that hung devices never keep another one from a
+/// worker.
+pub const KERNEL_WORKERS_MAX: u32 = 64 * DISK_TRANSFERS_MAX;
 
 /// How often the balancer reads the CPU quota and the affinity mask, which can change while the process runs.
 pub const CPU_LIMIT_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,13 +1,16 @@
 //! Tests of the `Disk` implementations on files, loop devices and memory.
 
 use std::fs;
+use std::future::poll_fn;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Disk, DiskOperation, Tearing, World};
+use ashlar_reactor::limits::DISK_TRANSFERS_MAX;
 use ashlar_reactor::world::{AnyDevice, AnyDisk, ClaimError, FileDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{BufferCounts, CoreId, Cores, CoresConfig, spawn_join};
 
@@ -185,6 +188,31 @@ fn file_disk_round_trips_data() {
     assert_eq!(geometry.tearing, Tearing::Atomic);
     on_core(move || async move { exercise(device.open().expect("open")).await });
     assert_eq!(fs::metadata(&path).expect("stat file").len(), BLOCKS * BLOCK_BYTES as u64);
+}
+
+#[test]
+fn transfers_beyond_the_limit_wait_outside_the_kernel() {
+    let (_directory, path) = scratch(BLOCKS);
+    let device = claim(&path);
+    let cores = cores(1);
+    let handle = cores.handle();
+    let write_all = move || async move {
+        let disk = device.open().expect("open");
+        let data = filled(1, 7).await.freeze();
+        let thread = handle.counters(CoreId(0)).thread;
+        let before = handle.thread_counters()[thread].submissions;
+        let mut writes = Vec::from_iter((0..BLOCKS).map(|block| Box::pin(disk.write(block, data.clone()))));
+        for write in &mut writes {
+            assert!(poll_fn(|context| Poll::Ready(write.as_mut().poll(context).is_pending())).await);
+        }
+        assert_eq!(handle.thread_counters()[thread].submissions - before, u64::from(DISK_TRANSFERS_MAX));
+        for write in writes {
+            write.await.expect("write");
+        }
+        assert_eq!(read(&disk, BLOCKS - 1, 1).await[0], 7);
+    };
+    cores.handle().run_on(CoreId(0), write_all).wait().expect("run on core");
+    cores.stop(DRAIN).expect("stop cores without leaks");
 }
 
 #[test]

@@ -13,8 +13,8 @@ const CORES: &str = "count = 4\nthreads = 1\npin = false";
 const DEVICE_OPTIONS: &str = "--create 1g --sparse";
 const VOLUME_MIB: u64 = 16;
 
-/// Together more commands than a thread has receive buffers, or a loop device has requests.
-const QUEUES: u32 = 4;
+/// Together far more commands than a thread has receive buffers, or a device has requests.
+const QUEUES: u32 = 8;
 const DEPTH: u32 = 127;
 
 /// A file system whose writes can be made to hang in the kernel.
@@ -93,7 +93,7 @@ fn assert_other_volume_works(file_system: &FileSystem, device: &Path) {
     let hung = create_volume(&server, "hung");
     let other = create_volume(&server, "other");
 
-    let mut writes = hung.perf_command(&format!("--rw write --queues {QUEUES} --depth {DEPTH} --time 10m"));
+    let mut writes = hung.perf_command(&format!("--rw mixed --queues {QUEUES} --depth {DEPTH} --time 10m"));
     let _writer = Writer(writes.stdout(Stdio::null()).spawn().expect("start ashlar perf"));
     wait_until("the host is writing", || commands_in_flight(&server) > f64::from(DEPTH));
     let _frozen = file_system.freeze();
@@ -116,6 +116,7 @@ fn assert_other_volume_works(file_system: &FileSystem, device: &Path) {
 fn hung_block_device_does_not_delay_another_volume() {
     let file_system = FileSystem::mount();
     let device = LoopDevice::on_file(&file_system.create_device_file()).expect("create loop device");
+    device.with_short_queue().expect("shorten the queue");
     assert_other_volume_works(&file_system, device.path());
 }
 

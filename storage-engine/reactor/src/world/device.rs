@@ -19,6 +19,7 @@ use super::discard::Discarder;
 use super::disk::FileDisk;
 use super::{atomicity, nvme};
 use crate::file::{File, FileKind, Geometry, geometry, has_volatile_cache};
+use crate::limits::{DISK_TRANSFERS_MAX, SHORT_QUEUE_TRANSFERS_MAX};
 use crate::numa::{NumaNode, Topology};
 use crate::shortage::{self, Shortage, is_shortage};
 use crate::{clock, sys};
@@ -176,6 +177,14 @@ impl FileDevice {
     /// Returns whether this is a regular file or a block device.
     pub fn kind(&self) -> FileKind {
         self.state.file_geometry.kind
+    }
+
+    /// Returns how many reads and writes each disk of this device may have in the kernel.
+    pub(super) fn transfers_max(&self) -> u32 {
+        match self.state.file_geometry.queue_requests {
+            Some(..=SHORT_QUEUE_TRANSFERS_MAX) => SHORT_QUEUE_TRANSFERS_MAX,
+            _ => DISK_TRANSFERS_MAX,
+        }
     }
 
     /// Returns the smallest unit of direct I/O, in bytes.

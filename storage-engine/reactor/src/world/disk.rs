@@ -29,6 +29,7 @@ use ashlar_io::sync::FifoMutex;
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
+use super::slots::{Slot, Slots};
 use crate::buffer::IoBuf;
 use crate::file::{ClearMode, Durability, File, FileKind, Transfer};
 use crate::frozen::FrozenBuf;
@@ -55,6 +56,7 @@ struct FileDiskInner {
     /// That of [`Disk::write`].
     durability: Durability,
     retry_lock: FifoMutex,
+    slots: Slots,
 }
 
 impl fmt::Debug for FileDisk {
@@ -78,7 +80,8 @@ impl FileDisk {
         let geometry = device.geometry();
         let durability = if geometry.volatile_cache { Durability::Cached } else { Durability::Through };
         let retry_lock = FifoMutex::new();
-        Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability, retry_lock }) }
+        let slots = Slots::new(device.transfers_max());
+        Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability, retry_lock, slots }) }
     }
 
     /// Submits a read or write, unless it is invalid. An unchecked write past the end would extend a file.
@@ -86,11 +89,35 @@ impl FileDisk {
     fn start<T: Direction>(&self, direction: T, block: u64, buffer: T::Buffer) -> DiskTransfer<'_, T> {
         let len = buffer.len();
         let checked = check_bounds(self.inner.device.blocks(), T::OPERATION, block, len);
-        let state = match checked.and_then(|()| T::check(self, block)) {
-            Ok(()) => TransferState::Submitted(direction.submit(&self.inner.file, buffer, block * BLOCK)),
-            Err(error) => TransferState::Failing(Box::pin(future::ready((Err(error), buffer)))),
+        let state = if let Err(error) = checked.and_then(|()| T::check(self, block)) {
+            TransferState::Slow(Box::pin(future::ready((Err(error), buffer))))
+        } else if let Some(slot) = self.inner.slots.try_acquire() {
+            let transfer = direction.submit(&self.inner.file, buffer, block * BLOCK);
+            TransferState::Submitted { transfer, _slot: slot }
+        } else {
+            TransferState::Slow(self.queue(direction, block, buffer))
         };
         DiskTransfer { disk: self, direction, block, len: len as u32, state }
+    }
+
+    /// Returns a transfer that waits for a slot first.
+    #[cold]
+    fn queue<T: Direction>(&self, direction: T, block: u64, buffer: T::Buffer) -> SlowTransfer<T::Buffer> {
+        let disk = self.clone();
+        Box::pin(async move {
+            let (result, buffer) = disk.submit_in_turn(direction, block, buffer).await;
+            disk.finish(direction, block, result, buffer).await
+        })
+    }
+
+    async fn submit_in_turn<T: Direction>(
+        &self,
+        direction: T,
+        block: u64,
+        buffer: T::Buffer,
+    ) -> (io::Result<usize>, T::Buffer) {
+        let _slot = self.inner.slots.acquire().await;
+        direction.submit(&self.inner.file, buffer, block * BLOCK).await
     }
 
     /// Treats a failed write as a failed flush if it may have been one: the kernel emulates Force Unit Access with a
@@ -117,8 +144,8 @@ impl FileDisk {
         timer::sleep(SHORTAGE_BACKOFF).await;
     }
 
-    /// Concludes a transfer whose first attempt was not complete. Repeats it while it fails for lack of resources.
-    async fn finish_failed<T: Direction>(
+    /// Concludes a transfer after its first attempt. Repeats it while it fails for lack of resources.
+    async fn finish<T: Direction>(
         self,
         direction: T,
         block: u64,
@@ -129,7 +156,7 @@ impl FileDisk {
             && is_shortage(error)
         {
             self.wait_for_resources(error).await;
-            (result, buffer) = direction.submit(&self.inner.file, buffer, block * BLOCK).await;
+            (result, buffer) = self.submit_in_turn(direction, block, buffer).await;
         }
         let request = Request { operation: T::OPERATION, block, len: buffer.len() };
         if result.as_ref().is_ok_and(|done| *done == request.len) {
@@ -292,12 +319,12 @@ impl Direction for Write {
     }
 }
 
-/// The rest of a transfer that is invalid, or whose first attempt was not complete.
-type FailingTransfer<B> = Pin<Box<dyn Future<Output = (Result<(), DiskError>, B)>>>;
+/// The rest of a transfer that is invalid, that has to wait for a slot, or whose first attempt was not complete.
+type SlowTransfer<B> = Pin<Box<dyn Future<Output = (Result<(), DiskError>, B)>>>;
 
-enum TransferState<B: 'static> {
-    Submitted(Transfer<B>),
-    Failing(FailingTransfer<B>),
+enum TransferState<'a, B: 'static> {
+    Submitted { transfer: Transfer<B>, _slot: Slot<'a> },
+    Slow(SlowTransfer<B>),
 }
 
 /// A read or write. It is a named future, because only those can be forced to become part of their caller's code.
@@ -307,14 +334,14 @@ struct DiskTransfer<'a, T: Direction> {
     block: u64,
     /// In bytes.
     len: u32,
-    state: TransferState<T::Buffer>,
+    state: TransferState<'a, T::Buffer>,
 }
 
 impl<T: Direction> DiskTransfer<'_, T> {
     #[cold]
     fn begin_failing(&mut self, result: io::Result<usize>, buffer: T::Buffer) {
-        let rest = self.disk.clone().finish_failed(self.direction, self.block, result, buffer);
-        self.state = TransferState::Failing(Box::pin(rest));
+        let rest = self.disk.clone().finish(self.direction, self.block, result, buffer);
+        self.state = TransferState::Slow(Box::pin(rest));
     }
 }
 
@@ -326,13 +353,13 @@ impl<T: Direction> Future for DiskTransfer<'_, T> {
         let this = self.get_mut();
         loop {
             match &mut this.state {
-                TransferState::Submitted(transfer) => match ready!(Pin::new(transfer).poll(context)) {
+                TransferState::Submitted { transfer, .. } => match ready!(Pin::new(transfer).poll(context)) {
                     (Ok(done), buffer) if done == this.len as usize => {
                         return Poll::Ready(T::output(T::check(this.disk, this.block), buffer));
                     }
                     (result, buffer) => this.begin_failing(result, buffer),
                 },
-                TransferState::Failing(rest) => {
+                TransferState::Slow(rest) => {
                     let (result, buffer) = ready!(rest.as_mut().poll(context));
                     return Poll::Ready(T::output(result, buffer));
                 }

@@ -28,6 +28,7 @@ mod memory_chunk;
 mod metrics;
 mod nvme;
 mod records;
+mod slots;
 
 use std::future::Future;
 use std::ops::Range;
