@@ -312,8 +312,8 @@ impl Testbed {
     async fn stop(self) {
         drop(self.loads);
         self.host_core.stop(TIMEOUT).expect("stop host");
-        let stop = async |server: Server| server.node.stop().await.expect("stop node");
-        futures_util::future::join_all(self.servers.into_iter().map(stop)).await;
+        let stops = self.servers.into_iter().map(|server| server.node.stop());
+        futures_util::future::try_join_all(stops).await.expect("stop nodes");
     }
 }
 
