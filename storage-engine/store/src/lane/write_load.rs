@@ -10,7 +10,7 @@
 //!
 //! A busy volume must not slow down its neighbors more than it has to. A volume is *light* in a lane while it has
 //! had little in flight there, and its writes are judged only by the queue of the light volumes. If it has had only
-//! one write at a time, it is also *lone*, and its records do not wait to share a journal block.
+//! one small write at a time, it is also *lone*, and its records do not wait to share a journal block.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -188,12 +188,14 @@ impl WriteLoad {
             self.exchange(interval);
         }
         let volume = self.volume(volume);
-        if volume.blocks.get() > 0 {
+        // Such a write makes the queue deep by itself. A paced rebuild sends one at a time.
+        let is_large = blocks > self.limits.logged_depth_max;
+        if is_large || volume.blocks.get() > 0 {
             volume.lone_from.set(interval + MEMORY_INTERVALS);
             self.all_lone_from.set(interval + MEMORY_INTERVALS);
         }
         // With more than this in every lane, the volume alone would make the queue deep.
-        if volume.blocks.get() > self.limits.logged_depth_max / MAX_LANES {
+        if is_large || volume.blocks.get() > self.limits.logged_depth_max / MAX_LANES {
             volume.light_from.set(interval + MEMORY_INTERVALS);
         }
         let is_light = volume.light_from.get() <= interval;
@@ -360,6 +362,16 @@ mod tests {
         run(&lanes, &[BUSY; 4], 1, 1..2);
         assert!(is_urgent(LONE));
         assert!(!is_urgent(BUSY));
+    }
+
+    #[test]
+    fn single_large_writes_do_not_slow_down_a_lone_writer() {
+        let lanes = lanes(false);
+        let large = arrive(&lanes[0], BUSY, 32, 1);
+        lanes[0].begin(&large);
+        let small = arrive(&lanes[0], LONE, 1, 1);
+        assert!(lanes[0].is_shallow(&small));
+        assert!(lanes[0].is_urgent(&small));
     }
 
     #[test]
