@@ -134,7 +134,14 @@ fn check_size(
     Ok(())
 }
 
-/// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync.
+/// Returns whether `parent` has a replica in each of the pools, and is in sync in at least one (CONTROL C34).
+fn can_inherit(parent: &Segment, placements: &[Placement]) -> bool {
+    placements.iter().all(|placement| parent.replica_in(placement.pool).is_some())
+        && placements.iter().any(|placement| parent.is_in_sync_in(placement.pool))
+}
+
+/// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync wherever
+/// their parent is.
 fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result<(), Rejection> {
     let id = layout.volume;
     if state.known_volume(id).is_some() {
@@ -153,6 +160,13 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
         if !(1..=layout.replica_count as usize).contains(&placements.len()) {
             return Err(Rejection::Invalid(format!("segment {index} has {} replicas", placements.len())));
         }
+        let parent = segment.parent().and_then(|volume| state.segment(SegmentId { volume, index }));
+        if let Some(parent) = parent
+            && !can_inherit(parent, placements)
+        {
+            // The parent has changed since the command was planned.
+            return Err(Rejection::StaleEpoch { epoch: parent.membership_epoch.0 });
+        }
         for &Placement { replica, pool } in placements {
             if segment.replica_in(pool).is_some() || !ids.insert(replica) {
                 return Err(Rejection::Invalid(format!(
@@ -161,12 +175,9 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
             }
             let node = state.node_of(pool).and_then(|node| state.nodes.get(&node));
             let instance = node.ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?.instance;
-            let parent = segment.parent().and_then(|volume| state.segment(SegmentId { volume, index }));
-            if let Some(parent) = parent.filter(|parent| !parent.is_in_sync_in(pool)) {
-                // The parent has changed since the command was planned.
-                return Err(Rejection::StaleEpoch { epoch: parent.membership_epoch.0 });
-            }
-            segment.replicas.insert(replica, Replica { pool, in_sync: Some(instance), is_blank: false });
+            let is_blank = parent.is_some_and(|parent| !parent.is_in_sync_in(pool));
+            let in_sync = if is_blank { None } else { Some(instance) };
+            segment.replicas.insert(replica, Replica { pool, in_sync, is_blank });
             demand.add(pool, bytes);
         }
     }

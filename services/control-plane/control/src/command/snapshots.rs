@@ -38,8 +38,8 @@ pub struct CloneLayout {
     pub bytes: u64,
     /// Desired number of replicas, at most that of the snapshot's volume.
     pub replica_count: u32,
-    /// Replicas of each segment. Those of a segment with ancestors must be in pools where its parent is in sync, and
-    /// may be fewer than desired.
+    /// Replicas of each segment. Those of a segment with ancestors must be in pools of its parent, which must be in sync
+    /// in at least one of them. They may be fewer than desired.
     pub segments: Vec<Vec<Placement>>,
 }
 

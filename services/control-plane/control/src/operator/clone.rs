@@ -236,11 +236,17 @@ fn layout(
     Ok(CloneLayout { volume, source, copy, bytes: draft.bytes, replica_count: draft.replica_count, segments })
 }
 
-/// Chooses among the pools in which `parent` is in sync. If they are too few, the rebuild adds the other replicas.
+/// Chooses among the pools of `parent`, and prefers those in which it is in sync.
+///
+/// A pool in which it is out of sync gets a blank replica at once, so that other volumes cannot take the space before
+/// the parent has caught up. If such a pool is full, the clone starts without that replica.
 fn choose(view: ClusterView<'_>, clone: &Volume, parent: &Segment, bytes: u64) -> Vec<PoolId> {
     let state = view.state;
-    let members = parent.replicas.values().filter(|replica| replica.in_sync.is_some());
-    let mut pools = Vec::from_iter(members.map(|replica| replica.pool));
+    let usable = parent
+        .replicas
+        .values()
+        .filter(|replica| replica.in_sync.is_some() || view.available_bytes(replica.pool) >= bytes);
+    let mut pools = Vec::from_iter(usable.map(|replica| replica.pool));
     pools.sort_by_cached_key(|pool| {
         let node = state.node_of(*pool).and_then(|id| state.nodes.get(&id));
         let free_bytes = view.available_bytes(*pool);
@@ -252,7 +258,7 @@ fn choose(view: ClusterView<'_>, clone: &Volume, parent: &Segment, bytes: u64) -
                 Reverse(node.affinity(&clone.preferred_topology)),
             )
         });
-        (free_bytes < bytes, rank, Reverse(free_bytes))
+        (!parent.is_in_sync_in(*pool), free_bytes < bytes, rank, Reverse(free_bytes))
     });
     pools.truncate(clone.replica_count as usize);
     pools

@@ -43,6 +43,20 @@ fn read_only_clone_and_source_need_compatible_placement() {
 }
 
 #[test]
+fn clone_of_a_degraded_source_keeps_the_space_for_all_its_replicas() {
+    let (mut model, root) = cluster(&[20, 20], 2);
+    let source = model.snapshot(root);
+    let lagging = PoolId(id(2));
+    model.set_in_sync(SegmentId { volume: root, index: 0 }, lagging, false).expect("remove replica");
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    assert_eq!(model.state.volumes[&clone].segments[0].in_sync().count(), 1);
+    // Other volumes take all the remaining space.
+    while model.create(1, 1).is_ok() {}
+    assert!(model.settle());
+    assert_eq!(model.state.volumes[&clone].segments[0].in_sync().count(), 2);
+}
+
+#[test]
 fn drain_needs_and_prefers_a_pool_for_the_whole_family() {
     let (mut model, root) = cluster(&[20, 20], 2);
     let source = model.snapshot(root);
