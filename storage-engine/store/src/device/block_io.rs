@@ -1,9 +1,13 @@
 //! Reads and writes of any length, off the hot path.
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Disk, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Disk, DiskError, DiskErrorKind, World};
 
-use crate::format::BadBlock;
+use crate::format::{BadBlock, Layout};
 use crate::lane::{copies, retry};
+
+/// How often a block must fail right after a control write has succeeded. The verdict has the device drained, so a
+/// burst of transient errors must not be enough.
+const CONFIRMATIONS: usize = 4;
 
 /// A disk paired with the [`World`] that supplies its buffers.
 #[derive(Debug)]
@@ -73,6 +77,21 @@ impl<'a, W: World> BlockIo<'a, W> {
             self.disk.write(first, buffer.freeze()).await?;
         }
         Ok(())
+    }
+
+    /// Repeats a write that has failed, and returns whether its blocks are to blame. They are not if the device refuses
+    /// a control write as well, or is only full (PROTOCOL S34).
+    pub(super) async fn is_unwritable(&self, layout: &Layout, first: u64, bytes: &[u8]) -> bool {
+        for _ in 0..CONFIRMATIONS {
+            if self.write(layout.scratch_block(), &[0; BLOCK_BYTES]).await.is_err() {
+                return false;
+            }
+            match self.write(first, bytes).await {
+                Err(error) if error.kind != DiskErrorKind::NoSpace => {}
+                Ok(()) | Err(_) => return false,
+            }
+        }
+        true
     }
 
     /// Makes completed writes durable.

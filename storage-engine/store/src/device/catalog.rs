@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use ashlar_io::{DiskError, DiskErrorKind, World};
+use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use crate::format::catalog::CatalogTooLarge;
@@ -23,7 +23,7 @@ pub struct Catalog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WrittenCatalog {
     pub header: CatalogHeader,
-    /// The address at which the write of the other copy has failed, unless that was for lack of space.
+    /// The address of the other copy, if that has turned out to be unwritable (PROTOCOL S34).
     pub unwritable: Option<u64>,
 }
 
@@ -165,10 +165,9 @@ async fn write_image<W: World>(
             if blocks.write(address, bytes).await.is_ok() {
                 return Ok(());
             }
-            // A transient error must not make the device count as failing.
             let repeated = blocks.write(address, bytes).await;
             if let Err(error) = &repeated
-                && error.kind != DiskErrorKind::NoSpace
+                && blocks.is_unwritable(layout, address, bytes).await
             {
                 unwritable.set(Some(error.block));
             }

@@ -4,7 +4,7 @@ use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 
 use super::block_io::BlockIo;
 use super::format::{write_copies, write_copy};
-use crate::format::{LayoutError, Superblock};
+use crate::format::{Layout, LayoutError, Superblock};
 
 /// Error from growing a device.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +65,15 @@ pub async fn grow<W: World>(
     }
     blocks.flush().await?;
     Ok(second)
+}
+
+/// Returns whether the superblock copy at `address`, on which [`restore`] has failed, is a bad block. It is not if the
+/// error was transient, or if the whole device refuses writes.
+pub async fn is_copy_unwritable<W: World>(world: &W, disk: &W::Disk, layout: &Layout, address: u64) -> bool {
+    let blocks = BlockIo::new(world, disk);
+    // The copy keeps its contents. An unreadable one has none to lose.
+    let contents = blocks.read(address, 1).await.unwrap_or_else(|_| vec![0; BLOCK_BYTES]);
+    blocks.is_unwritable(layout, address, &contents).await
 }
 
 /// Rewrites all superblock copies after corruption or an interrupted grow.

@@ -27,7 +27,7 @@ pub mod signature;
 pub use catalog::{Catalog, CatalogError, WrittenCatalog, extend_catalog, read_catalog, write_catalog};
 pub use check::{CheckReport, Component, Depth, Finding, Severity, check};
 pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
-pub use grow::{GrowError, grow, restore};
+pub use grow::{GrowError, grow, is_copy_unwritable, restore};
 pub use inspect::{DeviceReport, history, inspect};
 pub use open::{CopyState, OpenDevice, OpenError, open};
 pub use salvage::{Defect, DefectRange, Salvage, SalvagePlan, SegmentPlan};

@@ -1,7 +1,7 @@
 //! Tests that growing a device is atomic across power loss.
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_sim::disk::SimDisk;
+use ashlar_sim::disk::{Refusal, SimDisk};
 use ashlar_store::device;
 use ashlar_store::format::{BlockKind, Superblock};
 
@@ -119,4 +119,19 @@ fn grown_device_opens_from_back_superblocks() {
     disk.poke(BLOCK_BYTES as u64, &[0; BLOCK_BYTES]);
     let opened = run(device::open(&world(), &disk)).expect("the back copies are good");
     assert_eq!(opened.superblock, after);
+}
+
+#[test]
+fn superblock_copy_is_unwritable_only_while_other_blocks_take_writes() {
+    let (disk, superblock) = formatted();
+    let address = superblock.layout.superblocks()[1];
+    let is_unwritable = || run(device::is_copy_unwritable(&world(), &disk, &superblock.layout, address));
+    let contents = disk.block(address);
+    assert!(!is_unwritable(), "the error was transient");
+    disk.device().set_refusal(Some(Refusal::Writes));
+    assert!(!is_unwritable(), "the whole device refuses writes");
+    disk.device().set_refusal(None);
+    disk.device().set_unwritable([address]);
+    assert!(is_unwritable());
+    assert_eq!(disk.block(address), contents);
 }

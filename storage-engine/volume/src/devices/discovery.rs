@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{CoreId, DeviceId, Disk as _, DiskErrorKind, DiskOperation, Instant, PoolId, World};
-use ashlar_store::device::{OpenError, open, restore};
+use ashlar_io::{CoreId, DeviceId, Disk as _, DiskOperation, Instant, PoolId, World};
+use ashlar_store::device::{OpenError, is_copy_unwritable, open, restore};
 use ashlar_store::format::{BadSuperblock, Superblock};
 
 use super::pools::{ClaimRules, Pools};
@@ -304,7 +304,9 @@ async fn claim<W: World>(
             // The other copies suffice, but some may have a new generation (PROTOCOL S34).
             Err(error) => {
                 tracing::warn!(device = %id, %error, "failed to repair corrupt superblock copies");
-                if error.operation == DiskOperation::Write && error.kind != DiskErrorKind::NoSpace {
+                if error.operation == DiskOperation::Write
+                    && is_copy_unwritable(world, disk, &superblock.layout, error.block).await
+                {
                     unwritable = Some(error.block);
                 }
                 superblock = open(world, disk).await?.superblock;
