@@ -179,6 +179,8 @@ bugs! {
     TrustLostCache = "R3",
     /// A replica keeps its standing although its device was reopened.
     TrustReopenedDevice = "R3",
+    /// A replica that was rebuilt within its pool counts as restarted when its former device returns.
+    DistrustRebuiltReplica = "R3",
     /// A primary that resigns claims to have flushed all writes.
     ClaimFlushedAtClose = "R36",
     /// A Flush succeeds although the host has not been told of a possible loss.

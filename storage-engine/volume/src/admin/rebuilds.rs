@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{DeviceId, Instant};
+use ashlar_io::{Bug, DeviceId, Instant};
 use ashlar_store::SegmentId;
 
 use crate::backup::Backups;
@@ -91,9 +91,15 @@ impl<P: Platform> Rebuilds<P> {
             return Err(EngineError::DeviceInUse(device));
         }
         let usable = map.usable_devices();
+        let mut interrupted = self.devices.interrupted_replicas();
+        interrupted.retain(|entry| entry.device == device && lost.replicas.contains(&entry.replica));
         let segments =
             self.metadata.update(move |state| state.reassign_replicas(device, &lost, &usable)).await?;
         let segments = segments.ok_or(EngineError::DeviceInUse(device))?;
+        // These replicas are rebuilt without the device, so what it has lost no longer concerns them if it returns.
+        if !self.platform.bug(Bug::DistrustRebuiltReplica) {
+            self.devices.release_replicas(&interrupted);
+        }
         // An import must know that the device is stale before its shards are created elsewhere (PROTOCOL R22). The
         // updated state already allows that, so the lock must be held. Backup writes time out, which bounds the wait.
         self.backups.wait_for_backup().await;

@@ -4,12 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::ids::Instance;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 use ashlar_store::format::Slot;
 use ashlar_volume::ScrubSettings;
 
 use super::resync::is_addition;
+use super::setup::{MIRROR, Setup};
 use crate::drive::Drive;
 use crate::harness::Harness;
 
@@ -96,6 +98,35 @@ pub(super) async fn drive_fails_during_resync(h: &Harness) {
     drive.device.fail();
     h.write(0, 0).await;
     wait_until_missing(h, &drive).await;
+}
+
+/// A drive with a volatile cache fails. The mirror's replica is rebuilt on a new drive of the same pool, while another
+/// volume waits for its only replica. The drive's return must then cast no doubt on the rebuilt replica.
+pub(super) async fn drive_returns_after_a_partial_rebuild(h: &Harness) {
+    let mirror = h.volume_id();
+    h.write(0, 0).await;
+    h.create_volume(Setup { replicas: 1, ..MIRROR }).await;
+    h.write(h.primary().await, 0).await;
+    h.ensure(h.path(0).flush().await.is_ok(), "the flush failed").await;
+    let first_pool = h.cluster.state().devices[&h.drive(0, 0).id].pool;
+    let drive = h.drive(0, if h.volume().pools().contains(&first_pool) { 0 } else { 1 });
+
+    h.select(mirror);
+    let in_sync_count = || h.volume().segments[0].in_sync().count();
+    drive.device.fail();
+    h.write(0, 0).await;
+    wait_until_missing(h, &drive).await;
+    h.wait("the replica's removal", || in_sync_count() == 1).await;
+    h.operator.add_drive(&h.cluster.machine(0), &drive.pool).await;
+    h.wait("the rebuild", || in_sync_count() == 2).await;
+
+    drive.device.recover();
+    h.wait("the drive's return", || !h.cluster.state().devices[&drive.id].is_missing).await;
+    h.sleep_ms(2_000).await;
+    let volume = h.volume();
+    let mut replicas = volume.segments[0].replicas.values();
+    let is_doubted = replicas.any(|replica| replica.in_sync == Some(Instance::REOPENED));
+    h.ensure(!is_doubted, "the rebuilt replica counts as restarted (R3)").await;
 }
 
 /// Returns the only drive of the pool that has no replica.

@@ -151,6 +151,8 @@ scripts! {
     devices::one_lane_fails_to_open: TWO_CORES,
     devices::drive_fails_during_startup: TWO_CORES,
     devices::drive_fails_during_resync: Setup { nodes: &[&["a", "b"]], ..PAIR },
+    devices::drive_returns_after_a_partial_rebuild:
+        Setup { cache: Cache::Volatile, rebuild_after_s: Some(5), ..MIRROR },
     devices::corrupt_drive_is_replaced: TWO_CORES,
     devices::failing_drive_is_evacuated: PAIR,
     drive_changes::cache_is_turned_on: Setup { replicas: 3, ..DURABLE_PAIR },
