@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
+use std::mem::ManuallyDrop;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
@@ -265,6 +266,7 @@ impl FifoMutex {
     }
 
     /// Returns whether the mutex is held.
+    #[inline]
     pub fn is_locked(&self) -> bool {
         self.locked.get()
     }
@@ -284,6 +286,131 @@ impl Drop for FifoMutexGuard<'_> {
         if !self.mutex.unlocked.notify_waiter() {
             self.mutex.locked.set(false);
         }
+    }
+}
+
+/// Counts the units that the permits of a [`Semaphore`] hold, and decides how many they may hold.
+pub trait Capacity {
+    /// Returns whether another `units` are within the limit.
+    fn fits(&self, units: usize) -> bool;
+
+    fn charge(&self, units: usize);
+
+    fn release(&self, units: usize);
+}
+
+/// A limit that never changes.
+#[derive(Debug)]
+pub struct FixedCapacity {
+    limit: usize,
+    used: Cell<usize>,
+}
+
+impl FixedCapacity {
+    pub fn new(limit: usize) -> Self {
+        Self { limit, used: Cell::new(0) }
+    }
+}
+
+impl Capacity for FixedCapacity {
+    #[inline]
+    fn fits(&self, units: usize) -> bool {
+        self.used.get() + units <= self.limit
+    }
+
+    #[inline]
+    fn charge(&self, units: usize) {
+        self.used.update(|used| used + units);
+    }
+
+    #[inline]
+    fn release(&self, units: usize) {
+        self.used.update(|used| used - units);
+    }
+}
+
+/// A semaphore for tasks on one core, acquired in strict FIFO order.
+///
+/// Its limit may change, but a waiter notices that only when a permit of this semaphore is released.
+#[derive(Debug)]
+pub struct Semaphore<C: Capacity = FixedCapacity> {
+    capacity: C,
+    /// Held by the oldest waiter, which is the only one that waits for `released`.
+    waiters: FifoMutex,
+    released: Notify,
+}
+
+/// Holds units of a [`Semaphore`] until dropped.
+#[derive(Debug)]
+#[must_use = "the units are released when the permit is dropped"]
+pub struct Permit<'a, C: Capacity = FixedCapacity> {
+    semaphore: &'a Semaphore<C>,
+    units: usize,
+}
+
+impl<C: Capacity> Semaphore<C> {
+    pub fn new(capacity: C) -> Self {
+        Self { capacity, waiters: FifoMutex::new(), released: Notify::new() }
+    }
+
+    /// Returns whether another `units` are within the limit, regardless of any waiters.
+    #[inline]
+    pub fn has_capacity(&self, units: usize) -> bool {
+        self.capacity.fits(units)
+    }
+
+    /// Returns a permit even if it exceeds the limit.
+    #[inline(always)]
+    pub fn charge(&self, units: usize) -> Permit<'_, C> {
+        self.capacity.charge(units);
+        Permit { semaphore: self, units }
+    }
+
+    /// Returns a permit if one is available immediately.
+    #[inline(always)]
+    pub fn try_acquire(&self, units: usize) -> Option<Permit<'_, C>> {
+        if self.waiters.is_locked() || !self.has_capacity(units) {
+            return None;
+        }
+        Some(self.charge(units))
+    }
+
+    /// Waits for a permit. `units` must fit while no permit is held.
+    pub async fn acquire(&self, units: usize) -> Permit<'_, C> {
+        let _guard = self.waiters.lock().await;
+        while !self.has_capacity(units) {
+            self.released.notified().await;
+        }
+        self.charge(units)
+    }
+
+    /// Releases the units of forgotten permits.
+    #[inline(always)]
+    pub fn release(&self, units: usize) {
+        self.capacity.release(units);
+        if self.waiters.is_locked() {
+            self.wake_waiter();
+        }
+    }
+
+    #[cold]
+    fn wake_waiter(&self) {
+        self.released.notify_waiter();
+    }
+}
+
+impl<C: Capacity> Permit<'_, C> {
+    /// Consumes the permit without releasing it. Returns the units to pass to [`Semaphore::release`].
+    #[inline]
+    pub fn forget(self) -> usize {
+        ManuallyDrop::new(self).units
+    }
+}
+
+impl<C: Capacity> Drop for Permit<'_, C> {
+    #[inline(always)]
+    fn drop(&mut self) {
+        self.semaphore.release(self.units);
     }
 }
 
@@ -321,6 +448,26 @@ mod tests {
         drop(second);
         assert!(!is_ready(&mut fifth));
         assert!(is_ready(&mut fourth));
+    }
+
+    #[test]
+    fn waiters_get_permits_in_order_even_if_one_gives_up() {
+        let context = &mut Context::from_waker(Waker::noop());
+        let semaphore = Semaphore::new(FixedCapacity::new(1));
+        let held = semaphore.try_acquire(1).expect("a unit is free");
+        let mut waiters = [(); 3].map(|()| Box::pin(semaphore.acquire(1)));
+        assert!(waiters.iter_mut().all(|waiter| waiter.as_mut().poll(context).is_pending()));
+        drop(held);
+        assert!(semaphore.try_acquire(1).is_none(), "a newcomer must not overtake");
+
+        let [first, mut second, mut third] = waiters;
+        drop(first);
+        assert!(third.as_mut().poll(context).is_pending());
+        let Poll::Ready(held) = second.as_mut().poll(context) else { panic!("the second waiter is next") };
+        assert!(third.as_mut().poll(context).is_pending());
+        drop(held);
+        assert!(third.as_mut().poll(context).is_ready());
+        assert!(semaphore.try_acquire(1).is_some());
     }
 
     #[test]

@@ -82,6 +82,9 @@ pub use file::{File, FileKind, Geometry, OpenOptions};
 pub use frozen::FrozenBuf;
 pub use layout::Threads;
 pub use local::{core_local, try_core_local};
-pub use sync::{FifoMutex, JoinHandle, Notify, drained, first, next_iteration, spawn_join, yield_now};
+pub use sync::{
+    Capacity, FifoMutex, JoinHandle, Notify, Permit, Semaphore, drained, first, next_iteration, spawn_join,
+    yield_now,
+};
 pub use sys::{interface_addresses, lock_code};
 pub use timer::{Elapsed, sleep, sleep_until, timeout};

@@ -1,4 +1,5 @@
-//! Synchronization between tasks on the same core. [`Notify`] and [`FifoMutex`] are re-exported from `ashlar_io`.
+//! Synchronization between tasks on the same core. [`Notify`], [`FifoMutex`] and [`Semaphore`] are re-exported from
+//! `ashlar_io`.
 
 use std::cell::Cell;
 use std::fmt;
@@ -7,7 +8,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-pub use ashlar_io::sync::{FifoMutex, FifoMutexGuard, Notified, Notify};
+pub use ashlar_io::sync::{Capacity, FifoMutex, FifoMutexGuard, Notified, Notify, Permit, Semaphore};
 
 use crate::context::with_core;
 use crate::core::Core;

@@ -13,7 +13,7 @@ use std::rc::{Rc, Weak};
 
 use ashlar_nvme::ids::Nqn;
 use ashlar_reactor::buffer::CLASS_BYTES;
-use ashlar_reactor::{FifoMutex, Notify};
+use ashlar_reactor::{Capacity, Permit, Semaphore};
 
 use crate::limits::{BUFFER_OVERDRAFT_BYTES_MAX, SLICE_BYTES};
 
@@ -66,59 +66,26 @@ pub(crate) struct HostAccount {
     used: Cell<usize>,
 }
 
-/// A FIFO semaphore for the bytes that one queue holds for one purpose.
-pub(crate) struct Budget {
-    host: Rc<HostAccount>,
-    used: Cell<usize>,
-    waiters: FifoMutex,
-    released: Notify,
+impl HostAccount {
+    /// Creates a budget for a queue of this host.
+    pub(crate) fn budget(self: &Rc<Self>) -> Budget {
+        Semaphore::new(QueueAccount { host: Rc::clone(self), used: Cell::new(0) })
+    }
 }
 
-impl Budget {
-    pub(crate) fn new(host: &Rc<HostAccount>) -> Self {
-        Self { host: Rc::clone(host), used: Cell::new(0), waiters: FifoMutex::new(), released: Notify::new() }
-    }
+/// A FIFO semaphore for the bytes that one queue holds for one purpose. A waiter must not ask for more than a slice.
+pub(crate) type Budget = Semaphore<QueueAccount>;
 
-    /// Returns whether another `bytes` are within the limit.
-    #[inline]
-    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
-        let HostAccount { core, used } = &*self.host;
-        let limit = core.pool_bytes.saturating_sub(core.used.get() + used.get());
-        self.used.get() + bytes <= limit.clamp(RESERVE_BYTES, BYTES_MAX)
-    }
+/// Permit to hold one buffer.
+pub(crate) type BudgetPermit<'a> = Permit<'a, QueueAccount>;
 
-    /// Returns a permit even if it exceeds the limit.
-    #[inline]
-    pub(crate) fn charge(&self, bytes: usize) -> BudgetPermit<'_> {
-        self.update(|used| used + bytes);
-        BudgetPermit { budget: self, bytes }
-    }
+/// The buffer memory of one [`Budget`].
+pub(crate) struct QueueAccount {
+    host: Rc<HostAccount>,
+    used: Cell<usize>,
+}
 
-    /// Returns a permit if one is available immediately.
-    #[inline]
-    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit<'_>> {
-        if self.waiters.is_locked() || !self.has_capacity(bytes) {
-            return None;
-        }
-        Some(self.charge(bytes))
-    }
-
-    /// Waits for a permit. `bytes` must not exceed a slice.
-    pub(crate) async fn acquire(&self, bytes: usize) -> BudgetPermit<'_> {
-        let _guard = self.waiters.lock().await;
-        while !self.has_capacity(bytes) {
-            self.released.notified().await;
-        }
-        self.charge(bytes)
-    }
-
-    /// Releases the bytes of forgotten permits.
-    #[inline]
-    pub(crate) fn release(&self, bytes: usize) {
-        self.update(|used| used - bytes);
-        self.released.notify_waiter();
-    }
-
+impl QueueAccount {
     #[inline]
     fn update(&self, change: impl Fn(usize) -> usize) {
         self.used.update(&change);
@@ -127,30 +94,28 @@ impl Budget {
     }
 }
 
-impl Drop for Budget {
+impl Capacity for QueueAccount {
+    #[inline]
+    fn fits(&self, bytes: usize) -> bool {
+        let HostAccount { core, used } = &*self.host;
+        let limit = core.pool_bytes.saturating_sub(core.used.get() + used.get());
+        self.used.get() + bytes <= limit.clamp(RESERVE_BYTES, BYTES_MAX)
+    }
+
+    #[inline]
+    fn charge(&self, bytes: usize) {
+        self.update(|used| used + bytes);
+    }
+
+    #[inline]
+    fn release(&self, bytes: usize) {
+        self.update(|used| used - bytes);
+    }
+}
+
+impl Drop for QueueAccount {
     fn drop(&mut self) {
         self.release(self.used.get());
-    }
-}
-
-/// Permit to hold one buffer. Released on drop.
-pub(crate) struct BudgetPermit<'a> {
-    budget: &'a Budget,
-    bytes: usize,
-}
-
-impl BudgetPermit<'_> {
-    /// Consumes the permit without releasing it. Returns the bytes to pass to [`Budget::release`].
-    #[inline]
-    pub(crate) fn forget(self) -> usize {
-        std::mem::ManuallyDrop::new(self).bytes
-    }
-}
-
-impl Drop for BudgetPermit<'_> {
-    #[inline]
-    fn drop(&mut self) {
-        self.budget.release(self.bytes);
     }
 }
 
@@ -163,18 +128,19 @@ mod tests {
         let core = CoreAccount::new(64 << 20);
         let fill = |host: usize| {
             let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:{host}")).expect("parse NQN");
-            let budget = Budget::new(&core.host(&nqn, &nqn));
+            let budget = core.host(&nqn, &nqn).budget();
+            let mut bytes = 0;
             while let Some(permit) = budget.try_acquire(RESERVE_BYTES) {
-                permit.forget();
+                bytes += permit.forget();
             }
-            budget
+            (budget, bytes)
         };
         let mut queues = Vec::from([0; 64].map(fill));
         assert!(core.used.get() <= (32 << 20) + 64 * RESERVE_BYTES);
-        assert_eq!(fill(1).used.get(), BYTES_MAX);
+        assert_eq!(fill(1).1, BYTES_MAX);
         queues.extend((1..1200).map(fill));
         assert!(core.is_overdrawn());
-        assert_eq!(fill(1200).used.get(), RESERVE_BYTES);
+        assert_eq!(fill(1200).1, RESERVE_BYTES);
         drop(queues);
         assert_eq!(core.used.get(), 0);
     }

@@ -85,7 +85,7 @@ impl Outbox {
             gathers,
             batch_limit,
             filling: RefCell::new(None),
-            budget: Budget::new(host),
+            budget: host.budget(),
             charged: Cell::new(0),
             bulk: Cell::new(0),
             sending: Cell::new(0),

@@ -22,9 +22,9 @@ pub(crate) struct QueueBudgets {
 impl QueueBudgets {
     pub(super) fn new(host: &Rc<HostAccount>) -> Self {
         Self {
-            small: Budget::new(host),
-            large: Budget::new(host),
-            backlog: Budget::new(host),
+            small: host.budget(),
+            large: host.budget(),
+            backlog: host.budget(),
             throttled: FifoMutex::new(),
             backlog_changed: Notify::new(),
         }

@@ -129,7 +129,7 @@ impl Transfers {
             slots: RefCell::default(),
             free: RefCell::default(),
             closed: Cell::new(false),
-            prefetch: Budget::new(host),
+            prefetch: host.budget(),
         }
     }
 

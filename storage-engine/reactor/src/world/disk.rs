@@ -25,11 +25,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ashlar_io::sync::FifoMutex;
+use ashlar_io::sync::{FifoMutex, FixedCapacity, Permit, Semaphore};
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskErrorKind, DiskFull, DiskGeometry, DiskOperation};
 
 use super::device::FileDevice;
-use super::slots::{Slot, Slots};
 use crate::buffer::IoBuf;
 use crate::file::{ClearMode, Durability, File, FileKind, Transfer};
 use crate::frozen::FrozenBuf;
@@ -56,7 +55,10 @@ struct FileDiskInner {
     /// That of [`Disk::write`].
     durability: Durability,
     retry_lock: FifoMutex,
-    slots: Slots,
+    /// Limits the transfers in the kernel. Once a device's queue is full, io_uring gives each further transfer to a
+    /// kernel worker, which blocks. Without a limit, a saturated or hung device would occupy all workers of a thread,
+    /// and stop the flushes of the other devices.
+    slots: Semaphore,
 }
 
 impl fmt::Debug for FileDisk {
@@ -80,7 +82,7 @@ impl FileDisk {
         let geometry = device.geometry();
         let durability = if geometry.volatile_cache { Durability::Cached } else { Durability::Through };
         let retry_lock = FifoMutex::new();
-        let slots = Slots::new(device.transfers_max());
+        let slots = Semaphore::new(FixedCapacity::new(device.transfers_max() as usize));
         Self { inner: Rc::new(FileDiskInner { file, device, geometry, durability, retry_lock, slots }) }
     }
 
@@ -91,7 +93,7 @@ impl FileDisk {
         let checked = check_bounds(self.inner.device.blocks(), T::OPERATION, block, len);
         let state = if let Err(error) = checked.and_then(|()| T::check(self, block)) {
             TransferState::Slow(Box::pin(future::ready((Err(error), buffer))))
-        } else if let Some(slot) = self.inner.slots.try_acquire() {
+        } else if let Some(slot) = self.inner.slots.try_acquire(1) {
             let transfer = direction.submit(&self.inner.file, buffer, block * BLOCK);
             TransferState::Submitted { transfer, _slot: slot }
         } else {
@@ -116,7 +118,7 @@ impl FileDisk {
         block: u64,
         buffer: T::Buffer,
     ) -> (io::Result<usize>, T::Buffer) {
-        let _slot = self.inner.slots.acquire().await;
+        let _slot = self.inner.slots.acquire(1).await;
         direction.submit(&self.inner.file, buffer, block * BLOCK).await
     }
 
@@ -323,7 +325,7 @@ impl Direction for Write {
 type SlowTransfer<B> = Pin<Box<dyn Future<Output = (Result<(), DiskError>, B)>>>;
 
 enum TransferState<'a, B: 'static> {
-    Submitted { transfer: Transfer<B>, _slot: Slot<'a> },
+    Submitted { transfer: Transfer<B>, _slot: Permit<'a> },
     Slow(SlowTransfer<B>),
 }
 

@@ -28,7 +28,6 @@ mod memory_chunk;
 mod metrics;
 mod nvme;
 mod records;
-mod slots;
 
 use std::future::Future;
 use std::ops::Range;
