@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_store::format::Superblock;
-use ashlar_store::format::layout::{LANE_RESERVE_EXTENTS_MAX, lane_reserve_extents};
+use ashlar_store::format::layout::{LANE_RESERVE_EXTENTS_MAX, writable_extents};
 use ashlar_store::lane::{LOG_EXTENTS, Occupancy};
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 
@@ -121,14 +121,7 @@ impl DeviceSpace {
 
     /// Returns the capacity that remains if all lanes but one have free extents that no shard fits into.
     pub(crate) fn writable(&self) -> u64 {
-        // An optional write log counts as free space, but can have pushed the lane's data into another slab.
-        let displaced = LOG_EXTENTS as u64 - self.log_extents;
-        let stranded = match self.slab_extents {
-            1 => 0,
-            slab => lane_reserve_extents(self.extents(), slab).max(slab - 1 + displaced),
-        };
-        let lanes = self.lanes.len() as u64;
-        self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.log_extents)
+        writable_extents(self.slabs, self.slab_extents, self.lanes.len() as u64, self.log_extents)
     }
 
     /// Returns whether at most `percent` of the slabs are empty.

@@ -226,12 +226,17 @@ const fn slab_entry_bytes(extents_per_slab: u32) -> u64 {
     16 + 16 * table_pages(extents_per_slab) as u64
 }
 
-/// Returns the number of free extents that a lane can own although no shard fits into them (PROTOCOL V5).
-pub fn lane_reserve_extents(device_extents: u64, extents_per_slab: u64) -> u64 {
-    match extents_per_slab {
+/// Returns the capacity in extents that remains if all lanes but one have free extents that no shard fits into
+/// (PROTOCOL V5). Each lane sets aside `log_extents` for its write log: all that it needs, or none if it is optional.
+pub fn writable_extents(slabs: u64, slab_extents: u64, lanes: u64, log_extents: u64) -> u64 {
+    let extents = slabs * slab_extents;
+    // An optional write log counts as free space, but can have pushed the lane's data into another slab.
+    let displaced = LOG_EXTENTS as u64 - log_extents;
+    let stranded = match slab_extents {
         1 => 0,
-        slab => (device_extents / LANE_RESERVE_DIVISOR).min(LANE_RESERVE_EXTENTS_MAX).max(slab - 1),
-    }
+        slab => (extents / LANE_RESERVE_DIVISOR).min(LANE_RESERVE_EXTENTS_MAX).max(slab - 1 + displaced),
+    };
+    extents.saturating_sub((lanes - 1) * stranded + lanes * log_extents)
 }
 
 impl Layout {
@@ -242,19 +247,19 @@ impl Layout {
     pub fn default_lanes(disk: DiskGeometry) -> u32 {
         let Ok(base) = Self::plan_for(disk, BASE_LANES) else { return BASE_LANES };
         let is_affordable = |layout: Layout| {
-            let cost = base.guaranteed_blocks().saturating_sub(layout.guaranteed_blocks());
+            let cost = base.writable_blocks().saturating_sub(layout.writable_blocks());
             cost * 100 <= disk.blocks * EXTRA_LANES_PERCENT_MAX
         };
         let mut counts = (1..=MAX_LANES / BASE_LANES).map(|multiple| multiple * BASE_LANES);
         counts.rfind(|lanes| Self::plan_for(disk, *lanes).is_ok_and(is_affordable)).unwrap_or(BASE_LANES)
     }
 
-    /// Returns the capacity that remains for data after the reserves and write logs of the lanes.
-    fn guaranteed_blocks(&self) -> u64 {
-        let extents = u64::from(self.extents());
-        let lanes = u64::from(self.lanes());
-        let reserve = lane_reserve_extents(extents, self.extents_per_slab().into());
-        extents.saturating_sub((lanes - 1) * reserve + lanes * LOG_EXTENTS as u64) * u64::from(EXTENT_BLOCKS)
+    /// Returns the capacity of this layout on a device that needs write logs.
+    fn writable_blocks(&self) -> u64 {
+        let slabs = self.slabs().into();
+        let slab_extents = self.extents_per_slab().into();
+        writable_extents(slabs, slab_extents, self.lanes().into(), LOG_EXTENTS as u64)
+            * u64::from(EXTENT_BLOCKS)
     }
 
     /// Computes the layout for a new device.
