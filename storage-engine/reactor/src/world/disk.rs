@@ -105,21 +105,30 @@ impl FileDisk {
     /// Returns a transfer that waits for a slot first.
     #[cold]
     fn queue<T: Direction>(&self, direction: T, block: u64, buffer: T::Buffer) -> SlowTransfer<T::Buffer> {
-        let disk = self.clone();
-        Box::pin(async move {
-            let (result, buffer) = disk.submit_in_turn(direction, block, buffer).await;
-            disk.finish(direction, block, result, buffer).await
-        })
+        Box::pin(self.clone().transfer_in_turn(direction, block, buffer))
     }
 
-    async fn submit_in_turn<T: Direction>(
-        &self,
+    /// Submits a transfer once it has a slot. Repeats it while it fails for lack of resources.
+    async fn transfer_in_turn<T: Direction>(
+        self,
         direction: T,
         block: u64,
-        buffer: T::Buffer,
-    ) -> (io::Result<usize>, T::Buffer) {
-        let _slot = self.inner.slots.acquire(1).await;
-        direction.submit(&self.inner.file, buffer, block * BLOCK).await
+        mut buffer: T::Buffer,
+    ) -> (Result<(), DiskError>, T::Buffer) {
+        loop {
+            let slot = self.inner.slots.acquire(1).await;
+            // A flush may have failed during the wait.
+            if let Err(error) = T::check(&self, block) {
+                return (Err(error), buffer);
+            }
+            let result;
+            (result, buffer) = direction.submit(&self.inner.file, buffer, block * BLOCK).await;
+            drop(slot);
+            match result {
+                Err(error) if is_shortage(&error) => self.wait_for_resources(&error).await,
+                result => return (self.conclude::<T>(block, buffer.len(), result), buffer),
+            }
+        }
     }
 
     /// Treats a failed write as a failed flush if it may have been one: the kernel emulates Force Unit Access with a
@@ -151,24 +160,34 @@ impl FileDisk {
         self,
         direction: T,
         block: u64,
-        mut result: io::Result<usize>,
-        mut buffer: T::Buffer,
+        result: io::Result<usize>,
+        buffer: T::Buffer,
     ) -> (Result<(), DiskError>, T::Buffer) {
-        while let Err(error) = &result
-            && is_shortage(error)
-        {
-            self.wait_for_resources(error).await;
-            (result, buffer) = self.submit_in_turn(direction, block, buffer).await;
+        match result {
+            Err(error) if is_shortage(&error) => {
+                self.wait_for_resources(&error).await;
+                self.transfer_in_turn(direction, block, buffer).await
+            }
+            result => (self.conclude::<T>(block, buffer.len(), result), buffer),
         }
-        let request = Request { operation: T::OPERATION, block, len: buffer.len() };
-        if result.as_ref().is_ok_and(|done| *done == request.len) {
-            return (T::check(&self, block), buffer);
+    }
+
+    /// Returns the outcome of a transfer of `len` bytes whose last attempt had `result`.
+    fn conclude<T: Direction>(
+        &self,
+        block: u64,
+        len: usize,
+        result: io::Result<usize>,
+    ) -> Result<(), DiskError> {
+        if result.as_ref().is_ok_and(|done| *done == len) {
+            return T::check(self, block);
         }
+        let request = Request { operation: T::OPERATION, block, len };
         let error = transfer_error(self.inner.device.kind(), request, result);
         if T::OPERATION == DiskOperation::Write {
             self.record_failed_write(&error);
         }
-        (Err(error), buffer)
+        Err(error)
     }
 
     /// Repeats a flush that has failed with `error`, for as long as the kernel could not start it.
@@ -470,5 +489,49 @@ impl Disk for FileDisk {
             }
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::{env, fs};
+
+    use ashlar_io::{Buffer, World};
+
+    use super::*;
+    use crate::world::ReactorWorld;
+    use crate::{CoreId, Cores, CoresConfig};
+
+    async fn fail_flush_while_write_waits(device: FileDevice) -> Result<(), DiskError> {
+        let disk = device.open().expect("open device");
+        let mut data = ReactorWorld.buffer(1).await;
+        data.fill(7);
+        let all_slots = disk.inner.slots.charge(device.transfers_max() as usize);
+        let mut write = Box::pin(disk.write(0, Buffer::freeze(data)));
+        assert!(poll_fn(|context| Poll::Ready(write.as_mut().poll(context).is_pending())).await);
+        disk.record_failed_flush(&"injected error");
+        drop(all_slots);
+        write.await
+    }
+
+    #[test]
+    fn write_that_waits_for_a_slot_does_not_reach_the_device_after_a_failed_flush() {
+        // Direct I/O needs a disk-backed file system, so use the build directory.
+        let program = env::current_exe().expect("find test program");
+        let directory = tempfile::tempdir_in(program.parent().expect("find build directory"));
+        let directory = directory.expect("create directory");
+        let path = directory.path().join("disk");
+        fs::write(&path, [0; BLOCK_BYTES]).expect("create file");
+        let device = FileDevice::claim(&path).expect("claim file");
+        let cores = Cores::start(&CoresConfig::unpinned(1)).expect("start cores");
+
+        let write = cores.handle().run_on(CoreId(0), move || fail_flush_while_write_waits(device));
+        let error = write.wait().expect("run on core").expect_err("a flush has failed");
+        cores.stop(Duration::from_secs(20)).expect("stop cores without leaks");
+
+        assert!(error.cause.contains("an earlier flush failed"), "{error}");
+        let contents = fs::read(&path).expect("read file");
+        assert!(contents == [0; BLOCK_BYTES], "the write has reached the device");
     }
 }
