@@ -9,7 +9,8 @@
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BinaryHeap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -105,13 +106,26 @@ enum Mode {
     LowLatency,
 }
 
+/// A key in [`State::flows`]. It is valid while the flow has an outstanding request or a waiter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FlowKey(usize);
+
+/// The position of a waiter. The lowest goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    tag: u64,
+    /// A key in [`State::waiters`].
+    waiter: usize,
+}
+
 #[derive(Debug, Default)]
 struct Flow {
-    id: FlowId,
     /// Cost that is waiting or in flight.
     outstanding: u32,
     /// The highest `outstanding` in the current and in the previous period.
     peaks: [u32; 2],
+    /// The flow's waiters, in ascending order. Includes those that were canceled.
+    queue: VecDeque<Position>,
     /// Number of waiting requests.
     waiting: u32,
     /// The tag of the flow's next waiting request.
@@ -137,7 +151,6 @@ impl Flow {
 #[derive(Debug)]
 enum Waiter {
     Waiting {
-        flow: FlowId,
         units: u32,
         waker: Option<Waker>,
     },
@@ -157,12 +170,13 @@ struct State {
     limit: u32,
     /// `None` without contention.
     mode: Option<Mode>,
-    /// Sorted by ID.
-    flows: Vec<Flow>,
-    /// Index of the last flow that was looked up.
+    flows: Slab<Flow>,
+    /// Sorted by ID. Each request searches it only once, on entry.
+    flow_keys: Vec<(FlowId, FlowKey)>,
+    /// Index in `flow_keys` of the last flow that was looked up.
     last_flow: usize,
-    /// Tag and key of each waiter.
-    order: BinaryHeap<Reverse<(u64, usize)>>,
+    /// The first waiter of each flow that has any. Flows are few, so this is much cheaper than a heap of all waiters.
+    heads: BinaryHeap<Reverse<(Position, FlowKey)>>,
     waiters: Slab<Waiter>,
     /// The tag of the last waiter that was granted.
     virtual_time: u64,
@@ -197,9 +211,10 @@ impl FairQueue {
             bypassed: 0,
             limit: limit_max,
             mode: None,
-            flows: Vec::new(),
+            flows: Slab::new(),
+            flow_keys: Vec::new(),
             last_flow: 0,
-            order: BinaryHeap::new(),
+            heads: BinaryHeap::new(),
             waiters: Slab::new(),
             virtual_time: 0,
             now_ns: 0,
@@ -223,16 +238,17 @@ impl FairQueue {
     #[inline(always)]
     pub fn enter(&self, id: FlowId, cost: Cost, now: Instant) -> Permit<'_> {
         let state = &mut *self.0.borrow_mut();
-        let flow = state.flow(id);
+        let key = state.flow_key(id);
+        let flow = state.flow(key);
         flow.outstanding += cost.units;
         flow.peaks[0] = flow.peaks[0].max(flow.outstanding);
         let stage = if state.mode.is_none() && state.in_flight < state.limit {
             state.in_flight += cost.units;
             Stage::InWindow
         } else {
-            state.enter_contended(id, cost.units)
+            state.enter_contended(key, cost.units)
         };
-        Permit { queue: self, flow: id, cost, stage, entered_ns: now.as_ns(), started_ns: now.as_ns() }
+        Permit { queue: self, flow: key, cost, stage, entered_ns: now.as_ns(), started_ns: now.as_ns() }
     }
 }
 
@@ -248,59 +264,75 @@ impl State {
             }
         }
         debug_assert_eq!(
-            self.flows.iter().map(|flow| flow.waiting).sum::<u32>(),
+            self.flows.iter().map(|(_, flow)| flow.waiting).sum::<u32>(),
             waiting,
             "each waiter belongs to a flow"
         );
         debug_assert_eq!(
-            self.flows.iter().map(|flow| flow.outstanding).sum::<u32>(),
+            self.flows.iter().map(|(_, flow)| flow.outstanding).sum::<u32>(),
             self.in_flight + self.bypassed + waiting_units,
             "a request is waiting, in the window or bypassing it"
         );
-        debug_assert!(self.flows.is_sorted_by(|a, b| a.id < b.id), "flows are sorted by ID");
+        debug_assert_eq!(
+            self.flows.iter().filter(|(_, flow)| !flow.queue.is_empty()).count(),
+            self.heads.len(),
+            "each flow with waiters has one head"
+        );
+        debug_assert!(self.flow_keys.is_sorted_by(|a, b| a.0 < b.0), "flows are sorted by ID");
         debug_assert!(self.limit > 0, "an empty queue admits a request");
     }
 
     #[inline(always)]
-    fn flow(&mut self, id: FlowId) -> &mut Flow {
-        if self.flows.get(self.last_flow).is_none_or(|flow| flow.id != id) {
-            self.find_flow(id);
+    fn flow(&mut self, key: FlowKey) -> &mut Flow {
+        &mut self.flows[key.0]
+    }
+
+    /// Returns the key of a flow, and adds the flow if it is new.
+    #[inline(always)]
+    fn flow_key(&mut self, id: FlowId) -> FlowKey {
+        match self.flow_keys.get(self.last_flow) {
+            Some(&(last, key)) if last == id => key,
+            _ => self.find_flow(id),
         }
-        &mut self.flows[self.last_flow]
     }
 
     #[inline(never)]
-    fn find_flow(&mut self, id: FlowId) {
-        self.last_flow = match self.flows.binary_search_by_key(&id, |flow| flow.id) {
-            Ok(index) => index,
-            Err(index) => {
-                self.flows.insert(index, Flow { id, ..Flow::default() });
-                index
-            }
-        };
+    fn find_flow(&mut self, id: FlowId) -> FlowKey {
+        let found = self.flow_keys.binary_search_by_key(&id, |(id, _)| *id);
+        self.last_flow = found.unwrap_or_else(|index| self.add_flow(index, id));
+        self.flow_keys[self.last_flow].1
+    }
+
+    /// Inserts a flow at `index` in `flow_keys`, and returns that index.
+    #[cold]
+    fn add_flow(&mut self, index: usize, id: FlowId) -> usize {
+        let key = FlowKey(self.flows.insert(Flow::default()));
+        self.flow_keys.insert(index, (id, key));
+        index
     }
 
     #[inline(never)]
-    fn enter_contended(&mut self, id: FlowId, units: u32) -> Stage {
-        let light_demand_max = self.light_demand_max;
-        let virtual_time = self.virtual_time;
-        let flow = self.flow(id);
-        if flow.waiting == 0 && flow.demand() <= light_demand_max && self.bypassed < BYPASS_COST_MAX {
+    fn enter_contended(&mut self, key: FlowKey, units: u32) -> Stage {
+        let flow = &mut self.flows[key.0];
+        if flow.waiting == 0 && flow.demand() <= self.light_demand_max && self.bypassed < BYPASS_COST_MAX {
             self.bypassed += units;
             return Stage::Bypassed;
         }
         if self.in_flight < self.limit {
-            debug_assert!(self.order.is_empty(), "there are waiters only while the window is full");
+            debug_assert!(self.heads.is_empty(), "there are waiters only while the window is full");
             self.start(units);
             return Stage::InWindow;
         }
-        let flow = self.flow(id);
-        let tag = flow.next_tag.max(virtual_time);
+        let tag = flow.next_tag.max(self.virtual_time);
         flow.next_tag = tag + u64::from(units);
         flow.waiting += 1;
-        let key = self.waiters.insert(Waiter::Waiting { flow: id, units, waker: None });
-        self.order.push(Reverse((tag, key)));
-        Stage::Queued(key as u32)
+        let waiter = self.waiters.insert(Waiter::Waiting { units, waker: None });
+        let position = Position { tag, waiter };
+        if flow.queue.is_empty() {
+            self.heads.push(Reverse((position, key)));
+        }
+        flow.queue.push_back(position);
+        Stage::Queued(waiter as u32)
     }
 
     fn start(&mut self, units: u32) {
@@ -312,12 +344,12 @@ impl State {
     #[inline(never)]
     fn dispatch(&mut self) {
         while self.in_flight < self.limit
-            && let Some(Reverse((tag, key))) = self.order.pop()
+            && let Some((Position { tag, waiter: key }, flow)) = self.pop_first()
         {
             debug_assert!(tag >= self.virtual_time, "virtual time never moves backward");
             self.virtual_time = tag;
             let waiter = std::mem::replace(&mut self.waiters[key], Waiter::Granted { at_ns: self.now_ns });
-            let Waiter::Waiting { flow, units, waker } = waiter else {
+            let Waiter::Waiting { units, waker } = waiter else {
                 debug_assert!(matches!(waiter, Waiter::Canceled), "a request is granted once");
                 self.waiters.remove(key);
                 continue;
@@ -330,10 +362,26 @@ impl State {
         }
     }
 
+    /// Takes the waiter with the lowest position out of the queue of its flow.
+    #[inline(always)]
+    fn pop_first(&mut self) -> Option<(Position, FlowKey)> {
+        let mut head = self.heads.peek_mut()?;
+        let Reverse((first, flow)) = *head;
+        let queue = &mut self.flows[flow.0].queue;
+        queue.pop_front();
+        match queue.front() {
+            Some(&next) => *head = Reverse((next, flow)),
+            None => {
+                PeekMut::pop(head);
+            }
+        }
+        Some((first, flow))
+    }
+
     /// Releases a request that has not completed.
     #[cold]
-    fn cancel(&mut self, id: FlowId, units: u32, stage: Stage) {
-        self.flow(id).outstanding -= units;
+    fn cancel(&mut self, flow: FlowKey, units: u32, stage: Stage) {
+        self.flow(flow).outstanding -= units;
         match stage {
             Stage::Queued(key) => {
                 match std::mem::replace(&mut self.waiters[key as usize], Waiter::Canceled) {
@@ -341,7 +389,7 @@ impl State {
                         self.waiters.remove(key as usize);
                         self.in_flight -= units;
                     }
-                    _ => self.flow(id).waiting -= 1,
+                    _ => self.flow(flow).waiting -= 1,
                 }
             }
             Stage::InWindow => self.in_flight -= units,
@@ -377,12 +425,13 @@ impl State {
         }
         if now_ns >= self.next_period_ns {
             self.next_period_ns = now_ns + PERIOD_NS;
-            for flow in &mut self.flows {
+            for (_, flow) in &mut self.flows {
                 flow.peaks = [flow.outstanding, flow.peaks[0]];
                 flow.read_ns /= 2;
                 flow.write_ns /= 2;
             }
-            self.flows.retain(|flow| flow.demand() > 0);
+            self.flows.retain(|_, flow| flow.demand() > 0 || !flow.queue.is_empty());
+            self.flow_keys.retain(|(_, key)| self.flows.contains(key.0));
             if cfg!(debug_assertions) {
                 self.assert_consistent();
             }
@@ -394,10 +443,14 @@ impl State {
         let (Scope::Lane { device: flows, .. } | Scope::Volume { volume: flows, .. }) = &self.scope;
         let now_ns = self.now_ns;
         let mut heaviest = 0;
-        for flow in self.flows.iter_mut().filter(|flow| flow.has_completed || flow.outstanding > 0) {
+        for &(id, key) in &self.flow_keys {
+            let flow = &mut self.flows[key.0];
+            if !flow.has_completed && flow.outstanding == 0 {
+                continue;
+            }
             flow.has_completed = false;
             heaviest = flow.demand().max(heaviest);
-            flows.record_flow(flow.id, now_ns, until_ns);
+            flows.record_flow(id, now_ns, until_ns);
             flows.record_demand(flow.demand(), until_ns);
             if flow.is_light_reader() {
                 flows.record_light_reader(until_ns);
@@ -429,7 +482,7 @@ enum Stage {
 #[must_use = "the request may start only after the permit has been awaited"]
 pub struct Permit<'a> {
     queue: &'a FairQueue,
-    flow: FlowId,
+    flow: FlowKey,
     cost: Cost,
     stage: Stage,
     entered_ns: u64,
@@ -477,11 +530,12 @@ impl Permit<'_> {
         if state.now_ns >= state.next_tick_ns {
             state.tick(latency_ns);
         }
-        if !state.order.is_empty() {
+        if !state.heads.is_empty() {
             state.dispatch();
         }
     }
 
+    #[inline]
     fn poll_queued(&mut self, key: usize, context: &Context<'_>) -> Poll<()> {
         let waiters = &mut self.queue.0.borrow_mut().waiters;
         if let Waiter::Waiting { waker, .. } = &mut waiters[key] {

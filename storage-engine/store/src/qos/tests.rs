@@ -144,6 +144,22 @@ fn lane_is_bounded_and_dropped_permits_release_their_cost() {
 }
 
 #[test]
+fn canceled_waiters_of_an_idle_flow_do_not_hold_up_others() {
+    let queue = FairQueue::new(lane());
+    let enter = |flow| queue.enter(FlowId(flow), Cost::write(2047), Instant::default());
+    let mut running = enter(0);
+    drop([1; 8].map(enter));
+    // The canceled waiters take turns with these for many periods, so they outlast the demand of their flow.
+    for second in 1..=16 {
+        let mut next = enter(0);
+        assert!((&mut next).now_or_never().is_none());
+        running.complete(Instant::from_ns(second * SECOND_NS));
+        assert!((&mut next).now_or_never().is_some(), "request {second}");
+        running = next;
+    }
+}
+
+#[test]
 fn permit_reports_its_wait_until_it_was_granted() {
     let queue = FairQueue::new(lane());
     let enter = |now_ns| queue.enter(FlowId(0), Cost::write(2047), Instant::from_ns(now_ns));
