@@ -78,9 +78,21 @@ impl Calls {
     }
 
     /// Publishes all batches, and fails the calls to stopped cores.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn publish(&self, core: &Core) {
-        while !self.unpublished.borrow().is_empty() || !self.undeliverable.borrow().is_empty() {
+        if self.has_unpublished() {
+            self.publish_all(core);
+        }
+    }
+
+    #[inline(always)]
+    fn has_unpublished(&self) -> bool {
+        !self.unpublished.borrow().is_empty() || !self.undeliverable.borrow().is_empty()
+    }
+
+    #[inline(never)]
+    fn publish_all(&self, core: &Core) {
+        while self.has_unpublished() {
             for receiver in self.unpublished.borrow_mut().drain(..) {
                 self.publish_to(core, receiver);
             }

@@ -1,7 +1,5 @@
 //! Histograms by processing stage, direction and I/O size.
 
-use std::time::Duration;
-
 use crate::latency::{Histogram, Latencies};
 
 /// A stage in the processing of a command.
@@ -72,8 +70,8 @@ pub struct Stages(Table<Histogram>);
 
 impl StageLatencies {
     #[inline]
-    pub(super) fn record(&self, stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
-        self.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize].record(elapsed);
+    pub(super) fn record(&self, stage: Stage, direction: Direction, bytes: usize, elapsed_ns: u64) {
+        self.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize].record_ns(elapsed_ns);
     }
 
     pub(crate) fn add_to(&self, sum: &mut Stages) {

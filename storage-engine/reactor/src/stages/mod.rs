@@ -14,7 +14,13 @@ pub use histograms::{Direction, Size, Stage, Stages};
 /// If called outside a data core.
 #[inline]
 pub fn record(stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
-    crate::context::with_core(|core| core.remote.stages.record(stage, direction, bytes, elapsed));
+    record_ns(stage, direction, bytes, elapsed.as_nanos() as u64);
+}
+
+/// Like [`record`], but spares a caller that has nanoseconds the divisions of a [`Duration`].
+#[inline]
+pub(crate) fn record_ns(stage: Stage, direction: Direction, bytes: usize, elapsed_ns: u64) {
+    crate::context::with_core(|core| core.remote.stages.record(stage, direction, bytes, elapsed_ns));
 }
 
 #[cfg(test)]

@@ -69,14 +69,14 @@ impl OperationTimer<'_> {
 
     fn record(&self, has_failed: bool) {
         let bytes = self.bytes as usize;
-        let elapsed = crate::now().since(self.start);
+        let elapsed_ns = crate::now().as_ns().saturating_sub(self.start.as_ns());
         match self.operation {
-            DiskOperation::Read => stages::record(Stage::Device, Direction::Read, bytes, elapsed),
-            DiskOperation::Write => stages::record(Stage::Device, Direction::Write, bytes, elapsed),
+            DiskOperation::Read => stages::record_ns(Stage::Device, Direction::Read, bytes, elapsed_ns),
+            DiskOperation::Write => stages::record_ns(Stage::Device, Direction::Write, bytes, elapsed_ns),
             _ => {}
         }
         if let Some(counters) = self.counters.0.get(self.operation as usize) {
-            counters.latency.record(elapsed);
+            counters.latency.record_ns(elapsed_ns);
             counters.bytes.set(counters.bytes.get().wrapping_add(self.bytes.into()));
             counters.failed.set(counters.failed.get() + u64::from(has_failed));
         }
