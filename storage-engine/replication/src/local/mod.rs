@@ -246,9 +246,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             let traced = Traced::begin(&self.world, &self.id, update);
             let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
             let started = self.world.now();
-            let mut permit = None;
-            if update.origin == Origin::Shard {
-                permit.insert(self.enqueue(Cost::write(blocks))).await;
+            let mut permit =
+                if update.origin == Origin::Shard { Some(self.enqueue(Cost::write(blocks))) } else { None };
+            if let Some(permit) = &mut permit {
+                permit.await;
             }
             let applied = if let UpdateKind::Write { blocks, checksums, data } = &update.kind {
                 debug_assert_eq!(
