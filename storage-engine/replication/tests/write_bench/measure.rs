@@ -26,6 +26,23 @@ const NEIGHBOR_MIB: u64 = 128;
 /// Time in which the lanes notice a new load, and fill their write logs.
 const WARMUP: Duration = Duration::from_millis(10);
 
+/// How many writes of a lone writer are skipped, and how many are then measured.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    warmup: u64,
+    writes: u64,
+}
+
+impl Sample {
+    /// For the tests, because the busy volume can write hundreds of blocks in the time of each. Beside random writes
+    /// on 2 × 8 protected drives, the mean has a standard error of 1.5%.
+    pub(super) const SHORT: Self = Self { warmup: 75, writes: 300 };
+
+    /// Beside sequential writes on many consumer drives, the latency takes about 1,000 writes to settle. The mean of
+    /// 300 then still has a standard error of 10%, and that of this many has 2%.
+    pub(super) const LONG: Self = Self { warmup: 1_000, writes: 9_000 };
+}
+
 /// The steady state of a load.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rate {
@@ -94,7 +111,7 @@ fn with_mirror<T>(drive: Drive, server: Server, measure: impl AsyncFnOnce(&mut M
     results
 }
 
-pub(super) fn measure_spread(drive: Drive, server: Server) -> SpreadResults {
+pub(super) fn measure_spread(drive: Drive, server: Server, beside_sequential: Sample) -> SpreadResults {
     with_mirror(drive, server, async |mirror| {
         let neighbor = mirror.create_neighbor().await;
         Load::start_on(mirror, &neighbor, Pattern::Sequential, 8, NEIGHBOR_MIB).wait_for(NEIGHBOR_MIB).await;
@@ -104,27 +121,39 @@ pub(super) fn measure_spread(drive: Drive, server: Server) -> SpreadResults {
             raw_iops: drive.raw_iops() * server.drives as f64,
             depth_128: rate(mirror, Pattern::RANDOM, 128, 12_000).await,
             commit: rate(mirror, Pattern::Commit { writes: 8 }, 1, 1_500).await,
-            beside_random_us: latency_beside(mirror, &neighbor, Pattern::RANDOM, 128).await,
-            beside_sequential_us: latency_beside(mirror, &neighbor, Pattern::Sequential, 8).await,
+            beside_random_us: latency_beside(mirror, &neighbor, Pattern::RANDOM, 128, Sample::SHORT).await,
+            beside_sequential_us: latency_beside(
+                mirror,
+                &neighbor,
+                Pattern::Sequential,
+                8,
+                beside_sequential,
+            )
+            .await,
         }
     })
 }
 
 /// Returns the mean latency in µs of writes at depth 1 to `neighbor`, while the mirror's own volume has a load.
-async fn latency_beside(mirror: &Mirror, neighbor: &Rc<MirrorVolume>, pattern: Pattern, depth: u64) -> f64 {
-    const WRITES: u64 = 300;
+async fn latency_beside(
+    mirror: &Mirror,
+    neighbor: &Rc<MirrorVolume>,
+    pattern: Pattern,
+    depth: u64,
+    sample: Sample,
+) -> f64 {
     mirror.settle().await;
     let busy = Load::start(mirror, pattern, depth, u64::MAX);
     let lone = Load::start_on(mirror, neighbor, Pattern::Random { blocks: NEIGHBOR_MIB * MIB }, 1, u64::MAX);
     mirror.primary().sleep(WARMUP).await;
-    let warmup = lone.completed() + WRITES / 4;
+    let warmup = lone.completed() + sample.warmup;
     lone.wait_for(warmup).await;
     let start_ns = mirror.simulation.now_ns();
-    lone.wait_for(warmup + WRITES).await;
+    lone.wait_for(warmup + sample.writes).await;
     let elapsed_ns = mirror.simulation.now_ns() - start_ns;
     lone.stop().await;
     busy.stop().await;
-    elapsed_ns as f64 / 1e3 / WRITES as f64
+    elapsed_ns as f64 / 1e3 / sample.writes as f64
 }
 
 pub(super) fn measure(drive: Drive, server: Server) -> Results {

@@ -10,7 +10,7 @@ mod mirror;
 mod server;
 
 use drive::Drive::{self, Consumer, Protected, TearingConsumer, TearingProtected};
-use measure::{Results, SpreadResults, measure, measure_spread};
+use measure::{Results, Sample, SpreadResults, measure, measure_spread};
 use server::{EIGHT_DRIVES, SMALL, Server, TWO_DRIVES, TWO_NODES};
 
 #[derive(Debug, Clone, Copy)]
@@ -166,8 +166,10 @@ fn run(drive: Drive) {
 }
 
 fn run_spread(drive: Drive, server: Server, goals: Option<&SpreadGoals>) {
+    // A run without goals is not part of the tests, and can take longer.
+    let sample = if goals.is_some() { Sample::SHORT } else { Sample::LONG };
     let SpreadResults { raw_iops, depth_128, commit, beside_random_us, beside_sequential_us } =
-        measure_spread(drive, server);
+        measure_spread(drive, server, sample);
     let rows = [
         (
             "one queue of 128: device writes per write",
