@@ -380,7 +380,8 @@ impl<W: World> BlockWriter<W> {
 
     #[inline(always)]
     fn arrive(&self, write: &Write<'_, DataOf<W>>) -> Arrival {
-        self.load.arrive(write.change.extent.segment.volume, write.blocks.count(), self.device.world.now())
+        let Change { extent, shard, .. } = write.change;
+        self.load.arrive(extent.segment.volume, shard, write.blocks.count(), self.device.world.now())
     }
 
     /// Returns `None` if the write must be logged and the log has no space. `address` is that of `blocks` in place.

@@ -22,6 +22,7 @@ use ashlar_io::{Instant, VolumeId};
 use rustc_hash::FxHashMap;
 
 use crate::format::layout::MAX_LANES;
+use crate::format::shard::ShardSlot;
 
 /// Number of writes over which a lane averages.
 const SAMPLES: u32 = 8;
@@ -34,6 +35,9 @@ const INTERVAL_NS: u64 = 1 << 22;
 
 /// Intervals after which a volume is light or lone again: a quarter of a second.
 const MEMORY_INTERVALS: u64 = 64;
+
+/// Number of shards whose volume a lane finds without a search: those of two segments, if it has them all.
+const CACHED_SHARDS: usize = 64;
 
 /// The depths, in blocks, at which the lanes of a device change how they write.
 #[derive(Debug, Clone, Copy)]
@@ -131,8 +135,9 @@ impl Depth {
 }
 
 /// The writes of one volume in one lane.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct VolumeLoad {
+    id: VolumeId,
     blocks: Cell<u32>,
     /// The first interval in which the volume is light.
     light_from: Cell<u64>,
@@ -140,6 +145,18 @@ struct VolumeLoad {
     lone_from: Cell<u64>,
     /// Whether it has been looked up since the last [`WriteLoad::forget_idle_volumes`].
     is_used: Cell<bool>,
+}
+
+impl VolumeLoad {
+    fn new(id: VolumeId) -> Rc<Self> {
+        Rc::new(Self {
+            id,
+            blocks: Cell::new(0),
+            light_from: Cell::new(0),
+            lone_from: Cell::new(0),
+            is_used: Cell::new(false),
+        })
+    }
 }
 
 /// A write, from just before the choice of its method until its acknowledgment.
@@ -162,8 +179,8 @@ pub(super) struct WriteLoad {
     /// The first interval in which all volumes are lone.
     all_lone_from: Cell<u64>,
     volumes: RefCell<FxHashMap<VolumeId, Rc<VolumeLoad>>>,
-    /// The entry of `volumes` for the last write.
-    last_volume: RefCell<Option<(VolumeId, Rc<VolumeLoad>)>>,
+    /// The entries of `volumes` for recent writes, indexed by shard slot. Volumes that take turns then stay cached.
+    cache: RefCell<[Option<Rc<VolumeLoad>>; CACHED_SHARDS]>,
 }
 
 impl WriteLoad {
@@ -176,18 +193,18 @@ impl WriteLoad {
             light: Depth::default(),
             all_lone_from: Cell::new(0),
             volumes: RefCell::default(),
-            last_volume: RefCell::new(None),
+            cache: RefCell::new([const { None }; _]),
         }
     }
 
     /// Classifies a new write. It counts only from [`WriteLoad::begin`] on.
     #[inline(always)]
-    pub(super) fn arrive(&self, volume: VolumeId, blocks: u32, now: Instant) -> Arrival {
+    pub(super) fn arrive(&self, volume: VolumeId, shard: ShardSlot, blocks: u32, now: Instant) -> Arrival {
         let interval = now.as_ns() / INTERVAL_NS;
         if interval != self.interval.get() {
             self.exchange(interval);
         }
-        let volume = self.volume(volume);
+        let volume = self.volume(volume, shard);
         // Such a write makes the queue deep by itself. A paced rebuild sends one at a time.
         let is_large = blocks > self.limits.logged_depth_max;
         if is_large || volume.blocks.get() > 0 {
@@ -211,25 +228,28 @@ impl WriteLoad {
     }
 
     #[inline(always)]
-    fn volume(&self, id: VolumeId) -> Rc<VolumeLoad> {
-        if let Some((last, volume)) = &*self.last_volume.borrow()
-            && *last == id
+    fn volume(&self, id: VolumeId, shard: ShardSlot) -> Rc<VolumeLoad> {
+        let index = shard.0 as usize % CACHED_SHARDS;
+        if let Some(volume) = &self.cache.borrow()[index]
+            && volume.id == id
         {
             return Rc::clone(volume);
         }
-        self.find_volume(id)
+        self.find_volume(id, index)
     }
 
     #[inline(never)]
-    fn find_volume(&self, id: VolumeId) -> Rc<VolumeLoad> {
-        let volume = Rc::clone(self.volumes.borrow_mut().entry(id).or_default());
+    fn find_volume(&self, id: VolumeId, index: usize) -> Rc<VolumeLoad> {
+        let volume = Rc::clone(self.volumes.borrow_mut().entry(id).or_insert_with(|| VolumeLoad::new(id)));
         volume.is_used.set(true);
-        self.last_volume.replace(Some((id, Rc::clone(&volume))));
+        self.cache.borrow_mut()[index] = Some(Rc::clone(&volume));
         volume
     }
 
     /// Drops the volumes that have not written since the last call.
     pub(super) fn forget_idle_volumes(&self) {
+        // Only a search marks a volume as used.
+        self.cache.borrow_mut().fill(None);
         self.volumes.borrow_mut().retain(|_, volume| volume.is_used.take() || Rc::strong_count(volume) > 1);
     }
 
@@ -292,7 +312,8 @@ mod tests {
     }
 
     fn arrive(lane: &WriteLoad, volume: u128, blocks: u32, interval: u64) -> Arrival {
-        lane.arrive(VolumeId(Uuid::from_u128(volume)), blocks, Instant::from_ns(interval * INTERVAL_NS))
+        let now = Instant::from_ns(interval * INTERVAL_NS);
+        lane.arrive(VolumeId(Uuid::from_u128(volume)), ShardSlot(volume as u32), blocks, now)
     }
 
     fn is_shallow(lane: &WriteLoad, volume: u128, interval: u64) -> bool {
@@ -385,6 +406,17 @@ mod tests {
     }
 
     #[test]
+    fn volume_that_keeps_writing_is_not_forgotten() {
+        let lane = &lanes(false)[0];
+        assert!(!arrive(lane, BUSY, 32, 1).is_light);
+        lane.forget_idle_volumes();
+        arrive(lane, BUSY, 1, 1);
+        assert!(arrive(lane, BUSY + CACHED_SHARDS as u128, 1, 1).is_light, "it takes over the cache entry");
+        lane.forget_idle_volumes();
+        assert!(!arrive(lane, BUSY, 1, 1).is_light);
+    }
+
+    #[test]
     fn idle_volumes_are_forgotten() {
         let lane = &lanes(false)[0];
         let in_flight = arrive(lane, 1, 1, 1);
@@ -393,7 +425,7 @@ mod tests {
         }
         lane.forget_idle_volumes();
         lane.forget_idle_volumes();
-        assert_eq!(lane.volumes.borrow().len(), 2, "the last one stays too");
+        assert_eq!(lane.volumes.borrow().len(), 1);
         assert!(Rc::ptr_eq(&in_flight.volume, &arrive(lane, 1, 1, 1).volume));
     }
 }
