@@ -1,7 +1,7 @@
 # The Proxmox VE storage type `ashlar`. See docs/how-to/proxmox.md.
 #
 # Each method runs one operation of `ashlar proxmox` and converts its JSON result. Names, ownership and fencing are
-# decided there, in services/libraries/proxmox.
+# decided there, in services/clients/proxmox.
 #
 # Proxmox VE runs in taint mode, and passes what a plugin returns to other programs. Every value therefore goes through
 # `checked` on its way to or from the command.

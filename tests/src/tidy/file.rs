@@ -305,7 +305,7 @@ mod tests {
         ] {
             let text = format!("{HEAD}{text}");
             assert_eq!(violations(path, &text), [(Rule::ForbiddenApi, 2)], "{path}");
-            assert_eq!(violations("services/programs/node/src/x.rs", &text), []);
+            assert_eq!(violations("services/node/daemon/src/x.rs", &text), []);
         }
     }
 }

@@ -61,7 +61,7 @@ chart() {
 csi() {
     local socket protoc=(protoc --proto_path "$work" csi.proto)
     # protoc does not come with the well-known types, and these calls do not use them.
-    grep -v 'google.protobuf' "$repository/services/programs/csi/proto/csi.proto" > "$work/csi.proto"
+    grep -v 'google.protobuf' "$repository/services/clients/csi/proto/csi.proto" > "$work/csi.proto"
     socket=$(echo "$work"/node-*/var/lib/kubelet/pods/*/volumes/kubernetes.io~empty-dir/socket)
     socket=${controller_directory:-$socket}
     "${protoc[@]}" --encode "csi.v1.$1Request" <<< "$2" > "$work/request"
