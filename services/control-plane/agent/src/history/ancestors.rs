@@ -43,18 +43,11 @@ impl<E: Environment> Activity for Flatten<'_, E> {
     /// Completes one stage of a flatten.
     async fn perform(&self, stage: CopyStage) -> Result<(), AgentError> {
         let proposer = self.session.proposer();
-        match stage {
-            CopyStage::Copying => {
-                if !self.session.node().bug(Bug::AgentSkipsFlattenCopy) {
-                    self.session.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
-                }
-                self.session.commit_snapshots(SnapshotChange::ReportCopied { proposer }).await?;
-            }
-            // Applying this stage has ended all reads from the ancestors.
-            CopyStage::Copied => {
-                self.session.commit_snapshots(SnapshotChange::DropAncestors { proposer }).await?
-            }
+        // The second stage needs no work: applying it has ended all reads from the ancestors.
+        if stage == CopyStage::Copying && !self.session.node().bug(Bug::AgentSkipsFlattenCopy) {
+            self.session.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
         }
+        self.session.commit_snapshots(SnapshotChange::AdvanceFlatten { proposer, completed: stage }).await?;
         self.session.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning};
 use super::{Rejection, clones, reverts};
 use crate::command::SnapshotChange;
-use crate::state::State;
+use crate::state::{CopyStage, State};
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
@@ -37,8 +37,10 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
             reverts::advance(state, *proposer, *completed)
         }
         SnapshotChange::Flatten { volume } => clones::flatten(state, *volume),
-        SnapshotChange::ReportCopied { proposer } => clones::report_copied(state, *proposer),
-        SnapshotChange::DropAncestors { proposer } => clones::drop_ancestors(state, *proposer),
+        SnapshotChange::AdvanceFlatten { proposer, completed } => match completed {
+            CopyStage::Copying => clones::report_copied(state, *proposer),
+            CopyStage::Copied => clones::drop_ancestors(state, *proposer),
+        },
         SnapshotChange::SetProvisioning { volume, provisioning } => {
             set_provisioning(state, *volume, *provisioning)
         }

@@ -147,16 +147,13 @@ pub enum SnapshotChange {
         /// The clone.
         volume: VolumeId,
     },
-    /// Reports that the inherited blocks are durable in the base delta of every in-sync replica.
-    ReportCopied {
+    /// Reports that the primary has completed a stage of a flatten. After [`CopyStage::Copying`], the inherited blocks
+    /// are durable in the base delta of every in-sync replica. After [`CopyStage::Copied`], the primary has persisted
+    /// that stage and has stopped using the ancestors, which ends the flatten.
+    AdvanceFlatten {
         /// The clone's primary.
         proposer: Proposer,
-    },
-    /// Ends a flatten, once the primary has persisted the record that follows [`Self::ReportCopied`] and has stopped
-    /// using the ancestors.
-    DropAncestors {
-        /// The clone's primary.
-        proposer: Proposer,
+        completed: CopyStage,
     },
     /// Changes how a volume's snapshots are provisioned. Refused if its pools lack the capacity.
     SetProvisioning {

@@ -6,7 +6,7 @@ use ashlar_io::PrimaryEpoch;
 
 use crate::command::SnapshotChange;
 use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
-use crate::state::{Ancestor, Segment, SnapshotState};
+use crate::state::{Ancestor, CopyStage, Segment, SnapshotState};
 use crate::{Command, State};
 
 /// A snapshot attempt of one volume.
@@ -87,7 +87,9 @@ impl Checker {
                     self.stored.entry(replica).or_default().insert(*layer);
                 }
             }
-            Command::ChangeSnapshots { change: SnapshotChange::ReportCopied { proposer } } => {
+            Command::ChangeSnapshots {
+                change: SnapshotChange::AdvanceFlatten { proposer, completed: CopyStage::Copying },
+            } => {
                 let copied =
                     state.volumes[&proposer.volume].segments.iter().filter(|item| item.parent().is_some());
                 let replicas = copied.flat_map(|segment| &segment.replicas);

@@ -15,7 +15,7 @@ use crate::reconcile::rebalance::ReplicaBalancer;
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
 use crate::state::{
-    Access, ClusterChange, ControlMember, CopyStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
+    Access, ClusterChange, ControlMember, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
 };
 use crate::{ClusterView, Command, Entry, Outcome, Rejection, State, apply};
 
@@ -259,8 +259,7 @@ impl Model {
         let segments = self.usage(id);
         let is_due = history.revision != history.reported_revision && history.cut.is_none();
         let next = match history.flatten {
-            Some(CopyStage::Copying) => Some(SnapshotChange::ReportCopied { proposer }),
-            Some(CopyStage::Copied) => Some(SnapshotChange::DropAncestors { proposer }),
+            Some(completed) => Some(SnapshotChange::AdvanceFlatten { proposer, completed }),
             None => is_due.then_some(SnapshotChange::ReportUsage {
                 proposer,
                 revision: history.revision,

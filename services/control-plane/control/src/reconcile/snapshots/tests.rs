@@ -14,8 +14,9 @@ use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId, Snapshot
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::revision::HistoryRevision;
 use crate::state::{
-    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Policy, PrimaryChangeCause,
-    Retention, SNAPSHOTS_MAX, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, Timing, VolumeRecord,
+    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, CopyStage, FailureDomain, Policy,
+    PrimaryChangeCause, Retention, SNAPSHOTS_MAX, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, Timing,
+    VolumeRecord,
 };
 use crate::{Entry, Rejection, apply};
 
@@ -335,9 +336,10 @@ fn flatten_releases_a_deleted_source() {
     assert!(matches!(refusal(model.clone_snapshot(own, |_| {})), SnapshotError::Flattening(_)));
     let proposer = model.proposer(clone).expect("primary");
     let segment = SegmentId { volume: clone, index: 0 };
-    assert!(model.change(SnapshotChange::DropAncestors { proposer }).is_err(), "nothing has been copied");
+    let advance = |completed| SnapshotChange::AdvanceFlatten { proposer, completed };
+    assert!(model.change(advance(CopyStage::Copied)).is_err(), "nothing has been copied");
     model.set_in_sync(segment, PoolId(id(2)), false).expect("evict replica");
-    model.change(SnapshotChange::ReportCopied { proposer }).expect("report copy");
+    model.change(advance(CopyStage::Copying)).expect("report copy");
     let record = model.state.segment(segment).expect("segment exists");
     let (_, evicted) = record.replica_in(PoolId(id(2))).expect("replica exists");
     assert!(evicted.is_blank);
