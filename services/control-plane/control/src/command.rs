@@ -39,7 +39,7 @@ pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
 pub use self::policies::{PolicyChange, PolicyRef};
 pub use self::projects::ProjectChange;
-pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
+pub use self::snapshots::{CloneLayout, Proposer, SealStage, SnapshotChange};
 pub use self::trash::TrashChange;
 pub use self::unflushed::UnflushedChange;
 

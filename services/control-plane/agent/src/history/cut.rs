@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::{SealStage, SnapshotChange};
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
 use ashlar_control::state::{Cut, SnapshotUsage};
 use ashlar_io::Bug;
@@ -60,10 +60,11 @@ impl<'a, E: Environment> Cuts<'a, E> {
         if self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
             return Ok(());
         }
-        let change = SnapshotChange::RecordSeal {
+        let change = SnapshotChange::Seal {
             proposer: self.session.proposer(),
             layer,
             segments: segments.clone(),
+            stage: SealStage::Recorded,
         };
         self.session.commit_snapshots(change).await?;
         let is_settled = |history: &OpenHistory| {
@@ -143,7 +144,7 @@ impl<E: Environment> Activity for Cuts<'_, E> {
         let change = match result {
             Ok(segments) => {
                 self.persist_seal(layer, &segments).await?;
-                SnapshotChange::Seal { proposer, layer, segments }
+                SnapshotChange::Seal { proposer, layer, segments, stage: SealStage::Persisted }
             }
             Err(error) => {
                 let volume = self.session.history().committed();

@@ -11,11 +11,8 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::Create { snapshot, name, volumes, policy } => {
             create(state, *snapshot, name, volumes, policy.as_ref())
         }
-        SnapshotChange::RecordSeal { proposer, layer, segments } => {
-            seal(state, *proposer, *layer, segments, |cut| cut.is_recorded = true)
-        }
-        SnapshotChange::Seal { proposer, layer, segments } => {
-            seal(state, *proposer, *layer, segments, |cut| cut.is_sealed = true)
+        SnapshotChange::Seal { proposer, layer, segments, stage } => {
+            seal(state, *proposer, *layer, segments, *stage)
         }
         SnapshotChange::Abort { volume, layer, cause } => {
             if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {

@@ -7,7 +7,7 @@ use ashlar_io::Bug;
 
 use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, policies, records, restore_in_place, snapshot_space as space};
-use crate::command::Proposer;
+use crate::command::{Proposer, SealStage};
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 use crate::state::{
@@ -158,13 +158,13 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Records what a pending snapshot contains, and lets `advance` mark the step that its primary has completed.
+/// Records what a pending snapshot contains, and the stage that its primary has reached.
 pub(super) fn seal(
     state: &mut State,
     proposer: Proposer,
     layer: Layer,
     segments: &BTreeMap<u32, SnapshotUsage>,
-    advance: impl Fn(&mut Cut),
+    stage: SealStage,
 ) -> Result<(), Rejection> {
     let volume = served_by(state, proposer)?;
     if !volume.history.snapshots.contains_key(&layer) {
@@ -193,7 +193,10 @@ pub(super) fn seal(
             snapshot.bytes = bytes;
         }
         if let Some(cut) = &mut volume.history.cut {
-            advance(cut);
+            match stage {
+                SealStage::Recorded => cut.is_recorded = true,
+                SealStage::Persisted => cut.is_sealed = true,
+            }
         }
         volume.history.revision.advance();
     });

@@ -43,6 +43,17 @@ pub struct CloneLayout {
     pub segments: Vec<Vec<Placement>>,
 }
 
+/// How far the seal of a snapshot has come. The nodes persist it before the snapshot becomes ready, so that a restore
+/// of the control plane cannot abort a ready snapshot (CONTROL C37).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SealStage {
+    /// Puts the seal in the volume's record. The snapshot stays pending.
+    Recorded,
+    /// The nodes have persisted that record. The last such report of a group makes the snapshot ready.
+    Persisted,
+}
+
 /// A change to snapshots or clones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -60,17 +71,7 @@ pub enum SnapshotChange {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         policy: Option<String>,
     },
-    /// Records that every in-sync replica has the pending snapshot, which stays pending until [`Self::Seal`]. The nodes
-    /// persist this first, so that a restore of the control plane cannot abort a ready snapshot (CONTROL C37).
-    RecordSeal {
-        /// The primary that made the cut.
-        proposer: Proposer,
-        /// The layer that the snapshot ended.
-        layer: Layer,
-        /// As in [`Self::Seal`].
-        segments: BTreeMap<u32, SnapshotUsage>,
-    },
-    /// Reports that every in-sync replica has the pending snapshot. The last report of a group makes it ready.
+    /// Reports that every in-sync replica has the pending snapshot. The primary sends it once for each stage.
     Seal {
         /// The primary that made the cut.
         proposer: Proposer,
@@ -78,6 +79,7 @@ pub enum SnapshotChange {
         layer: Layer,
         /// The usage, including this snapshot, of exactly those segments that have shards, by index.
         segments: BTreeMap<u32, SnapshotUsage>,
+        stage: SealStage,
     },
     /// Aborts a snapshot for its whole group. Has no effect unless it is pending.
     Abort {

@@ -290,7 +290,7 @@ fn pool_is_critical_only_if_writes_can_fail() {
 
 #[test]
 fn thick_snapshots_warn_before_they_are_refused() {
-    use crate::command::{Command, Proposer, SnapshotChange};
+    use crate::command::{Command, Proposer, SealStage, SnapshotChange};
     use crate::fixture::{SEGMENT_BYTES, apply_ok};
     use crate::ids::{Layer, SnapshotId};
     use crate::state::{Provisioning, SnapshotUsage};
@@ -305,7 +305,8 @@ fn thick_snapshots_warn_before_they_are_refused() {
     let name = "s".to_owned();
     change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), policy: None });
     expect(&seen, VolumeHealth::Healthy, &[]);
-    change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new() });
+    let stage = SealStage::Persisted;
+    change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new(), stage });
     // Of 100 segments, 2.25 are needed for the head and the next snapshot.
     for (segments, expected) in [
         (78, &[][..]),

@@ -10,7 +10,7 @@ use ashlar_io::PrimaryEpoch;
 
 use super::fake_storage::FakeStorage;
 use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
-use crate::command::{InSyncChange, Placement, PrimaryChange, Proposer, SnapshotChange};
+use crate::command::{InSyncChange, Placement, PrimaryChange, Proposer, SealStage, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, start};
 use crate::health::Observation;
 use crate::ids::{
@@ -92,7 +92,9 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         let name = format!("s{number}-{index}");
         let proposer = Proposer { volume, primary, epoch: PrimaryEpoch(1) };
         let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None };
-        for change in [create, SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new() }] {
+        let seal =
+            SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new(), stage: SealStage::Persisted };
+        for change in [create, seal] {
             apply_ok(state, Command::ChangeSnapshots { change });
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::command::{PrimaryChange, Proposer, SnapshotChange, TrashChange, VolumeReport};
+use crate::command::{PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange, VolumeReport};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
 use crate::forecast::Relief;
 use crate::health::{Kind, projects as health};
@@ -168,7 +168,12 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
 
     let proposer = Proposer { volume: volume(1), primary, epoch: state.volumes[&volume(1)].primary_epoch };
     let usage = SnapshotUsage { held_bytes: SEGMENT_BYTES, allocated_bytes: 2 * SEGMENT_BYTES, cells: 1 };
-    let seal = SnapshotChange::Seal { proposer, layer: Default::default(), segments: [(0, usage)].into() };
+    let seal = SnapshotChange::Seal {
+        proposer,
+        layer: Default::default(),
+        segments: [(0, usage)].into(),
+        stage: SealStage::Persisted,
+    };
     submit(&mut state, Command::ChangeSnapshots { change: seal }).expect("report what hosts have written");
     assert_eq!(state.project_usage("a").bytes, 2 * VOLUME_BYTES);
     let shrink = Command::SetReplicaCount { volume: volume(1), replica_count: 1 };

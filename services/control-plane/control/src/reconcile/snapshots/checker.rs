@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
-use crate::command::SnapshotChange;
+use crate::command::{SealStage, SnapshotChange};
 use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::state::{Ancestor, CopyStage, Segment, SnapshotState};
 use crate::{Command, State};
@@ -79,7 +79,9 @@ impl Checker {
 
     fn record_data(&mut self, state: &State, command: &Command) {
         match command {
-            Command::ChangeSnapshots { change: SnapshotChange::Seal { proposer, layer, segments } } => {
+            Command::ChangeSnapshots {
+                change: SnapshotChange::Seal { proposer, layer, segments, stage: SealStage::Persisted },
+            } => {
                 let attempt =
                     self.attempts.get_mut(&(proposer.volume, *layer)).expect("snapshot was requested");
                 attempt.segments = Some(segments.keys().copied().collect());

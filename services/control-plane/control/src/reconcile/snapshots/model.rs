@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Snapshots;
 use super::checker::{Checker, check_retention};
-use crate::command::{InSyncChange, Proposer, SnapshotChange, VolumeReport};
+use crate::command::{InSyncChange, Proposer, SealStage, SnapshotChange, VolumeReport};
 use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
 use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::operator::{self, NewClone, NewVolume, PlanError, Request};
@@ -209,8 +209,9 @@ impl Model {
         let Some(proposer) = self.proposer(id) else { return };
         if let Some(cut) = self.state.volumes[&id].history.cut.clone().filter(|cut| !cut.is_sealed) {
             let segments = self.usage(id);
-            self.change(SnapshotChange::Seal { proposer, layer: cut.layer, segments })
-                .expect("seal snapshot");
+            let seal =
+                SnapshotChange::Seal { proposer, layer: cut.layer, segments, stage: SealStage::Persisted };
+            self.change(seal).expect("seal snapshot");
         }
     }
 

@@ -7,7 +7,7 @@ use ashlar_io::PrimaryEpoch;
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::apply::SnapshotError;
-use crate::command::PrimaryChange;
+use crate::command::{PrimaryChange, SealStage};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, minutely_policy, new_volume, set_own_policy, view};
 use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId, SnapshotId};
@@ -87,7 +87,12 @@ fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
     assert!(last_event(&model).ends_with("was aborted: a primary changed"));
 
     model.request(&[first, second]).expect("request group");
-    let late = SnapshotChange::Seal { proposer: stale, layer: Layer(1), segments: BTreeMap::new() };
+    let late = SnapshotChange::Seal {
+        proposer: stale,
+        layer: Layer(1),
+        segments: BTreeMap::new(),
+        stage: SealStage::Persisted,
+    };
     assert_eq!(model.change(late), Err(Rejection::NotPrimary(second)));
     model
         .change(SnapshotChange::Abort { volume: first, layer: Layer(0), cause: AbortCause::Failed })
