@@ -32,7 +32,7 @@ use crate::state::{
 };
 
 pub use self::attachments::{NewAttachment, UnboundGrant};
-pub use self::backups::{AdoptedSeries, BackupChange, SeriesChange};
+pub use self::backups::{AdoptedSeries, BackupChange, DeletionCause, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;
@@ -513,7 +513,7 @@ pub enum Command {
     ChangeIntegrity { change: IntegrityChange },
     /// Changes backups, or a volume that is being imported or restored.
     ChangeBackups { change: Box<BackupChange> },
-    /// Changes policies, or carries out their retention.
+    /// Sets or deletes a policy.
     ChangePolicies { change: Box<PolicyChange> },
     /// Changes master keys, or what they wrap.
     ChangeEncryption { change: EncryptionChange },

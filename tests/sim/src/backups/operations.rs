@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{Authority, EXTENT_BYTES, Population, SnapshotRef, State};
 use ashlar_io::{BLOCK_BYTES, World};
@@ -277,7 +277,7 @@ impl Operator {
                 self.change_backups(BackupChange::Series {
                     key,
                     id,
-                    change: SeriesChange::Delete { number },
+                    change: SeriesChange::Delete { number, cause: DeletionCause::Requested },
                 })
                 .await;
                 return problem;

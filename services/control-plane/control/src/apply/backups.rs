@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::records::invalid;
 use super::{Rejection, backup_damage, backup_recovery, encryption, policies, snapshots};
-use crate::command::SeriesChange;
+use crate::command::{DeletionCause, SeriesChange};
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
@@ -320,7 +320,10 @@ fn change_series(
             let backup = remove_pending(series, *number).ok_or_else(|| not_found(number))?;
             series.failed = Some((*number, backup, failure.clone()));
         }
-        SeriesChange::Delete { number } => {
+        SeriesChange::Delete { number, cause } => {
+            if *cause == DeletionCause::Expired {
+                check_successor(state, series, *number)?;
+            }
             if let Some(user) = state.user_of_backup(series.id, *number) {
                 let user = if user.project() == series.project() {
                     format!("volume {}", user.name)
@@ -385,6 +388,16 @@ fn change_series(
     if series.parent.as_ref().is_some_and(|parent| !has_backup_in(parent.chain.head.chain)) {
         series.parent = None;
         series.garbage_revision.advance();
+    }
+    Ok(())
+}
+
+/// Checks that a newer backup takes the place of one that expires. Damage may have been found since it was chosen.
+fn check_successor(state: &State, series: &Series, number: u64) -> Result<(), Rejection> {
+    let is_good = |number: u64| !series.damaged.contains(&number);
+    let is_successor = |other: u64| other > number && (is_good(other) || !is_good(number));
+    if !state.backups.of(series.id).any(|(other, _)| is_successor(other)) {
+        return Err(Rejection::InUse(format!("no newer backup can take the place of number {number}")));
     }
     Ok(())
 }

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use super::records::invalid;
 use super::{Rejection, backups, records, snapshots};
-use crate::command::{PolicyChange, PolicyRef, SeriesChange};
-use crate::ids::{SeriesId, VolumeId};
+use crate::command::{PolicyChange, PolicyRef};
+use crate::ids::VolumeId;
 use crate::state::{
-    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, SeriesKey, State,
-    Timing, Volume,
+    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, State, Timing,
+    Volume,
 };
 
 /// Maximum length of a policy name in bytes. It is part of the names of its snapshots and backups.
@@ -52,7 +52,6 @@ pub(super) fn apply(state: &mut State, change: &PolicyChange) -> Result<(), Reje
         PolicyChange::Delete { policy: PolicyRef::Own { volume, name, target } } => {
             delete_own(state, *volume, name, target.as_deref())
         }
-        PolicyChange::Expire { key, id, number } => expire(state, key, *id, *number),
         PolicyChange::Recover { volume, policy } => recover(state, *volume, policy),
     }
 }
@@ -260,17 +259,6 @@ pub(super) fn record_run(state: &mut State, id: VolumeId, name: &str, target: Op
     if let Some(assignment) = volume.history.policies.iter_mut().find(|item| item.policy.is(name, target)) {
         assignment.last_ms = now_ms;
     }
-}
-
-fn expire(state: &mut State, key: &SeriesKey, id: SeriesId, number: u64) -> Result<(), Rejection> {
-    // Damage may have been found since the leader chose the backup.
-    let is_good =
-        |number: u64| state.backups.series.get(key).is_some_and(|own| !own.damaged.contains(&number));
-    let is_successor = |other: u64| other > number && (is_good(other) || !is_good(number));
-    if !state.backups.of(id).any(|(other, _)| is_successor(other)) {
-        return Err(Rejection::InUse(format!("no newer backup can take the place of number {number}")));
-    }
-    backups::update_series(state, key, id, &SeriesChange::Delete { number })
 }
 
 /// Makes the policies that name a volume follow its rename, unless it leaves their project.

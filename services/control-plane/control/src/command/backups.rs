@@ -121,7 +121,9 @@ impl BackupChange {
             Self::DismissStopped { .. } | Self::UpdateTarget { .. } | Self::AcknowledgeUnrestored { .. } => {
                 true
             }
-            Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
+            Self::Series { change, .. } => {
+                !matches!(change, SeriesChange::Delete { cause: DeletionCause::Requested, .. })
+            }
             Self::Start { policy, .. } => policy.is_some(),
             Self::RemoveTarget { .. }
             | Self::ReleaseSnapshot { .. }
@@ -151,6 +153,17 @@ pub struct AdoptedSeries {
     pub damaged: BTreeSet<u64>,
     /// See [`Series::restored_number`](crate::state::Series::restored_number).
     pub restored_number: Option<u64>,
+}
+
+/// The reason that a backup is deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeletionCause {
+    /// An operator asked for it.
+    Requested,
+    /// Its policy no longer keeps it. Refused unless the series has a newer backup, which may be damaged only if this
+    /// one is.
+    Expired,
 }
 
 /// A change to one series.
@@ -187,6 +200,7 @@ pub enum SeriesChange {
     Delete {
         /// The backup.
         number: u64,
+        cause: DeletionCause,
     },
     /// Marks the backups that need a missing or altered object. No further backup will depend on it.
     RecordDamage {

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{SeriesId, VolumeId};
-use crate::state::{Policy, SeriesKey};
+use crate::ids::VolumeId;
+use crate::state::Policy;
 
 /// Identifies a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,15 +35,6 @@ pub enum PolicyChange {
     },
     /// Deletes a policy. Its snapshots and backups remain.
     Delete { policy: PolicyRef },
-    /// Deletes a backup for a policy's retention. Refused unless the series has a newer one, which may be damaged only
-    /// if this one is.
-    Expire {
-        key: SeriesKey,
-        /// The ID of the series.
-        id: SeriesId,
-        /// The backup.
-        number: u64,
-    },
     /// Brings back a policy that covered a volume in another cluster, unless the name is in use. The proposer has
     /// checked it like that of [`Self::Set`].
     Recover { volume: VolumeId, policy: Policy },

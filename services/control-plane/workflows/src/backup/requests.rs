@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::calendar::Calendar;
-use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
 use ashlar_control::state::{Authority, BACKUP_PREFIX, Population, Restore, SnapshotRef, State};
@@ -144,7 +144,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 name.series.id
             )));
         };
-        self.change_series(&own.series(), SeriesChange::Delete { number: own.name.number }).await
+        let change = SeriesChange::Delete { number: own.name.number, cause: DeletionCause::Requested };
+        self.change_series(&own.series(), change).await
     }
 
     /// Deletes a foreign series.

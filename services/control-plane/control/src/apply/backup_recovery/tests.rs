@@ -3,7 +3,7 @@
 use ashlar_io::Bugs;
 
 use super::*;
-use crate::command::{BackupChange, SeriesChange};
+use crate::command::{BackupChange, DeletionCause, SeriesChange};
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::SeriesId;
 use crate::state::{
@@ -83,7 +83,7 @@ fn adopted_series_continues_far_above_its_former_owner() {
     }
     assert_eq!(series.display_name(), "v1");
     assert_eq!(series.damaged, [2].into());
-    change_series(&mut state, SeriesChange::Delete { number: 1 });
+    change_series(&mut state, SeriesChange::Delete { number: 1, cause: DeletionCause::Requested });
     assert_eq!(Vec::from_iter(state.backups.of(SeriesId(id(9))).map(|(number, _)| number)), [2]);
 }
 
@@ -92,7 +92,7 @@ fn backup_without_a_head_makes_no_verification_due() {
     let mut state = new_cluster();
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
     change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
-    change_series(&mut state, SeriesChange::Delete { number: 1 });
+    change_series(&mut state, SeriesChange::Delete { number: 1, cause: DeletionCause::Requested });
     let series = &state.backups.series[&key(1, "a")];
     assert_eq!(state.backups.verify_interval_ms(&key(1, "a"), series), None, "the pass could never end");
 }

@@ -19,7 +19,7 @@ use jiff::tz::TimeZone;
 
 use super::group_backups::{GroupBackups, StoredRun};
 use super::groups::{Group, GroupKey, Member};
-use crate::command::{PolicyChange, SnapshotChange};
+use crate::command::{BackupChange, DeletionCause, SeriesChange, SnapshotChange};
 use crate::ids::{SnapshotId, VolumeId};
 use crate::state::{BACKUP_PREFIX, Policy, Retention, SeriesKey, SnapshotState, State};
 use crate::{Command, calendar};
@@ -214,7 +214,8 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
         if state.user_of_backup(id, number).is_some() {
             return None;
         }
-        commands.push(Command::ChangePolicies { change: Box::new(PolicyChange::Expire { key, id, number }) });
+        let change = SeriesChange::Delete { number, cause: DeletionCause::Expired };
+        commands.push(Command::ChangeBackups { change: Box::new(BackupChange::Series { key, id, change }) });
     }
     Some(commands)
 }
@@ -222,6 +223,7 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::PolicyChange;
     use crate::fixture::{apply_ok, cluster, id, minutely_policy};
     use crate::reconcile::policies::groups;
     use crate::state::PolicyScope;

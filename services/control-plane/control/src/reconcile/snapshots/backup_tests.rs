@@ -3,7 +3,7 @@
 use super::model::Model;
 use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
-use crate::command::{BackupChange, IntegrityChange, SeriesChange, SnapshotChange};
+use crate::command::{BackupChange, DeletionCause, IntegrityChange, SeriesChange, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, view};
 use crate::ids::{Layer, NodeId, PoolId, SegmentId, SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
@@ -181,7 +181,7 @@ fn backups_of_a_cluster_that_has_adopted_the_series_do_not_count_as_deleted() {
         start_backup(&mut model, snapshot);
     }
     complete_first_backup(&mut model);
-    change_series(&mut model, SeriesChange::Delete { number: 2 });
+    change_series(&mut model, SeriesChange::Delete { number: 2, cause: DeletionCause::Requested });
     let is_deleted = |number| model.state.is_backup_deleted(TARGET, SeriesId(id(1)), number);
     assert_eq!([1, 2, 2_000_000].map(is_deleted), [false, true, false]);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_io::Bugs;
 
 use super::model::Model;
-use crate::command::{BackupChange, PolicyChange, PolicyRef, ProjectChange, SeriesChange};
+use crate::command::{BackupChange, DeletionCause, PolicyChange, PolicyRef, ProjectChange, SeriesChange};
 use crate::fixture::{id, minutely_policy, set_own_policy};
 use crate::health::{Condition, Kind, policy_condition};
 use crate::ids::{NodeId, SeriesId, VolumeId};
@@ -223,7 +223,8 @@ fn damaged_backup_displaces_no_good_one() {
     let damage = SeriesChange::RecordDamage { number: 2, part: DamagedPart::Manifest, cause: String::new() };
     model.change_series(volume, damage);
     let id = model.state.backups.series[&key(volume)].id;
-    let late = model.change_policies(PolicyChange::Expire { key: key(volume), id, number: 1 });
+    let change = SeriesChange::Delete { number: 1, cause: DeletionCause::Expired };
+    let late = model.change_backups(BackupChange::Series { key: key(volume), id, change });
     assert!(matches!(late, Err(Rejection::InUse(_))), "{late:?}");
     let retention = Retention { last: 2, ..Retention::default() };
     model.set_policy(Policy { retention, ..minutely("often", Some(TARGET), PolicyScope::Default) });
@@ -249,7 +250,7 @@ fn group_keeps_a_run_that_is_complete_for_all_members() {
     assert_eq!(sizes, [2, 2, 1]);
     model.run(6, &[data, other]);
     assert_eq!([data, log, other].map(|volume| model.backups(volume)), [vec![1, 2], vec![1], vec![2]]);
-    model.change_series(log, SeriesChange::Delete { number: 2 });
+    model.change_series(log, SeriesChange::Delete { number: 2, cause: DeletionCause::Requested });
     model.run(6, &[log]);
     assert_eq!([data, log].map(|volume| model.backups(volume)), [[1, 2], [1, 3]]);
     model.run(2, &[data]);
@@ -264,7 +265,7 @@ fn group_with_torn_run() -> (Model, [VolumeId; 2]) {
     model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
     model.run(8, &[data, log]);
     model.run(6, &[data]);
-    model.change_series(log, SeriesChange::Delete { number: 2 });
+    model.change_series(log, SeriesChange::Delete { number: 2, cause: DeletionCause::Requested });
     (model, [data, log])
 }
 
@@ -274,7 +275,7 @@ fn last_run_in_common_with_a_deleted_member_stays_as_long_as_its_backup() {
     model.execute(&Request::DeleteVolume { volume: log }).expect("delete volume");
     model.run(12, &[data]);
     assert_eq!([data, log].map(|volume| model.backups(volume)), [vec![1, 4], vec![1]]);
-    model.change_series(log, SeriesChange::Delete { number: 1 });
+    model.change_series(log, SeriesChange::Delete { number: 1, cause: DeletionCause::Requested });
     model.run(6, &[data]);
     assert_eq!(model.backups(data), [5]);
 }
