@@ -344,15 +344,20 @@ fn change_series(
         SeriesChange::RecordDamage { number, part, cause } => {
             backup_damage::record(state, series, *number, *part, cause)
         }
-        SeriesChange::RecordVerified { numbers, time_ms } => {
-            backup_damage::record_verified(state, series, numbers, *time_ms)
+        SeriesChange::RecordIntact { number, time_ms, is_repaired, manifest } => {
+            if let Some(backup) = manifest {
+                backup_recovery::record_manifest(state, series, *number, backup)?;
+            }
+            if *is_repaired {
+                series.damaged.remove(number);
+            }
+            backup_damage::record_verified(state, series, &[*number], *time_ms);
         }
-        SeriesChange::SetVerification { verification } => series.verification = Some(verification.clone()),
-        SeriesChange::MarkIntact { number } => {
-            series.damaged.remove(number);
-        }
-        SeriesChange::RecordManifest { number, backup } => {
-            backup_recovery::record_manifest(state, series, *number, backup)?
+        SeriesChange::SetVerification { verification, intact } => {
+            if let Some(time_ms) = verification.verified_ms {
+                backup_damage::record_verified(state, series, intact, time_ms);
+            }
+            series.verification = Some(verification.clone());
         }
         SeriesChange::Describe => backup_recovery::describe(state, key, series),
         SeriesChange::SetBase { epoch, snapshot } => {

@@ -210,21 +210,22 @@ pub enum SeriesChange {
         /// Names the object.
         cause: String,
     },
-    /// Records that all objects of some complete backups were intact.
-    RecordVerified {
-        numbers: Vec<u64>,
+    /// Records that a verification on request has found all objects of a backup intact.
+    RecordIntact {
+        number: u64,
         /// In milliseconds since the Unix epoch.
         time_ms: u64,
+        /// It was marked as damaged before the verification, and so has been repaired. A later mark must stay.
+        is_repaired: bool,
+        /// The contents of its manifest, if it was adopted with a damaged one.
+        manifest: Option<Box<VolumeBackup>>,
     },
     /// Records the progress of the scheduled verification. That of any node is valid, however late it arrives.
-    SetVerification { verification: Verification },
-    /// Records that a backup has been repaired.
-    MarkIntact {
-        /// The backup.
-        number: u64,
+    SetVerification {
+        verification: Verification,
+        /// The backups that a pass has found intact as of [`Verification::verified_ms`]. Empty until the pass ends.
+        intact: Vec<u64>,
     },
-    /// Gives a backup that was adopted with a damaged manifest the contents of the repaired one.
-    RecordManifest { number: u64, backup: Box<VolumeBackup> },
     /// Records the volume's description if it has changed, so that the next collection stores it.
     Describe,
     /// Makes the next backup relative to the one that a recovered volume has been restored from.

@@ -207,19 +207,17 @@ impl<C: DataClient> Workflows<'_, C> {
         manifest: &Manifest,
     ) -> Result<(), Status> {
         let number = name.number;
-        if state.backups.complete.get(&(series.id, number)).is_some_and(|backup| backup.head().is_none()) {
-            let backup = Box::new(adopted_backup(series.key.volume, name.clone(), Some(manifest.clone())));
-            self.change_series(series, SeriesChange::RecordManifest { number, backup }).await?;
-        }
-        if series.find(state)?.damaged.contains(&number) {
-            self.change_series(series, SeriesChange::MarkIntact { number }).await?;
-        }
-        let change = SeriesChange::RecordVerified { numbers: vec![number], time_ms: self.0.now_ms() };
+        let known = state.backups.complete.get(&(series.id, number));
+        let manifest = known
+            .is_some_and(|backup| backup.head().is_none())
+            .then(|| Box::new(adopted_backup(series.key.volume, name.clone(), Some(manifest.clone()))));
+        let is_repaired = series.find(state)?.damaged.contains(&number);
+        let change = SeriesChange::RecordIntact { number, time_ms: self.0.now_ms(), is_repaired, manifest };
         self.change_series(series, change).await
     }
 
     async fn set_verification(&self, series: &SeriesRef, verification: Verification) -> Result<(), Status> {
-        self.change_series(series, SeriesChange::SetVerification { verification }).await
+        self.change_series(series, SeriesChange::SetVerification { verification, intact: Vec::new() }).await
     }
 
     /// Starts the schedule of a series if it has none. Returns the repository if a pass is due.
@@ -276,14 +274,13 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             new.pass = next.map(|next| VerificationPass { next, ..*pass });
         }
-        if new.pass.is_none() {
-            let intact = heads(&state, current).map(|head| head.number);
-            let numbers = intact.filter(|number| *number <= pass.newest).collect();
-            self.change_series(series, SeriesChange::RecordVerified { numbers, time_ms: pass.started_ms })
-                .await?;
-            new.verified_ms = Some(pass.started_ms);
+        if new.pass.is_some() {
+            return self.set_verification(series, new).await;
         }
-        self.set_verification(series, new).await
+        new.verified_ms = Some(pass.started_ms);
+        let numbers = heads(&state, current).map(|head| head.number);
+        let intact = numbers.filter(|number| *number <= pass.newest).collect();
+        self.change_series(series, SeriesChange::SetVerification { verification: new, intact }).await
     }
 
     pub(super) async fn record_verification_failure(

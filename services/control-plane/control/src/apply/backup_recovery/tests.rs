@@ -87,11 +87,15 @@ fn adopted_series_continues_far_above_its_former_owner() {
     assert_eq!(Vec::from_iter(state.backups.of(SeriesId(id(9))).map(|(number, _)| number)), [2]);
 }
 
+fn repair(number: u64, manifest: Option<Box<VolumeBackup>>) -> SeriesChange {
+    SeriesChange::RecordIntact { number, time_ms: 0, is_repaired: true, manifest }
+}
+
 #[test]
 fn backup_without_a_head_makes_no_verification_due() {
     let mut state = new_cluster();
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
-    change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
+    change_series(&mut state, repair(2, None));
     change_series(&mut state, SeriesChange::Delete { number: 1, cause: DeletionCause::Requested });
     let series = &state.backups.series[&key(1, "a")];
     assert_eq!(state.backups.verify_interval_ms(&key(1, "a"), series), None, "the pass could never end");
@@ -104,8 +108,7 @@ fn repaired_manifest_brings_its_backup_into_the_verification() {
     let backup = Box::new(adopted.backups[&1].clone());
     change(&mut state, BackupChange::Adopt { key: key(1, "a"), series: adopted }).expect("adopt series");
     assert_eq!(state.backups.series[&key(1, "a")].damaged, [1, 2].into());
-    change_series(&mut state, SeriesChange::RecordManifest { number: 2, backup });
-    change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
+    change_series(&mut state, repair(2, Some(backup)));
     let series = &state.backups.series[&key(1, "a")];
     assert_eq!(state.backups.complete[&(series.id, 2)].name, "second");
     assert!(state.backups.verify_interval_ms(&key(1, "a"), series).is_some());
