@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::KeyId;
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionChange;
+use ashlar_control::command::ClusterUpdate;
 use ashlar_proto::v1::MasterKeyState;
 use ashlar_workflows::Workflows;
 
@@ -17,10 +17,8 @@ impl Operator {
         for process in &self.cluster.processes() {
             self.cluster.supply_keys(process);
         }
-        let change = EncryptionChange::SetDefault { is_default: true };
-        while !self.activate(key).await
-            || !self.propose(Command::ChangeEncryption { change: change.clone() }).await
-        {
+        let update = ClusterUpdate { encrypts_by_default: Some(true), ..ClusterUpdate::default() };
+        while !self.activate(key).await || !self.propose(Command::UpdateCluster { update }).await {
             self.pause().await;
         }
     }

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::raft::Settings;
 use ashlar_control::state::RebalanceUpdate;
@@ -107,7 +106,7 @@ impl Harness {
         self.converge(Duration::ZERO).await?;
         // A move that starts after the rebalancing delay would disturb the remaining checks.
         let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
-        while !self.operator.propose(Command::UpdateRebalance { update }).await {
+        while !self.operator.update_rebalance(update).await {
             self.converge(CHECK_INTERVAL).await?;
         }
         // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.

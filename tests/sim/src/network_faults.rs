@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate, State};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::network::{Bandwidth, Component, Subnet};
@@ -99,7 +98,7 @@ impl NetworkFaults {
     /// Fills the links, breaks one of two subnets, or both. Fails unless all I/O succeeds and nothing else changes.
     pub(crate) async fn check_tolerance(&self, harness: &Harness, random: &mut Random) -> Result<(), String> {
         let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
-        while !harness.operator.propose(Command::UpdateRebalance { update }).await {
+        while !harness.operator.update_rebalance(update).await {
             harness.operator.pause().await;
         }
         harness.converge(Duration::from_secs(1)).await?;

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, Environment, VersionedState};
+use ashlar_control::command::ClusterUpdate;
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
 use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
@@ -168,7 +169,7 @@ impl Operator {
             19 => {
                 let update = RebalanceUpdate { is_paused: Some(random.one_in(3)), ..EAGER_REBALANCE };
                 self.spawn(format!("{update:?}"), async move |operator| {
-                    operator.propose(Command::UpdateRebalance { update }).await;
+                    operator.update_rebalance(update).await;
                 });
             }
             18 if machines.len() > 1 => {
@@ -365,6 +366,11 @@ impl Operator {
 
     pub(crate) async fn propose(&self, command: Command) -> bool {
         Workflows(self).submit(command).await.is_ok()
+    }
+
+    pub(crate) async fn update_rebalance(&self, update: RebalanceUpdate) -> bool {
+        let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
+        self.propose(Command::UpdateCluster { update }).await
     }
 
     /// Calls a node's agent. Returns whether the call is known to have succeeded.

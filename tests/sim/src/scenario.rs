@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
@@ -229,7 +228,7 @@ impl Run {
             cluster.attach_host().has_discovery.set(random.coin());
         }
         if random.coin() {
-            operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;
+            operator.update_rebalance(EAGER_REBALANCE).await;
         }
         if profile.has_backups() {
             operator.add_backup_target().await?;

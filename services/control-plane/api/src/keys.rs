@@ -1,7 +1,7 @@
 //! `KeyService` handlers.
 
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionChange;
+use ashlar_control::command::ClusterUpdate;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::key_service_server::KeyService;
 use ashlar_proto::v1::{
@@ -35,8 +35,9 @@ impl KeyService for Api {
         &self,
         request: Request<SetEncryptionDefaultRequest>,
     ) -> Result<Response<SetEncryptionDefaultResponse>, Status> {
-        let change = EncryptionChange::SetDefault { is_default: request.get_ref().encrypt_by_default };
-        self.workflows().submit(Command::ChangeEncryption { change }).await?;
+        let encrypts_by_default = Some(request.get_ref().encrypt_by_default);
+        let update = ClusterUpdate { encrypts_by_default, ..ClusterUpdate::default() };
+        self.workflows().submit(Command::UpdateCluster { update }).await?;
         Ok(Response::new(SetEncryptionDefaultResponse {}))
     }
 }

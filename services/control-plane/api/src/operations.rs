@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::command::ClusterUpdate;
 use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
 use ashlar_control::state::QualifiedName;
@@ -449,7 +450,8 @@ impl OperationService for Api {
                 );
             }
         };
-        self.workflows().submit(Command::SetBackgroundPriority { priority }).await?;
+        let update = ClusterUpdate { background_priority: Some(priority), ..ClusterUpdate::default() };
+        self.workflows().submit(Command::UpdateCluster { update }).await?;
         Ok(Response::new(SetBackgroundPriorityResponse { priority: request.get_ref().priority }))
     }
 

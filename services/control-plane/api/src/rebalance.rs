@@ -1,5 +1,6 @@
 //! The settings and the operations of automatic rebalancing (CONTROL C22).
 
+use ashlar_control::command::ClusterUpdate;
 use ashlar_control::reconcile::copy_estimate::{self, Resyncs};
 use ashlar_control::reconcile::drain::DrainSet;
 use ashlar_control::reconcile::rebalance::{self, PrimaryProgress, Progress};
@@ -86,6 +87,7 @@ impl Api {
                 }
             }
         }
-        self.workflows().submit(Command::UpdateRebalance { update }).await
+        let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
+        self.workflows().submit(Command::UpdateCluster { update }).await
     }
 }

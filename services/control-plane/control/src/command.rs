@@ -9,6 +9,7 @@ mod maintenance;
 mod placement;
 mod policies;
 mod projects;
+mod settings;
 mod snapshots;
 mod trash;
 mod unflushed;
@@ -25,10 +26,9 @@ use crate::ids::{
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BackgroundPriority, BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
-    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy,
-    PathState, Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
-    VolumeRecord, WriteCache,
+    BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence, Format, HostBinding,
+    HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy, PathState, Primary,
+    PrimaryChangeCause, ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord, WriteCache,
 };
 
 pub use self::attachments::{NewAttachment, UnboundGrant};
@@ -39,6 +39,7 @@ pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
 pub use self::policies::{PolicyChange, PolicyRef};
 pub use self::projects::ProjectChange;
+pub use self::settings::{ClusterUpdate, TrashUpdate};
 pub use self::snapshots::{CloneLayout, Proposer, SealStage, SnapshotChange};
 pub use self::trash::TrashChange;
 pub use self::unflushed::UnflushedChange;
@@ -218,20 +219,12 @@ pub enum Command {
         /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
         percent: u32,
     },
-    /// Sets how busy devices are divided between hosts and background I/O (PROTOCOL Q3).
-    SetBackgroundPriority {
-        /// The new setting.
-        priority: BackgroundPriority,
-    },
+    /// Changes settings of the cluster.
+    UpdateCluster { update: ClusterUpdate },
     /// Moves the state's time back after the members' clocks were corrected (CONTROL C8).
     RewindTime {
         /// The leader's time, in milliseconds since the Unix epoch.
         to_ms: u64,
-    },
-    /// Pauses, resumes or configures rebalancing (CONTROL C22).
-    UpdateRebalance {
-        /// The settings to change.
-        update: RebalanceUpdate,
     },
     /// Replaces the remaining moves of the current rebalance, or starts one.
     SetReplicaMoves {
@@ -628,7 +621,6 @@ impl Command {
             | Self::RegisterNode { .. }
             | Self::SetPool { .. }
             | Self::ReportCache { .. }
-            | Self::UpdateRebalance { .. }
             | Self::SetReplicaMoves { .. }
             | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
@@ -677,9 +669,10 @@ impl Command {
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }
             | Self::SetFailureDomain { .. }
-            | Self::SetBackgroundPriority { .. }
             | Self::RewindTime { .. }
             | Self::ClearTombstones { .. } => true,
+            // A late retry must not undo a later decision to encrypt.
+            Self::UpdateCluster { update } => update.encrypts_by_default.is_none(),
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),

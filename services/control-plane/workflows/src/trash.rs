@@ -184,11 +184,7 @@ impl<C: Client> Workflows<'_, C> {
         self.change_trash(TrashChange::Purge { volumes, cause: PurgeCause::Requested }).await
     }
 
-    /// Commits a change that needs no planning.
-    ///
-    /// # Errors
-    /// Fails if the change is rejected or there is no quorum.
-    pub async fn change_trash(&self, change: TrashChange) -> Result<(), Status> {
+    async fn change_trash(&self, change: TrashChange) -> Result<(), Status> {
         self.submit(Command::ChangeTrash { change }).await
     }
 

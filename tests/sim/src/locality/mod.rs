@@ -152,7 +152,7 @@ impl Run<'_> {
         self.harness.boot(&vec![DRIVE_SETS[if has_two_pools { 2 } else { 0 }]; nodes]).await?;
         let rebalance = if random.coin() { RebalanceUpdate::default() } else { EAGER_REBALANCE };
         let update = RebalanceUpdate { locality_delay_s: Some(DELAY_S), ..rebalance };
-        if !operator.propose(Command::UpdateRebalance { update }).await {
+        if !operator.update_rebalance(update).await {
             return Err("failed to set the locality delay".to_owned());
         }
         let mut volumes = Vec::new();
@@ -233,9 +233,7 @@ impl Run<'_> {
         // With a short delay, more replicas move between the faults.
         let locality_delay_s = Some(*self.random.pick(&[1, 1, 2, DELAY_S]));
         let rebalance = if self.random.coin() { RebalanceUpdate::default() } else { EAGER_REBALANCE };
-        operator
-            .propose(Command::UpdateRebalance { update: RebalanceUpdate { locality_delay_s, ..rebalance } })
-            .await;
+        operator.update_rebalance(RebalanceUpdate { locality_delay_s, ..rebalance }).await;
         let faults = Faults::new(cluster, &Media::new(cluster));
         for _ in 0..self.random.between(5, 12) {
             // Copies and switchovers take only milliseconds, so most events aim at the next configuration change.

@@ -16,11 +16,7 @@ use crate::harness::Harness;
 use crate::operator::EAGER_REBALANCE;
 
 async fn configure(h: &Harness, update: RebalanceUpdate) {
-    h.ensure(
-        h.operator.propose(Command::UpdateRebalance { update }).await,
-        "failed to configure rebalancing",
-    )
-    .await;
+    h.ensure(h.operator.update_rebalance(update).await, "failed to configure rebalancing").await;
 }
 
 /// Unwritten segments move without a copy.

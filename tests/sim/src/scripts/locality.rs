@@ -21,7 +21,7 @@ async fn check(h: &Harness, probe: impl Future<Output = Result<(), String>>) {
 /// Shortens the locality delay, applies `rebalance`, and writes to all extents so that a move has something to copy.
 async fn prepare(h: &Harness, rebalance: RebalanceUpdate) -> Probes<'_> {
     let update = RebalanceUpdate { locality_delay_s: Some(DELAY_S), ..rebalance };
-    h.ensure(h.operator.propose(Command::UpdateRebalance { update }).await, "failed to set the delay").await;
+    h.ensure(h.operator.update_rebalance(update).await, "failed to set the delay").await;
     h.overwrite().await;
     Probes::new(h)
 }

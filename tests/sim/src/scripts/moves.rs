@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use ashlar_agent::Agent;
-use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
@@ -89,8 +88,7 @@ pub(super) async fn wait_for_removal(h: &Harness, drive: &Drive) {
 
 pub(super) async fn set_paused(h: &Harness, is_paused: bool) {
     let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
-    h.ensure(h.operator.propose(Command::UpdateRebalance { update }).await, "failed to pause or resume")
-        .await;
+    h.ensure(h.operator.update_rebalance(update).await, "failed to pause or resume").await;
 }
 
 /// Writes to all extents at once.

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
@@ -227,7 +226,7 @@ struct Rebuild {
 async fn rebuild_beside(h: &Harness, load: Load, bandwidth: Option<Bandwidth>) -> Rebuild {
     // The load does not follow a switchover.
     let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
-    let is_paused = h.operator.propose(Command::UpdateRebalance { update }).await;
+    let is_paused = h.operator.update_rebalance(update).await;
     h.ensure(is_paused, "failed to pause rebalancing").await;
     let busy = h.volume_id();
     fill(h, busy).await;
@@ -291,7 +290,7 @@ async fn transfer(h: &Harness, volume: VolumeId) -> Duration {
 pub(super) async fn restore_beside_busy_volume(h: &Harness) {
     // The writer does not follow a switchover.
     let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
-    let is_paused = h.operator.propose(Command::UpdateRebalance { update }).await;
+    let is_paused = h.operator.update_rebalance(update).await;
     h.ensure(is_paused, "failed to pause rebalancing").await;
     let busy = h.volume_id();
     fill(h, busy).await;

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::TrashChange;
+use ashlar_control::command::{ClusterUpdate, TrashUpdate};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{Access, EXTENT_BYTES, FailureDomain, RebalanceUpdate, Volume};
@@ -83,8 +83,9 @@ impl Scenario for TrashScenario {
 }
 
 impl Operator {
-    async fn change_trash(&self, change: TrashChange) -> bool {
-        self.propose(Command::ChangeTrash { change }).await
+    async fn update_trash(&self, update: TrashUpdate) -> bool {
+        let update = ClusterUpdate { trash: Some(update), ..ClusterUpdate::default() };
+        self.propose(Command::UpdateCluster { update }).await
     }
 
     /// Deletes a volume while hosts write to it.
@@ -161,9 +162,9 @@ impl Run {
         self.harness.boot(&[DRIVE_SETS[0]; NODES as usize]).await?;
         // A move would change the sums on which the probes rely.
         let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
-        operator.propose(Command::UpdateRebalance { update }).await;
+        operator.update_rebalance(update).await;
         let volumes_max = random.one_in(5).then_some(2);
-        operator.change_trash(TrashChange::Configure { retention_s: None, volumes_max }).await;
+        operator.update_trash(TrashUpdate { retention_s: None, volumes_max }).await;
         operator.execute(&self.create_request(PROTECTED_NAME, 2, 2, random).1).await;
         if self.has_snapshots {
             // Writes to volumes with thin snapshots can fail in a full pool.
@@ -229,7 +230,7 @@ impl Run {
     async fn disturb(&self, random: &mut Random) {
         let Harness { cluster, operator, .. } = &self.harness;
         let retention_s = *random.pick(&[None, None, Some(8)]);
-        operator.change_trash(TrashChange::Configure { retention_s, volumes_max: None }).await;
+        operator.update_trash(TrashUpdate { retention_s, volumes_max: None }).await;
         let faults = Faults::new(cluster, &Media::new(cluster));
         for _ in 0..random.between(6, 16) {
             if random.one_in(3) {
@@ -320,9 +321,7 @@ impl Run {
         }
         let expiry = async {
             while !self.checker.trashed().is_empty() {
-                operator
-                    .change_trash(TrashChange::Configure { retention_s: Some(3), volumes_max: None })
-                    .await;
+                operator.update_trash(TrashUpdate { retention_s: Some(3), volumes_max: None }).await;
                 operator.pause().await;
             }
         };

@@ -19,13 +19,6 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
                 set_current(state, *key, current_generation(state).next());
             }
         }
-        EncryptionChange::SetDefault { is_default } => match &mut state.encryption {
-            Some(settings) => settings.is_default = *is_default,
-            None if *is_default => {
-                return invalid("no master key is active; run `ashlar key activate`".to_owned());
-            }
-            None => {}
-        },
         EncryptionChange::Encrypt { volume, data_key } => {
             let generation = check_current(state, data_key)?;
             let volume = find(state, *volume)?;
@@ -53,6 +46,17 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
                 target.wrapped_secrets = Some(secrets.clone());
             }
         }
+    }
+    Ok(())
+}
+
+pub(super) fn set_default(state: &mut State, is_default: bool) -> Result<(), Rejection> {
+    match &mut state.encryption {
+        Some(settings) => settings.is_default = is_default,
+        None if is_default => {
+            return invalid("no master key is active; run `ashlar key activate`".to_owned());
+        }
+        None => {}
     }
     Ok(())
 }

@@ -43,6 +43,7 @@ mod replicas;
 mod reservations;
 mod restore_in_place;
 mod reverts;
+mod settings;
 mod snapshot_adoption;
 mod snapshot_changes;
 pub(crate) mod snapshot_space;
@@ -161,9 +162,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
-        Command::SetBackgroundPriority { priority } => rebalance::set_priority(state, *priority),
+        Command::UpdateCluster { update } => atomically(state, |next| settings::update(next, update))?,
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
-        Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
         Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, *from, *to, name)?,
         Command::SetDevice { device, pool, path, is_missing, is_read_only, is_volatile, capacity_bytes } => {

@@ -6,7 +6,7 @@ use ashlar_io::Bug;
 
 use super::records::{self, invalid};
 use super::{Rejection, adoption, backups, clones, hosts, policies, projects, snapshots, volumes};
-use crate::command::TrashChange;
+use crate::command::{TrashChange, TrashUpdate};
 use crate::ids::VolumeId;
 use crate::state::{
     ANY_HOST, AbortCause, Grant, HostProtection, PurgeCause, QualifiedName, State, TRASH_VOLUMES_MAX,
@@ -34,7 +34,6 @@ pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejec
                 }
             }
         }
-        TrashChange::Configure { retention_s, volumes_max } => configure(state, *retention_s, *volumes_max)?,
         TrashChange::Protect { volume, is_protected } => protect(state, *volume, *is_protected)?,
     }
     Ok(())
@@ -133,14 +132,14 @@ fn enforce_limit(state: &mut State) {
     }
 }
 
-fn configure(state: &mut State, retention_s: Option<u32>, volumes_max: Option<u32>) -> Result<(), Rejection> {
-    let volumes_max = volumes_max.unwrap_or(state.trash.volumes_max);
+pub(super) fn configure(state: &mut State, update: TrashUpdate) -> Result<(), Rejection> {
+    let volumes_max = update.volumes_max.unwrap_or(state.trash.volumes_max);
     if !(1..=TRASH_VOLUMES_MAX).contains(&volumes_max) {
         return invalid(format!(
             "invalid limit of {volumes_max} volumes in the trash: must be between 1 and {TRASH_VOLUMES_MAX}"
         ));
     }
-    state.trash.retention_s = retention_s.unwrap_or(state.trash.retention_s);
+    state.trash.retention_s = update.retention_s.unwrap_or(state.trash.retention_s);
     state.trash.volumes_max = volumes_max;
     enforce_limit(state);
     Ok(())

@@ -11,11 +11,6 @@ use crate::ids::VolumeId;
 pub enum EncryptionChange {
     /// Makes a master key current. The proposer has checked that all nodes have it.
     Activate { key: KeyId },
-    /// Sets whether new volumes are encrypted by default.
-    SetDefault {
-        /// The new setting.
-        is_default: bool,
-    },
     /// Encrypts a volume, in the batch that creates it.
     Encrypt { volume: VolumeId, data_key: Wrapped },
     /// Records that a volume's key has reached the devices of its replicas.

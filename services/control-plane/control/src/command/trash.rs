@@ -21,8 +21,6 @@ pub enum TrashChange {
     Purge { volumes: Vec<TrashRef>, cause: PurgeCause },
     /// Records for how many seconds volumes have been in the trash. Those that have left it are skipped.
     RecordAges { ages_s: Vec<(TrashRef, u32)> },
-    /// Changes the settings that are given.
-    Configure { retention_s: Option<u32>, volumes_max: Option<u32> },
     /// Turns the delete protection of a volume on or off.
     Protect { volume: VolumeId, is_protected: bool },
 }
@@ -33,7 +31,7 @@ impl TrashChange {
         match self {
             Self::Delete { .. } | Self::Undelete { .. } => false,
             Self::Purge { cause, .. } => *cause != PurgeCause::Requested,
-            Self::RecordAges { .. } | Self::Configure { .. } | Self::Protect { .. } => true,
+            Self::RecordAges { .. } | Self::Protect { .. } => true,
         }
     }
 }

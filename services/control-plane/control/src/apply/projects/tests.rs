@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::command::{PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange, VolumeReport};
+use crate::command::{
+    ClusterUpdate, PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange, TrashUpdate, VolumeReport,
+};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
 use crate::forecast::Relief;
 use crate::health::{Kind, projects as health};
@@ -335,8 +337,9 @@ fn share_of_grants_blocks_only_new_grants_of_that_project() {
 #[test]
 fn project_displaces_its_own_volumes_from_the_trash() {
     let mut state = tenants(5);
-    let limit = TrashChange::Configure { retention_s: None, volumes_max: Some(3) };
-    apply_ok(&mut state, Command::ChangeTrash { change: limit });
+    let limit = Some(TrashUpdate { retention_s: None, volumes_max: Some(3) });
+    let update = ClusterUpdate { trash: limit, ..ClusterUpdate::default() };
+    apply_ok(&mut state, Command::UpdateCluster { update });
     for (number, project) in (1..).zip(["b", "a", "a", "a", "a"]) {
         apply_ok(&mut state, rename(number, &format!("{project}/v")));
         apply_ok(&mut state, trash(number));

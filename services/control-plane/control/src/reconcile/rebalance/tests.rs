@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::command::InSyncChange;
+use crate::command::{ClusterUpdate, InSyncChange};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, report_usage, set_scheduling, start};
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{self, NewVolume, Request};
@@ -101,7 +101,8 @@ impl Model {
 
     fn pause(&mut self, is_paused: bool) {
         let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
-        apply_ok(&mut self.state, Command::UpdateRebalance { update });
+        let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
+        apply_ok(&mut self.state, Command::UpdateCluster { update });
     }
 
     fn run<R: Reconciler>(&mut self, mut reconciler: R) -> R {

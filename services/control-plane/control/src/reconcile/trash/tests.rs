@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::command::{PrimaryChange, SnapshotChange};
+use crate::command::{ClusterUpdate, PrimaryChange, SnapshotChange, TrashUpdate};
 use crate::fixture::{
     SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, report_usage, set_scheduling, view,
 };
@@ -152,8 +152,9 @@ fn late_purge_spares_a_volume_that_was_undeleted() {
 #[test]
 fn full_trash_drops_its_oldest_volume() {
     let mut state = new_cluster(3);
-    change(&mut state, TrashChange::Configure { retention_s: None, volumes_max: Some(2) })
-        .expect("set limit");
+    let trash = Some(TrashUpdate { retention_s: None, volumes_max: Some(2) });
+    let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
+    apply_ok(&mut state, Command::UpdateCluster { update });
     for number in [2, 3, 1] {
         delete(&mut state, number);
     }
