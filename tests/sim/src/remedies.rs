@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::{IntegrityChange, PastDropouts};
 use ashlar_control::health::{Condition, Kind, Object, Severity};
 use ashlar_control::ids::{IdGenerator, NodeId, PoolId, VolumeId};
 use ashlar_control::operator::{Request, plan};
@@ -148,7 +148,7 @@ impl Operator {
         for (&node, _) in
             state.nodes.iter().filter(|(_, node)| node.dropouts.is_held && node.dropouts.holds > 2)
         {
-            self.propose(Command::ReleaseNode { node }).await;
+            self.propose(Command::ReleaseNode { node, dropouts: PastDropouts::Forget }).await;
         }
     }
 

@@ -1,5 +1,6 @@
 //! Node API handlers: list, cordon, drain, maintenance, mark lost and remove.
 
+use ashlar_control::command::PastDropouts;
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::{Adoption, PathPolicy, SchedulingState, State};
 use ashlar_control::{Command, operator};
@@ -126,7 +127,7 @@ impl NodeService for Api {
     ) -> Result<Response<ReleaseNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit(Command::ReleaseNode { node }).await?;
+        self.commit(Command::ReleaseNode { node, dropouts: PastDropouts::Forget }).await?;
         Ok(Response::new(ReleaseNodeResponse {}))
     }
 

@@ -126,6 +126,16 @@ pub struct PathChange {
     pub origin: Option<NodeId>,
 }
 
+/// What the release of a node does with its count of dropouts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PastDropouts {
+    /// The next dropout starts a longer hold.
+    Keep,
+    /// The node counts as one that has never dropped out.
+    Forget,
+}
+
 /// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -308,10 +318,8 @@ pub enum Command {
         /// The cause, or `None` if the node has recovered.
         impairment: Option<Impairment>,
     },
-    /// Ends the hold of a node that has stopped flapping (CONTROL C54).
-    EndHold { node: NodeId },
-    /// Ends any hold of a node, and forgets its dropouts.
-    ReleaseNode { node: NodeId },
+    /// Ends any hold of a node that was flapping (CONTROL C54).
+    ReleaseNode { node: NodeId, dropouts: PastDropouts },
     /// Records that a device has become slow or has recovered (CONTROL C19).
     SetDeviceSlow {
         device: DeviceId,
@@ -634,7 +642,6 @@ impl Command {
             | Self::RebuildNode { .. }
             | Self::AnnounceShutdown { .. }
             | Self::SetImpairment { .. }
-            | Self::EndHold { .. }
             | Self::ReleaseNode { .. }
             | Self::SetDeviceSlow { .. }
             | Self::ChangePki { .. }

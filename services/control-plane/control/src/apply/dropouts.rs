@@ -7,6 +7,7 @@
 use ashlar_io::Bug;
 
 use super::Rejection;
+use crate::command::PastDropouts;
 use crate::ids::{NodeId, PoolId};
 use crate::state::{Dropouts, LostBy, Replica, State};
 
@@ -100,14 +101,13 @@ pub(super) fn forget(state: &mut State, node: NodeId) {
     update(state, node, |dropouts| *dropouts = Dropouts::default());
 }
 
-pub(super) fn release(state: &mut State, node: NodeId) -> Result<(), Rejection> {
+pub(super) fn release(state: &mut State, node: NodeId, dropouts: PastDropouts) -> Result<(), Rejection> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
-    forget(state, node);
+    match dropouts {
+        PastDropouts::Keep => update(state, node, Dropouts::end_hold),
+        PastDropouts::Forget => forget(state, node),
+    }
     Ok(())
-}
-
-pub(super) fn end_hold(state: &mut State, node: NodeId) {
-    update(state, node, Dropouts::end_hold);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::runner::{Plan, Reconciler, Timers};
+use crate::command::PastDropouts;
 use crate::ids::{IdGenerator, NodeId};
 use crate::state::Dropouts;
 use crate::{ClusterView, Command};
@@ -47,9 +48,9 @@ impl Reconciler for Flapping {
             let stable_for = self.stable.age(period, elapsed).unwrap_or_default();
             if dropouts.is_held && stable_for >= dropouts.hold_time() {
                 tracing::info!(node = node.name, "ending the hold of a node that has stopped flapping");
-                commands.push(Command::EndHold { node: id });
+                commands.push(Command::ReleaseNode { node: id, dropouts: PastDropouts::Keep });
             } else if !dropouts.is_held && stable_for >= FORGET_AFTER {
-                commands.push(Command::ReleaseNode { node: id });
+                commands.push(Command::ReleaseNode { node: id, dropouts: PastDropouts::Forget });
             }
         }
         let is_waiting = !periods.is_empty();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::State;
-use crate::command::{InSyncChange, MaintenanceStart, Placement, PrimaryChange};
+use crate::command::{InSyncChange, MaintenanceStart, PastDropouts, Placement, PrimaryChange};
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{Instance, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Primary, PrimaryChangeCause};
@@ -117,7 +117,8 @@ fn evictions_are_blamed_on_the_node_that_they_have_in_common() {
             }
         }
         assert_eq!(held(&state), [expected]);
-        apply_ok(&mut state, Command::ReleaseNode { node: NodeId(id(expected)) });
+        let node = NodeId(id(expected));
+        apply_ok(&mut state, Command::ReleaseNode { node, dropouts: PastDropouts::Forget });
         assert!(held(&state).is_empty());
     }
 }
