@@ -126,6 +126,17 @@ pub struct PathChange {
     pub origin: Option<NodeId>,
 }
 
+/// What a replica has lost in the failure of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaLoss {
+    /// A device with a volatile cache was reopened, so the replica counts as restarted (PROTOCOL R3).
+    Cache,
+    /// A device is permanently lost with part of the data, so the replica becomes blank. It must be out of sync
+    /// (PROTOCOL R4).
+    Data,
+}
+
 /// What the release of a node does with its count of dropouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -278,15 +289,11 @@ pub enum Command {
     MarkDeviceLost { device: DeviceId },
     /// Removes a device from its pool.
     RemoveDevice { device: DeviceId },
-    /// Atomically marks replicas as blank after a permanent device loss destroyed part of their data (PROTOCOL R4).
-    InvalidateReplicas {
+    /// Atomically records what the failure of a device has cost replicas.
+    ReportReplicaLoss {
         /// The affected replicas; at most [`ITEMS_MAX`].
         replicas: Vec<(SegmentId, ReplicaId)>,
-    },
-    /// Records that replicas count as restarted, because a device with a volatile cache was reopened (PROTOCOL R3).
-    ReopenReplicas {
-        /// The affected replicas; at most [`ITEMS_MAX`].
-        replicas: Vec<(SegmentId, ReplicaId)>,
+        loss: ReplicaLoss,
     },
     /// Tracks a volume's unflushed writes and their loss (PROTOCOL R36, R37).
     ChangeUnflushed { change: UnflushedChange },
@@ -635,7 +642,6 @@ impl Command {
             | Self::DrainDevice { .. }
             | Self::MarkDeviceLost { .. }
             | Self::RemoveDevice { .. }
-            | Self::InvalidateReplicas { .. }
             | Self::SetScheduling { .. }
             | Self::SetMaintenance { .. }
             | Self::SetNodeDown { .. }
@@ -680,6 +686,7 @@ impl Command {
             | Self::ClearTombstones { .. } => true,
             // A late retry must not undo a later decision to encrypt.
             Self::UpdateCluster { update } => update.encrypts_by_default.is_none(),
+            Self::ReportReplicaLoss { loss, .. } => *loss == ReplicaLoss::Data,
             Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),
@@ -703,7 +710,6 @@ impl Command {
             | Self::SetWriteCache { .. }
             | Self::DeleteVolume { .. }
             | Self::ClearReservations { .. }
-            | Self::ReopenReplicas { .. }
             | Self::ChangeUnflushed { .. }
             | Self::AcceptDataLoss { .. } => false,
         }

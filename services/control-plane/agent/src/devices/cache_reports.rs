@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::command::{ITEMS_MAX, ReplicaLoss};
 use ashlar_control::ids::{DeviceId, PoolId, SegmentId};
 use ashlar_control::state::{CacheReport, CacheUse};
 use ashlar_io::Bug;
@@ -71,7 +71,9 @@ impl<E: Environment> CacheReporter<E> {
             let replicas = chunk.iter().map(|InterruptedReplica { replica, segment, .. }| {
                 (SegmentId { volume: segment.volume, index: segment.index.0 }, *replica)
             });
-            self.node.commit(Command::ReopenReplicas { replicas: replicas.collect() }).await?;
+            let command =
+                Command::ReportReplicaLoss { replicas: replicas.collect(), loss: ReplicaLoss::Cache };
+            self.node.commit(command).await?;
             devices.release_replicas(chunk);
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::command::{ITEMS_MAX, ReplicaLoss};
 use ashlar_control::forecast::Relief;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
 use ashlar_control::operator::{self, Request};
@@ -450,7 +450,7 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Has the control plane record that out-of-sync replicas have lost their data.
     async fn invalidate(&self, replicas: &[SegmentReplica]) -> Result<(), AgentError> {
         for batch in replicas.chunks(ITEMS_MAX) {
-            let command = Command::InvalidateReplicas { replicas: batch.to_vec() };
+            let command = Command::ReportReplicaLoss { replicas: batch.to_vec(), loss: ReplicaLoss::Data };
             let verdict = self.node.env().propose(command).await?;
             // A rejection means that a replica rejoined its in-sync set after the check.
             verdict.map_err(|_| RebuildBlocker::NotReported)?;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::batches::check_count;
 use super::{Rejection, dropouts, family};
+use crate::command::ReplicaLoss;
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
@@ -126,13 +127,37 @@ pub(super) fn remove(state: &mut State, id: DeviceId) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Marks replicas as blank so that they are never used as a data source, even when an operator accepts data loss.
-/// Raising the membership epoch rejects any pending request to add them to the in-sync set.
-pub(super) fn invalidate_replicas(
+/// Changes no in-sync set. A blank replica is never used as a data source, even when an operator accepts data loss.
+/// A takeover decides whether to trust one that has lost its cache (PROTOCOL R3).
+pub(super) fn record_loss(
     state: &mut State,
     replicas: &[(SegmentId, ReplicaId)],
+    loss: ReplicaLoss,
 ) -> Result<(), Rejection> {
     check_count(replicas)?;
+    if loss == ReplicaLoss::Data {
+        release_data(state, replicas)?;
+    }
+    for (id, replica) in replicas {
+        let volume = state.volumes.get_mut(&id.volume);
+        let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
+        // A replica that no longer exists has already been replaced.
+        if let Some(segment) = segment
+            && let Some(replica) = segment.replicas.get_mut(replica)
+        {
+            match loss {
+                ReplicaLoss::Cache => replica.in_sync = replica.in_sync.and(Some(Instance::REOPENED)),
+                ReplicaLoss::Data => replica.is_blank = true,
+            }
+            // This rejects an addition to the in-sync set that was proposed before the device failed.
+            segment.membership_epoch.advance();
+        }
+    }
+    Ok(())
+}
+
+/// Checks that nothing relies on the data of the replicas, and invalidates those of clones that inherit from them.
+fn release_data(state: &mut State, replicas: &[(SegmentId, ReplicaId)]) -> Result<(), Rejection> {
     let is_in_sync = |(segment, replica): &&(SegmentId, ReplicaId)| {
         state.replica(*segment, *replica).is_some_and(|replica| replica.in_sync.is_some())
     };
@@ -146,39 +171,6 @@ pub(super) fn invalidate_replicas(
     }
     for (id, pool) in pools {
         family::invalidate_dependents(state, id, pool);
-    }
-    for (id, replica) in replicas {
-        let volume = state.volumes.get_mut(&id.volume);
-        let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
-        // A replica that no longer exists has already been replaced.
-        if let Some(segment) = segment
-            && let Some(replica) = segment.replicas.get_mut(replica)
-        {
-            replica.is_blank = true;
-            segment.membership_epoch.advance();
-        }
-    }
-    Ok(())
-}
-
-/// Changes no in-sync set: a takeover decides whether to trust the members (PROTOCOL R3). Raising the membership epochs
-/// cancels an addition that was proposed before the device failed.
-pub(super) fn reopen_replicas(
-    state: &mut State,
-    replicas: &[(SegmentId, ReplicaId)],
-) -> Result<(), Rejection> {
-    check_count(replicas)?;
-    for (id, replica) in replicas {
-        let volume = state.volumes.get_mut(&id.volume);
-        let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
-        if let Some(segment) = segment
-            && let Some(replica) = segment.replicas.get_mut(replica)
-        {
-            if let Some(instance) = &mut replica.in_sync {
-                *instance = Instance::REOPENED;
-            }
-            segment.membership_epoch.advance();
-        }
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::command::PrimaryChange;
+use crate::command::{PrimaryChange, ReplicaLoss};
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::operator::{self, PlanError, Request};
@@ -128,7 +128,7 @@ fn running_replica_is_not_trusted_after_its_device_was_reopened() {
         Ok(1)
     );
     let replicas = vec![(SegmentId { volume: VOLUME, index: 0 }, ReplicaId(id(12)))];
-    apply_ok(&mut state, Command::ReopenReplicas { replicas });
+    apply_ok(&mut state, Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Cache });
     let volume = &state.volumes[&VOLUME];
     assert_eq!(
         begin(&state, VOLUME, volume, &reached),

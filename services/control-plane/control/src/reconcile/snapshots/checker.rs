@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
-use crate::command::{SealStage, SnapshotChange};
+use crate::command::{ReplicaLoss, SealStage, SnapshotChange};
 use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::state::{Ancestor, CopyStage, Segment, SnapshotState};
 use crate::{Command, State};
@@ -106,7 +106,7 @@ impl Checker {
                     self.unflattened.remove(&change.replica);
                 }
             }
-            Command::InvalidateReplicas { replicas } => {
+            Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data } => {
                 for (_, replica) in replicas.iter() {
                     self.stored.remove(replica);
                 }

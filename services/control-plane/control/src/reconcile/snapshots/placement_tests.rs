@@ -6,7 +6,7 @@ use super::model::{HELD_BYTES, Model};
 use super::tests::{PACKED_BYTES, cluster, refusal, update};
 use crate::Command;
 use crate::apply::SnapshotError;
-use crate::command::{PathChange, SnapshotChange, UnwrittenSet};
+use crate::command::{PathChange, ReplicaLoss, SnapshotChange, UnwrittenSet};
 use crate::fixture::{SEGMENT_BYTES, id, set_scheduling, view};
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{PlanError, Request};
@@ -202,7 +202,7 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     let replica =
         |model: &Model, segment| model.state.segment(segment).and_then(|item| item.replica_in(pool));
     let old = [parent, child].map(|segment| replica(&model, segment).expect("replica exists").0);
-    let invalidate = Command::InvalidateReplicas { replicas: vec![(parent, old[0])] };
+    let invalidate = Command::ReportReplicaLoss { replicas: vec![(parent, old[0])], loss: ReplicaLoss::Data };
     model.set_in_sync(parent, pool, false).expect("evict source");
     assert!(matches!(refusal(model.apply(invalidate.clone())), SnapshotError::ReplicaHasClone { .. }));
     model.set_in_sync(child, pool, false).expect("evict clone");

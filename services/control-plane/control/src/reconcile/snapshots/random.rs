@@ -9,7 +9,7 @@ use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::model::Model;
-use crate::command::{PolicyChange, PolicyRef, SnapshotChange};
+use crate::command::{PolicyChange, PolicyRef, ReplicaLoss, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, minutely_policy, set_own_policy, view};
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{Request, VolumeUpdate, layout_copy};
@@ -196,7 +196,8 @@ impl Run {
                 for &volume in &clones {
                     self.model.set_in_sync(SegmentId { volume, ..segment }, info.pool, false).ok()?;
                 }
-                self.model.apply(Command::InvalidateReplicas { replicas: vec![(segment, replica)] }).ok()?;
+                let replicas = vec![(segment, replica)];
+                self.model.apply(Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }).ok()?;
                 let clone = self.pick(clones)?;
                 self.model.serve(clone);
                 Some(())

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 
 use crate::apply;
 use crate::apply::{Outcome, Rejection};
-use crate::command::{InSyncChange, Placement, PrimaryChange};
+use crate::command::{InSyncChange, Placement, PrimaryChange, ReplicaLoss};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{BlockSize, FailureDomain, Format, Primary, PrimaryChangeCause, SchedulingState};
 use crate::{Command, Entry, State, takeover};
@@ -101,7 +101,7 @@ fn command() -> impl Strategy<Value = Command> {
                 .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
             1 => device().prop_map(|device| Command::RemoveDevice { device }),
             2 => prop::collection::vec((segment(), replica()), 1..4)
-                .prop_map(|replicas| Command::InvalidateReplicas { replicas }),
+                .prop_map(|replicas| Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }),
             1 => node().prop_map(|node| Command::RemoveNode { node }),
             4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, segments)| Command::CreateVolume {
                 volume,
@@ -648,7 +648,8 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
 fn invalidated_replica_is_unusable_until_rebuilt() {
     let (mut state, volume, [first, second], primary) = fixture();
     let segment = SegmentId { volume, index: 0 };
-    let invalidate = |replica| entry(Command::InvalidateReplicas { replicas: vec![(segment, replica)] });
+    let loss = ReplicaLoss::Data;
+    let invalidate = |replica| entry(Command::ReportReplicaLoss { replicas: vec![(segment, replica)], loss });
     assert!(
         matches!(apply(&mut state, &invalidate(second)), Err(Rejection::InUse(_))),
         "the replica is in sync"
