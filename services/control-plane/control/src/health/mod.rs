@@ -134,13 +134,13 @@ impl Observation {
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
         // Between its dropouts, a flapping node has its normal speed.
         let slow_pools = self.state.measured_slow_pools();
-        let outlook = self.view().rebuild_outlook();
+        let pending = rebuilds::PendingRebuilds::new(self.view());
         move |id| {
             let mut found = Vec::new();
             match self.state.volumes.get(&id) {
                 Some(volume) => {
                     hosts::check(self.view(), id, volume, &mut found);
-                    volumes::check(self, id, volume, &slow_pools, outlook, &mut found);
+                    volumes::check(self, id, volume, &slow_pools, pending.as_ref(), &mut found);
                 }
                 None => found.extend(adoption_condition(&self.state, id)),
             }

@@ -8,9 +8,9 @@ use crate::ClusterView;
 use crate::ids::PoolId;
 use crate::rebuild_outlook::{MASS_FAILURE_FILL_PERCENT_MAX, RebuildOutlook, RebuildStart};
 use crate::report::ResyncReport;
-use crate::scheduler::is_separate;
+use crate::scheduler::{Eligibility, Purpose, ReplicaRequest, Requirements};
 use crate::size::Size;
-use crate::state::{BackgroundPriority, Node, Replica, Volume};
+use crate::state::{BackgroundPriority, Replica, Volume};
 
 const HOUR_S: u64 = 3600;
 
@@ -97,35 +97,44 @@ pub(super) fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) 
     );
 }
 
-/// Returns when the first of a volume's pending rebuilds starts, unless its replica has nowhere to go, as with three
-/// on three nodes. That is checked only for the first, because it takes a visit of every pool.
-pub(super) fn next_start(
-    view: ClusterView<'_>,
-    outlook: &RebuildOutlook,
-    volume: &Volume,
-) -> Option<RebuildStart> {
-    let pending = (0_u64..).zip(&volume.segments).flat_map(|(index, segment)| {
-        let absent = segment.replicas.values().filter(|replica| replica.in_sync.is_none());
-        absent.filter_map(move |replica| Some((*outlook.pending.get(&replica.pool)?, index, replica.pool)))
-    });
-    let (start, index, pool) = pending.min()?;
-    has_destination(view, volume, index, pool).then_some(start)
+/// The rebuilds that wait for the rebuild delay.
+pub(super) struct PendingRebuilds<'a> {
+    view: ClusterView<'a>,
+    outlook: &'a RebuildOutlook,
+    eligibility: Eligibility<'a>,
 }
 
-/// Returns whether another pool could take the replica that segment `index` has in the pool `lost`.
-fn has_destination(view: ClusterView<'_>, volume: &Volume, index: u64, lost: PoolId) -> bool {
-    let state = view.state;
-    let Some(segment) = volume.segments.get(index as usize) else { return false };
-    let class = volume.class.as_ref().or(state.pools.get(&lost).map(|pool| &pool.class));
-    let others = || segment.replicas.values().map(|other| other.pool).filter(|pool| *pool != lost);
-    state.pools.iter().any(|(&id, pool)| {
-        id != lost
-            && Some(&pool.class) == class
-            && view.is_live(pool.node)
-            && state.nodes.get(&pool.node).is_some_and(Node::is_schedulable)
-            && is_separate(state, &volume.domain, id, others())
-            && view.available_bytes(id) >= volume.segment_space(index)
-    })
+impl<'a> PendingRebuilds<'a> {
+    /// Returns `None` if the leader has reported none.
+    pub(super) fn new(view: ClusterView<'a>) -> Option<Self> {
+        let outlook = view.rebuild_outlook().filter(|outlook| !outlook.pending.is_empty())?;
+        Some(Self { view, outlook, eligibility: Eligibility::new(view, Purpose::Rebuild) })
+    }
+
+    /// Returns when the first of a volume's rebuilds starts, unless its replica has nowhere to go, as with three on
+    /// three nodes. That is checked only for the first, because it takes a visit of every pool.
+    pub(super) fn next_start(&self, volume: &Volume) -> Option<RebuildStart> {
+        let starts = &self.outlook.pending;
+        let pending = (0_u64..).zip(&volume.segments).flat_map(|(index, segment)| {
+            let absent = segment.replicas.values().filter(|replica| replica.in_sync.is_none());
+            absent.filter_map(move |replica| Some((*starts.get(&replica.pool)?, index, replica.pool)))
+        });
+        let (start, index, pool) = pending.min()?;
+        self.has_destination(volume, index, pool).then_some(start)
+    }
+
+    /// Returns whether another pool could take the replica that segment `index` has in the pool `lost`.
+    fn has_destination(&self, volume: &Volume, index: u64, lost: PoolId) -> bool {
+        let Some(segment) = volume.segments.get(index as usize) else { return false };
+        let requirements = Requirements::for_rebuild(volume, self.view.state.pools.get(&lost));
+        let request = ReplicaRequest::new(requirements, volume.segment_space(index));
+        let others = segment.replicas.values().filter(|other| other.pool != lost);
+        let others = Vec::from_iter(others.filter_map(|other| self.eligibility.location(other.pool)));
+        self.eligibility.locations().iter().filter(|to| to.id != lost && !to.is_closed()).any(|to| {
+            let free_bytes = self.view.available_bytes(to.id);
+            !self.eligibility.verdict(&request, to, free_bytes, others.iter().copied()).is_refused()
+        })
+    }
 }
 
 /// Estimates the rebuilds that have not started. A segment is assumed to be as full as the pool of its source.

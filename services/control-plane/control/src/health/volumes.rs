@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
+use super::rebuilds::PendingRebuilds;
 use super::storage::{awaits_resources, read_only_remedy};
-use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
+use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks};
 use crate::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use crate::operator::recover::{self, Assessment, Source};
-use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
@@ -76,7 +76,7 @@ pub(super) fn check(
     id: VolumeId,
     volume: &Volume,
     slow_pools: &BTreeSet<PoolId>,
-    outlook: Option<&RebuildOutlook>,
+    pending: Option<&PendingRebuilds<'_>>,
     found: &mut Vec<Condition>,
 ) {
     let view = observation.view();
@@ -92,7 +92,7 @@ pub(super) fn check(
         Ok(symptoms) => {
             found.extend(encryption::locked(view, id, volume));
             check.io(symptoms, found);
-            found.extend(check.redundancy(symptoms, outlook).or_else(|| check.damaged_replicas()));
+            found.extend(check.redundancy(symptoms, pending).or_else(|| check.damaged_replicas()));
             found.extend(check.slow_replicas(slow_pools));
             found.extend(slow_write_through(view.state, id, volume));
         }
@@ -483,7 +483,11 @@ impl<'a> VolumeCheck<'a> {
     }
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
-    fn redundancy(&self, symptoms: &VolumeSymptoms, outlook: Option<&RebuildOutlook>) -> Option<Condition> {
+    fn redundancy(
+        &self,
+        symptoms: &VolumeSymptoms,
+        pending: Option<&PendingRebuilds<'_>>,
+    ) -> Option<Condition> {
         let state = self.view.state;
         let placed = self.volume.replica_count as usize;
         let desired =
@@ -532,10 +536,7 @@ impl<'a> VolumeCheck<'a> {
         };
         let mut condition =
             self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy);
-        if !is_recovering
-            && let Some(start) =
-                outlook.and_then(|outlook| rebuilds::next_start(self.view, outlook, self.volume))
-        {
+        if !is_recovering && let Some(start) = pending.and_then(|pending| pending.next_start(self.volume)) {
             condition.cause += &format!("; {start}");
         }
         Some(condition)

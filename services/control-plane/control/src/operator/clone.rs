@@ -10,7 +10,9 @@ use crate::apply::clones::CloneSpec;
 use crate::apply::{SnapshotError, clones, execute, snapshots, write_cache};
 use crate::command::{CloneLayout, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::{PlacementRequest, pending_segments};
+use crate::scheduler::{
+    Eligibility, PlacementRequest, Purpose, ReplicaRequest, Requirements, pending_segments,
+};
 use crate::state::{
     Access, FailureDomain, IoLimits, Locality, Mechanism, PlacementSettings, Segment, SnapshotRef, Volume,
     WriteCache,
@@ -90,6 +92,7 @@ pub(super) fn plan(
         };
         let mut draft = clones::draft(view.state, clone)?;
         draft.preferred_topology.clone_from(&preferred_topology);
+        draft.write_cache = spec.write_cache.unwrap_or(WriteCache::WriteBack);
         layout(view, volume, &draft, source, copy, ids)
     })?;
     let stays = wanted.can_follow(&original.placement());
@@ -196,6 +199,7 @@ fn layout(
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
     let mut reserved = view.state.clone();
+    let eligibility = Eligibility::new(view, Purpose::Clone);
     let mut bound = Vec::new();
     let mut sizes = Vec::new();
     for (index, segment) in (0_u32..).zip(&draft.segments) {
@@ -207,7 +211,7 @@ fn layout(
             bound.push(None);
             continue;
         };
-        let pools = choose(ClusterView { state: &reserved, ..view }, draft, parent, bytes);
+        let pools = choose(ClusterView { state: &reserved, ..view }, &eligibility, draft, parent, bytes);
         let is_full =
             |pool: &&PoolId| ClusterView { state: &reserved, ..view }.available_bytes(**pool) < bytes;
         if let Some(&full) = pools.iter().find(is_full) {
@@ -230,6 +234,7 @@ fn layout(
         required: draft.domain.clone(),
         preferred_topology: draft.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
+        write_cache: draft.write_cache,
     };
     let mut free = place(ClusterView { state: &reserved, ..view }, &request, ids)?.into_iter();
     let segments = bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect();
@@ -240,22 +245,25 @@ fn layout(
 ///
 /// A pool in which it is out of sync gets a blank replica at once, so that other volumes cannot take the space before
 /// the parent has caught up. If such a pool is full, the clone starts without that replica.
-fn choose(view: ClusterView<'_>, clone: &Volume, parent: &Segment, bytes: u64) -> Vec<PoolId> {
-    let state = view.state;
+fn choose(
+    view: ClusterView<'_>,
+    eligibility: &Eligibility<'_>,
+    clone: &Volume,
+    parent: &Segment,
+    bytes: u64,
+) -> Vec<PoolId> {
+    let request = ReplicaRequest::new(Requirements::of(clone), bytes);
     let usable = parent
         .replicas
         .values()
         .filter(|replica| replica.in_sync.is_some() || view.available_bytes(replica.pool) >= bytes);
     let mut pools = Vec::from_iter(usable.map(|replica| replica.pool));
     pools.sort_by_cached_key(|pool| {
-        let node = state.node_of(*pool).and_then(|id| state.nodes.get(&id));
         let free_bytes = view.available_bytes(*pool);
-        let rank = node.map(|node| {
+        let rank = eligibility.location(*pool).map(|to| {
             (
-                node.is_down,
-                node.maintenance.is_some(),
-                node.scheduling,
-                Reverse(node.affinity(&clone.preferred_topology)),
+                eligibility.verdict(&request, to, free_bytes, []),
+                Reverse(to.node.affinity(&clone.preferred_topology)),
             )
         });
         (!parent.is_in_sync_in(*pool), free_bytes < bytes, rank, Reverse(free_bytes))

@@ -106,6 +106,8 @@ fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<Plac
         required: spec.domain.clone().unwrap_or(default),
         preferred_topology: spec.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
+        // Unless a mode is requested, it follows from the chosen pools.
+        write_cache: spec.write_cache.unwrap_or(WriteCache::WriteBack),
     };
     check_pool_count(state, &request.required, request.replica_count)?;
     Ok(request)

@@ -62,6 +62,7 @@ pub(super) fn plan(
         required: volume.domain.clone(),
         preferred_topology: volume.preferred_topology.clone(),
         offline_pools: reserved.offline_pools(volume),
+        write_cache: volume.write_cache,
     };
     Ok(Command::GrowVolume {
         volume: id,

@@ -252,6 +252,25 @@ fn requested_write_through_is_part_of_the_create_command() {
 }
 
 #[test]
+fn new_and_grown_write_through_volumes_prefer_protected_pools() {
+    let mut state = cluster(0);
+    let emptiest = state.pools.get_mut(&PoolId(id(1))).expect("pool exists");
+    emptiest.is_volatile = true;
+    emptiest.capacity_bytes *= 10;
+    assert!(create(&mut state.clone(), 1, SEGMENT_BYTES).pools().contains(&PoolId(id(1))));
+
+    let volume = VolumeId(id(1));
+    let spec = NewVolume { write_cache: Some(WriteCache::WriteThrough), ..new_volume(1, SEGMENT_BYTES) };
+    let command = try_plan(&state, &Request::CreateVolume { volume, spec }).expect("plan volume");
+    apply_ok(&mut state, command);
+    let resize = VolumeUpdate { bytes: Some(3 * SEGMENT_BYTES), ..VolumeUpdate::default() };
+    for command in try_update(&state, resize).expect("plan resize") {
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(state.volumes[&volume].pools(), [PoolId(id(2)), PoolId(id(3))].into());
+}
+
+#[test]
 fn write_cache_mode_changes_only_while_no_host_has_access() {
     let mut state = cluster(0);
     let volume = VolumeId(id(1));

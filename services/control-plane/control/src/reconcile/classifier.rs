@@ -10,9 +10,11 @@ use super::flatten;
 use super::link_quality::Links;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate, pin_obstacle};
-use crate::size::Size;
-use crate::state::{BLOCK_BYTES, FamilySize, MoveStage, Pool, Replica, Segment, State, Volume};
+use crate::scheduler::{
+    CapacityTracker, Eligibility, InsufficientCapacity, Purpose, ReplicaRequest, Requirements, Role,
+    is_misplaced, is_separate,
+};
+use crate::state::{BLOCK_BYTES, FamilySize, MoveStage, Replica, Segment, State, Volume, WriteCache};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -143,12 +145,12 @@ impl ClassifiedSegment<'_> {
             // Devices that are too small restore redundancy for as long as the written data fits.
             return self
                 .reserve_root(view.state, capacity)
-                .or_else(|_| self.reserve_among(view.state, capacity, None, &[]))
+                .or_else(|_| self.reserve_among(view.state, capacity, None, FamilySize::default()))
                 .map(Some);
         }
         match self.destination(view) {
             Destination::Among(pools) => {
-                self.reserve_among(view.state, capacity, Some(&pools), &[]).map(Some)
+                self.reserve_among(view.state, capacity, Some(&pools), FamilySize::default()).map(Some)
             }
             Destination::Interim(pool) => Ok(Some(pool)),
             Destination::Wait => Ok(None),
@@ -172,85 +174,61 @@ impl ClassifiedSegment<'_> {
         capacity: &mut CapacityTracker<'_>,
     ) -> Result<PoolId, PlacementError> {
         let family = FamilySize::of(self.followers().chain([self.volume]), self.id.index.into());
-        let too_small = capacity.too_small_for(family);
-        self.reserve_among(state, capacity, None, &too_small).map_err(|mut error| {
-            if let Some(unused) = too_small.iter().find(|pool| self.all.replica_in(**pool).is_none()) {
-                error.shortage.obstacles.push(format!(
-                    "with its snapshots and clones it needs {} x {}, each on a single device, which pool {} lacks",
-                    family.families,
-                    Size(family.bytes),
-                    state.pool_name(*unused)
-                ));
-            }
-            error
-        })
+        self.reserve_among(state, capacity, None, family)
     }
 
     /// A slow replica is better than a single copy, but no better than a slow one that the segment can still resync.
-    fn accepts_slow_pool(&self, state: &State, slow: &BTreeSet<PoolId>) -> bool {
+    fn accepts_slow_pool(&self, state: &State, capacity: &CapacityTracker<'_>) -> bool {
         let is_up = |pool| state.node_of(pool).is_some_and(|node| !state.is_down(node));
         self.keep.len() + self.evict.len() < 2
-            && !self.all.replicas.values().any(|replica| slow.contains(&replica.pool) && is_up(replica.pool))
+            && !self
+                .all
+                .replicas
+                .values()
+                .any(|replica| capacity.is_slow(replica.pool) && is_up(replica.pool))
     }
 
-    /// Reserves capacity in one of the `allowed` pools, or in any pool of the volume's class that is not `too_small`.
+    /// Reserves capacity in a pool whose devices can hold `family`. A clone is limited to `source_pools`.
     fn reserve_among(
         &self,
         state: &State,
         capacity: &mut CapacityTracker<'_>,
-        allowed: Option<&[PoolId]>,
-        too_small: &[PoolId],
+        source_pools: Option<&[PoolId]>,
+        family: FamilySize,
     ) -> Result<PoolId, PlacementError> {
-        let pools = |replicas: &[(ReplicaId, Replica)]| {
-            Vec::from_iter(replicas.iter().map(|(_, replica)| replica.pool))
-        };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
-        let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
+        let mut requirements = Requirements::for_rebuild(self.volume, current);
+        if source_pools.is_some() {
+            // A clone follows its parent, whatever the class of the pool.
+            requirements.class = None;
+        }
+        // The clones that follow will have no choice of their own.
+        requirements.is_write_through |=
+            self.followers().any(|clone| clone.write_cache == WriteCache::WriteThrough);
         let is_replacement = !self.lost.is_empty() || self.replaces_slow;
-        if is_replacement && !self.accepts_slow_pool(state, &capacity.slow_pools) {
-            // A replacement in a slow pool would be replaced in turn.
-            excluded.extend(capacity.slow_pools.iter().copied());
-        }
-        excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
-        let pinned_node = self.volume.pinned_node();
-        if pinned_node.is_some() {
-            let is_allowed =
-                |pool: &Pool| state.nodes.get(&pool.node).is_some_and(|node| self.volume.may_use(node));
-            excluded.extend(state.pools.iter().filter(|(_, pool)| !is_allowed(pool)).map(|(id, _)| *id));
-        }
-        let request = ReplicaRequest {
-            bytes: self.volume.segment_space(self.id.index.into()),
-            class: self.volume.class.as_ref().or(current.map(|pool| &pool.class)).map_or("", String::as_str),
-            domain: &self.volume.domain,
-            others: &pools(&self.keep),
-            excluded: &excluded,
+        let role = if is_replacement && !self.accepts_slow_pool(state, capacity) {
+            Role::Replacement
+        } else {
+            Role::Addition
         };
-        let accepts =
-            |id, pool: &Pool| allowed.map_or(pool.class == request.class, |pools| pools.contains(&id));
+        // A new replica can take the place of a lost one in the same pool, unless a clone depends on that one.
+        let needed = self.lost.iter().filter(|(_, lost)| self.is_pinned(lost.pool));
+        let leaving = Vec::from_iter(self.evict.iter().chain(needed).map(|(_, replica)| replica.pool));
+        let others = Vec::from_iter(self.keep.iter().map(|(_, replica)| replica.pool));
+        let bytes = self.volume.segment_space(self.id.index.into());
+        let request = ReplicaRequest { requirements, role, bytes, family, source_pools, leaving: &leaving };
+
         // A pool with room for the clones too is better. Any other still restores this segment's redundancy.
         let followers = self.followers().map(|volume| volume.segment_space(self.id.index.into()));
-        let family_bytes = followers.fold(request.bytes, u64::saturating_add);
-        if family_bytes > request.bytes
-            && let Ok(pool) =
-                capacity.reserve_if(&request, |id, pool, free| accepts(id, pool) && free >= family_bytes)
+        let family_bytes = followers.fold(bytes, u64::saturating_add);
+        if family_bytes > bytes
+            && let Some(pool) = capacity.reserve_if(&request, &others, |_, free| free >= family_bytes)
         {
             return Ok(pool);
         }
-        let reserved = match allowed {
-            None => capacity.reserve(&request),
-            Some(_) => {
-                capacity.reserve_if(&request, |id, pool, _| accepts(id, pool)).map_err(|mut shortage| {
-                    shortage
-                        .obstacles
-                        .push("until it is flattened, a clone can use only its source's pools".to_owned());
-                    InsufficientCapacity { class: None, ..shortage }
-                })
-            }
-        };
-        reserved.map_err(|mut shortage| {
-            shortage.obstacles.extend(pinned_node.map(|node| pin_obstacle(state, node)));
-            shortage.is_pinned = pinned_node.is_some();
-            PlacementError { volume: self.volume.name.clone(), shortage: Box::new(shortage) }
+        capacity.reserve(&request, &others).map_err(|shortage| PlacementError {
+            volume: self.volume.name.clone(),
+            shortage: Box::new(shortage),
         })
     }
 
@@ -268,7 +246,7 @@ impl ClassifiedSegment<'_> {
                     if let Some(planned) = capacity.planned.get(&SegmentId { volume: parent, ..self.id }) {
                         allowed.extend_from_slice(planned);
                     }
-                    self.reserve_among(state, capacity, Some(&allowed), &[])
+                    self.reserve_among(state, capacity, Some(&allowed), FamilySize::default())
                         .or_else(|error| self.reserve_flattened(state, capacity).ok_or(error))?
                 }
                 None => self.reserve_root(state, capacity)?,
@@ -328,9 +306,10 @@ impl<'a> Classifier<'a> {
 
     /// Returns the capacity that is available for new replicas.
     pub(crate) fn capacity(&self) -> CapacityTracker<'a> {
-        CapacityTracker::new(self.view, self.slow_pools.clone(), |node| {
-            self.view.is_live(node) && !self.draining.nodes.contains(&node)
-        })
+        CapacityTracker::new(
+            self.view,
+            Eligibility::with_drains(self.view, Purpose::Rebuild, &self.draining.nodes),
+        )
     }
 
     /// Returns the segments of all volumes that need replicas added or removed.
@@ -438,7 +417,7 @@ impl<'a> Classifier<'a> {
             let must_move = self.draining.contains(state, id, &replica)
                 || segment.parent.as_ref().is_some_and(|targets| !targets.iter().any(stays))
                 || ((is_moving(id) || is_slow(&replica)) && !segment.needs_replica())
-                || state.is_misplaced(volume, &replica)
+                || is_misplaced(state, volume, &replica)
                 || volume.history.must_leave(id)
                 || !is_separate(
                     state,

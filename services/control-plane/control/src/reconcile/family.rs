@@ -86,6 +86,8 @@ impl ClassifiedSegment<'_> {
         let needs_displaced =
             self.ranked().iter().take(self.desired()).any(|(_, item)| self.is_displaced(item));
         let bytes = self.volume.segment_space(self.id.index.into());
+        // The placement rules do not apply: the parent is leaving an interim pool because they refuse it, and the
+        // family could not move at all without one.
         let fits = |pool: &PoolId| {
             view.is_pool_live(*pool)
                 && view.available_bytes(*pool) >= bytes

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rebalance::eligible_pools;
 use crate::apply::execute;
 use crate::command::SnapshotChange;
 use crate::ids::{PoolId, SegmentId, VolumeId};
-use crate::state::{ANCESTORS_MAX, Access, History, Pool, State, Volume, VolumeKey};
+use crate::scheduler::{Eligibility, Location, Purpose, ReplicaRequest};
+use crate::state::{ANCESTORS_MAX, Access, FamilySize, History, Pool, State, Volume, VolumeKey};
 use crate::{ClusterView, Command};
 
 /// The number of ancestors from which a volume is flattened.
@@ -57,9 +57,10 @@ pub(super) fn room_before_crowding(state: &State) -> BTreeMap<PoolId, u64> {
 /// Finds the clones that keep rebalancing from relieving a pool, because they can only move with their whole family.
 struct Crowding<'a> {
     state: &'a State,
+    eligibility: Eligibility<'a>,
     /// The pools that take part in rebalancing, by their provisioned share. In an overcommitted one, copies of the
     /// inherited data might not fit.
-    pools: BTreeMap<PoolId, (&'a Pool, u64)>,
+    pools: BTreeMap<PoolId, (Location<'a>, u64)>,
     /// The bytes of the clones of each root in each crowded pool, without those that are being flattened.
     families: BTreeMap<(SegmentId, PoolId), u64>,
 }
@@ -68,15 +69,14 @@ impl<'a> Crowding<'a> {
     fn new(view: ClusterView<'a>) -> Self {
         let state = view.state;
         let mut pools = BTreeMap::new();
-        for id in eligible_pools(view).into_keys() {
-            if let Some(pool) = state.pools.get(&id)
-                && pool.overcommit_percent.is_none()
-                && !state.rebalance.is_paused
-            {
-                pools.insert(id, (pool, percent_of(pool, pool.provisioned_bytes)));
+        let eligibility = Eligibility::new(view, Purpose::OptionalMove);
+        for &location in eligibility.locations() {
+            let pool = location.pool;
+            if !location.is_closed() && pool.overcommit_percent.is_none() && !state.rebalance.is_paused {
+                pools.insert(location.id, (location, percent_of(pool, pool.provisioned_bytes)));
             }
         }
-        let mut crowding = Self { state, pools, families: BTreeMap::new() };
+        let mut crowding = Self { state, eligibility, pools, families: BTreeMap::new() };
         for (_, clone) in state.clones().filter(|(_, clone)| clone.history.flatten.is_none()) {
             for (family, bytes) in crowding.memberships(clone) {
                 *crowding.families.entry(family).or_default() += bytes;
@@ -98,18 +98,30 @@ impl<'a> Crowding<'a> {
             return false;
         }
         self.memberships(clone).into_iter().any(|(family, _)| {
-            let (_, id) = family;
+            let (root, id) = family;
             let Some(&(from, share)) = self.pools.get(&id) else { return false };
             let Some(&bytes) = self.families.get(&family) else { return false };
-            if percent_of(from, bytes) <= FAMILY_PERCENT_MAX {
+            if percent_of(from.pool, bytes) <= FAMILY_PERCENT_MAX {
                 return false;
             }
             let others = clone.pools().into_iter().filter(|other| *other != id);
             let taken = BTreeSet::from_iter(others.filter_map(|other| self.state.node_of(other)));
             self.pools.values().any(|(to, other_share)| {
-                other_share + GAP_PERCENT <= share && to.class == from.class && !taken.contains(&to.node)
+                other_share + GAP_PERCENT <= share
+                    && !taken.contains(&to.pool.node)
+                    && self.could_move(clone, root.index, &from, to)
             })
         })
+    }
+
+    /// Returns whether rebalancing could move a replica of segment `index` once the clone is flattened. Space is not
+    /// checked, because the caller has compared the shares of the pools.
+    fn could_move(&self, clone: &Volume, index: u32, from: &Location<'a>, to: &Location<'a>) -> bool {
+        let Some(segment) = clone.segments.get(index as usize) else { return false };
+        let others = segment.replicas.values().filter(|other| other.pool != from.id);
+        let others = others.filter_map(|other| self.eligibility.location(other.pool));
+        let request = ReplicaRequest::moving(clone, from.pool, 0, FamilySize::default());
+        !self.eligibility.verdict(&request, to, u64::MAX, others).is_refused()
     }
 
     fn remove(&mut self, clone: &Volume) {

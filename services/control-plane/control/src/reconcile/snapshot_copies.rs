@@ -17,7 +17,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::classifier::Classifier;
 use super::failover::Failover;
 use super::flatten;
 use super::rebuild::Rebuild;
@@ -26,8 +25,8 @@ use crate::apply::{clones, execute};
 use crate::command::{CloneLayout, SnapshotChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::operator::layout_copy;
-use crate::scheduler::{ReplicaRequest, pending_segments};
-use crate::state::{Segment, SnapshotRef, State, Volume};
+use crate::scheduler::{CapacityTracker, Eligibility, Purpose, ReplicaRequest, pending_segments};
+use crate::state::{FamilySize, Segment, SnapshotRef, State, Volume};
 use crate::{ClusterView, Command};
 
 /// A snapshot gets at most one copy per this many clones, so copies take 3% of the space of flattened clones.
@@ -97,7 +96,7 @@ fn leaving(
     copy: &Volume,
     gap_bytes: u64,
 ) -> BTreeSet<ReplicaId> {
-    let mut capacity = Classifier::new(view).capacity();
+    let mut capacity = CapacityTracker::new(view, Eligibility::new(view, Purpose::OptionalMove));
     let mut leaving = BTreeSet::new();
     for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
         let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
@@ -108,13 +107,14 @@ fn leaving(
             let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };
             pools.retain(|pool| *pool != placement.pool);
             let bytes = copy.segment_space(index);
-            let class = from.class.as_str();
-            let domain = &copy.domain;
-            let request = ReplicaRequest { bytes, class, domain, others: &pools, excluded: &excluded };
-            let to = capacity.reserve_if(&request, |_, to, _| {
-                to.class == class && to.share_ppm(to.provisioned_bytes) <= from.share_ppm(limit)
+            let request = ReplicaRequest {
+                leaving: &excluded,
+                ..ReplicaRequest::moving(copy, from, bytes, FamilySize::default())
+            };
+            let to = capacity.reserve_if(&request, &pools, |to, _| {
+                to.share_ppm(to.provisioned_bytes) <= from.share_ppm(limit)
             });
-            if to.is_ok() {
+            if to.is_some() {
                 leaving.insert(placement.replica);
             }
             pools.push(to.unwrap_or(placement.pool));

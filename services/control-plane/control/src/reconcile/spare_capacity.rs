@@ -10,8 +10,8 @@ use std::time::Duration;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::revision::StateRevision;
-use crate::scheduler::domain_name;
-use crate::state::{FailureDomain, SchedulingState, State};
+use crate::scheduler::{Eligibility, Purpose, ReplicaRequest, Requirements};
+use crate::state::{FailureDomain, Pool};
 
 /// Minimum time between two estimates.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ struct Location<'a> {
     /// Its position among all pools.
     index: usize,
     node: NodeId,
-    class: &'a str,
+    pool: &'a Pool,
     /// The number of its failure domain, or `None` if its node does not have the topology label.
     domain: Option<usize>,
 }
@@ -42,26 +42,33 @@ struct Location<'a> {
 #[derive(Default)]
 struct Layout<'a> {
     pools: BTreeMap<PoolId, Location<'a>>,
-    /// The pools that may take a replica, by class.
-    destinations: BTreeMap<&'a str, Vec<Location<'a>>>,
+    /// The pools that could take a replica if they had the space, and if the segment had no others.
+    destinations: BTreeMap<Requirements<'a>, Vec<Location<'a>>>,
 }
 
 impl<'a> Layout<'a> {
-    fn new(state: &'a State, spaces: &BTreeMap<PoolId, Space>, kind: &FailureDomain) -> Self {
+    fn new(eligibility: &Eligibility<'a>, kind: &FailureDomain) -> Self {
         let mut layout = Self::default();
         let mut numbers = BTreeMap::new();
-        for (index, (&id, pool)) in state.pools.iter().enumerate() {
-            let Some(node) = state.nodes.get(&pool.node) else { continue };
-            let domain = domain_name(node, pool, kind).map(|name| *numbers.entry(name).or_insert(index));
-            let location = Location { index, node: pool.node, class: &pool.class, domain };
-            layout.pools.insert(id, location);
-            // A maintenance ends soon, so its node counts as a destination.
-            if domain.is_some() && spaces.contains_key(&id) && node.scheduling == SchedulingState::Ready {
-                layout.destinations.entry(location.class).or_default().push(location);
-            }
+        for (index, location) in eligibility.locations().iter().enumerate() {
+            let domain = location.domain(kind).map(|domain| *numbers.entry(domain).or_insert(index));
+            let pool = location.pool;
+            layout.pools.insert(location.id, Location { index, node: pool.node, pool, domain });
         }
         layout
     }
+}
+
+/// Returns an entry of [`Layout::destinations`].
+fn destinations<'a>(
+    eligibility: &Eligibility<'a>,
+    pools: &BTreeMap<PoolId, Location<'a>>,
+    requirements: Requirements<'a>,
+) -> Vec<Location<'a>> {
+    let request = ReplicaRequest::new(requirements, 0);
+    let all = eligibility.locations().iter();
+    let accepted = all.filter(|to| !eligibility.verdict(&request, to, u64::MAX, []).is_refused());
+    accepted.filter_map(|to| pools.get(&to.id)).copied().collect()
 }
 
 /// The cluster after the loss of one node.
@@ -111,7 +118,7 @@ impl SpareCapacity {
             self.due_at = elapsed + INTERVAL;
             let spaces = spaces(view);
             if self.revision != Some(view.state.revision) || self.spaces != spaces {
-                self.shortfalls = shortfalls(view.state, &spaces);
+                self.shortfalls = shortfalls(view, &spaces);
                 self.revision = Some(view.state.revision);
                 self.spaces = spaces;
             }
@@ -144,13 +151,15 @@ fn spaces(view: ClusterView<'_>) -> BTreeMap<PoolId, Space> {
 }
 
 /// Nodes that are down are included, because their rebuilds may be yet to come.
-fn shortfalls(state: &State, spaces: &BTreeMap<PoolId, Space>) -> BTreeMap<NodeId, u64> {
-    let initial = Vec::from_iter(state.pools.keys().map(|id| spaces.get(id).copied().unwrap_or_default()));
+fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeMap<NodeId, u64> {
+    let eligibility = Eligibility::new(view, Purpose::FutureRebuild);
+    let all = eligibility.locations().iter();
+    let initial = Vec::from_iter(all.map(|location| spaces.get(&location.id).copied().unwrap_or_default()));
     let mut layouts = BTreeMap::new();
     let mut aftermaths = BTreeMap::new();
-    for volume in state.volumes.values() {
+    for volume in view.state.volumes.values() {
         let layout =
-            &*layouts.entry(&volume.domain).or_insert_with(|| Layout::new(state, spaces, &volume.domain));
+            layouts.entry(&volume.domain).or_insert_with(|| Layout::new(&eligibility, &volume.domain));
         for (index, segment) in (0..).zip(&volume.segments) {
             let bytes = volume.segment_space(index);
             let replicas = Vec::from_iter(
@@ -162,8 +171,11 @@ fn shortfalls(state: &State, spaces: &BTreeMap<PoolId, Space>) -> BTreeMap<NodeI
                 if taken.is_empty() || taken.len() >= volume.replica_count as usize {
                     continue;
                 }
-                let class = volume.class.as_deref().unwrap_or(lost.class);
-                let Some(pools) = layout.destinations.get(class) else { continue };
+                let requirements = Requirements::for_rebuild(volume, Some(lost.pool));
+                let pools = layout
+                    .destinations
+                    .entry(requirements)
+                    .or_insert_with(|| destinations(&eligibility, &layout.pools, requirements));
                 let allowed =
                     pools.iter().filter(|pool| pool.node != lost.node && !taken.contains(&pool.domain));
                 let aftermath = aftermaths
@@ -182,6 +194,7 @@ mod tests {
     use super::*;
     use crate::fixture::{SEGMENT_BYTES, cluster, id, nodes, view};
     use crate::ids::VolumeId;
+    use crate::state::State;
 
     /// Returns the segments that would not fit after the loss of nodes 1 to 3.
     fn missing_segments(state: &State) -> [u64; 3] {
@@ -205,8 +218,9 @@ mod tests {
     fn shortfall_remains_when_its_node_goes_down() {
         let mut state = cluster(5);
         state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 3 * SEGMENT_BYTES;
-        let spaces = spaces(view(&state, &nodes([1, 3])));
-        assert_eq!(shortfalls(&state, &spaces).get(&NodeId(id(2))), Some(&(2 * SEGMENT_BYTES)));
+        let live_nodes = nodes([1, 3]);
+        let view = view(&state, &live_nodes);
+        assert_eq!(shortfalls(view, &spaces(view)).get(&NodeId(id(2))), Some(&(2 * SEGMENT_BYTES)));
     }
 
     #[test]
@@ -231,6 +245,9 @@ mod tests {
         let spare =
             Space { available_bytes: u64::MAX, writable_bytes: 2 * SEGMENT_BYTES, written_percent: 0 };
         let spaces = BTreeMap::from([(PoolId(id(1)), source), (PoolId(id(3)), spare)]);
-        assert_eq!(shortfalls(&state, &spaces), BTreeMap::from([(NodeId(id(1)), SEGMENT_BYTES)]));
+        assert_eq!(
+            shortfalls(view(&state, &nodes([1, 3])), &spaces),
+            BTreeMap::from([(NodeId(id(1)), SEGMENT_BYTES)])
+        );
     }
 }

@@ -2,22 +2,29 @@
 //! capacity (CONTROL C8, C11).
 //!
 //! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
+//! The rules that say which pools qualify are in `eligibility`, for this and all other planners.
 
+mod eligibility;
 mod spread;
 mod tracker;
 
-use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::size::Size;
-use crate::state::{EXTENT_BYTES, Node, Pool, SchedulingState, Segment, State, Volume};
+use crate::state::{EXTENT_BYTES, Segment, State, Volume, WriteCache};
 
+use self::eligibility::DomainId;
+pub(crate) use self::eligibility::{
+    Eligibility, Location, Purpose, ReplicaRequest, Requirements, Role, Verdict, is_misplaced, is_separate,
+};
+pub use self::eligibility::{Reason, Refusals};
 pub use self::spread::SPREAD_GROUP_LABEL;
 pub(crate) use self::spread::{SpreadGroups, group_counts};
-pub use self::tracker::{CapacityTracker, ReplicaRequest};
+pub(crate) use self::tracker::CapacityTracker;
 pub use crate::state::FailureDomain;
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
@@ -65,6 +72,20 @@ pub struct PlacementRequest {
     pub preferred_topology: BTreeMap<String, String>,
     /// Free bytes of offline pools that may be used as a last resort. One replica of each segment is always online.
     pub offline_pools: BTreeMap<PoolId, u64>,
+    /// With write-through, a pool with a volatile cache is a last resort.
+    pub write_cache: WriteCache,
+}
+
+impl PlacementRequest {
+    fn replica(&self, bytes: u64) -> ReplicaRequest<'_> {
+        let requirements = Requirements {
+            class: self.class.as_deref(),
+            node: self.node.as_deref(),
+            domain: &self.required,
+            is_write_through: self.write_cache == WriteCache::WriteThrough,
+        };
+        ReplicaRequest::new(requirements, bytes)
+    }
 }
 
 /// Too few failure domains have enough free capacity.
@@ -82,9 +103,9 @@ pub struct InsufficientCapacity {
     pub placed: u64,
     /// The domains that do have enough capacity.
     pub eligible: Vec<String>,
-    /// Why pools that have enough unprovisioned capacity cannot be used.
-    pub obstacles: Vec<String>,
-    /// A pool has the capacity, but only beyond its limit (CONTROL C11). The two lists are then empty.
+    /// Why the other pools cannot be used.
+    pub refusals: Refusals,
+    /// A pool has the capacity, but only beyond its limit (CONTROL C11). There are then no refusals.
     pub is_withheld: bool,
     /// The volume can use only one node, so more nodes would not help (CONTROL C75).
     pub is_pinned: bool,
@@ -115,9 +136,7 @@ impl fmt::Display for InsufficientCapacity {
         if !self.eligible.is_empty() {
             write!(f, ": {}", self.eligible.join(", "))?;
         }
-        for obstacle in &self.obstacles {
-            write!(f, "; {obstacle}")?;
-        }
+        write!(f, "{}", self.refusals)?;
         let remedy = if !self.is_pinned {
             "add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
         } else if self.needed > 1 {
@@ -130,77 +149,6 @@ impl fmt::Display for InsufficientCapacity {
     }
 }
 
-/// Maximum number of obstacles that an error lists.
-const OBSTACLES_MAX: usize = 5;
-
-/// Explains why pools of `class` with `bytes` of unprovisioned capacity are ruled out. `is_absent` selects the nodes
-/// that cannot be used because they are in maintenance or down.
-fn obstacles(
-    view: ClusterView<'_>,
-    class: Option<&str>,
-    bytes: u64,
-    is_absent: impl Fn(NodeId, &Node) -> bool,
-) -> Vec<String> {
-    let explain = |(id, pool): (&PoolId, &Pool)| {
-        let node = view.state.nodes.get(&pool.node)?;
-        let name = &node.name;
-        if class.is_some_and(|class| class != pool.class) || pool.free_bytes() < bytes {
-            None
-        } else if node.scheduling != SchedulingState::Ready {
-            let state = if view.state.is_draining(pool.node) { "draining or drained" } else { "cordoned" };
-            Some(format!("node {name} is {state} (undo with `ashlar node uncordon {name}`)"))
-        } else if is_absent(pool.node, node) {
-            let state = if node.maintenance.is_some() { "in maintenance" } else { "down" };
-            Some(format!("node {name} is {state}"))
-        } else if view.available_bytes(*id) < bytes {
-            let reason = match view.pool_usage(*id) {
-                Some(_) => format!("it is at least {OVERCOMMIT_USAGE_PERCENT_MAX}% used"),
-                None => "its usage is unknown".to_owned(),
-            };
-            Some(format!("overcommit of pool {} is suspended because {reason}", view.state.pool_name(*id)))
-        } else {
-            None
-        }
-    };
-    let all: BTreeSet<String> = view.state.pools.iter().filter_map(explain).collect();
-    all.into_iter().take(OBSTACLES_MAX).collect()
-}
-
-/// Explains that a strictly local volume can use only one node (CONTROL C75).
-pub(crate) fn pin_obstacle(state: &State, node: &str) -> String {
-    if state.nodes.values().any(|known| known.name == node) {
-        format!("the volume is pinned to node {node}")
-    } else {
-        format!("the volume is pinned to {node}, which is not the name of a storage node")
-    }
-}
-
-/// Returns the failure domain of a pool, or `None` if its `node` does not have the topology label.
-pub(crate) fn domain_name<'a>(node: &'a Node, pool: &Pool, domain: &FailureDomain) -> Option<Cow<'a, str>> {
-    match domain {
-        FailureDomain::Device => Some(Cow::Owned(format!("{}/{}", node.name, pool.name))),
-        FailureDomain::Node => Some(Cow::Borrowed(node.name.as_str())),
-        FailureDomain::Topology(key) => Some(Cow::Borrowed(node.topology.get(key)?.as_str())),
-    }
-}
-
-/// Returns whether `pool` is in a known failure domain that contains none of `others`.
-pub(crate) fn is_separate(
-    state: &State,
-    domain: &FailureDomain,
-    pool: PoolId,
-    mut others: impl Iterator<Item = PoolId>,
-) -> bool {
-    match domain {
-        FailureDomain::Device => others.all(|other| other != pool),
-        FailureDomain::Node => others.all(|other| state.node_of(other) != state.node_of(pool)),
-        FailureDomain::Topology(key) => {
-            let label = |pool| state.nodes.get(&state.node_of(pool)?)?.topology.get(key);
-            label(pool).is_some_and(|own| others.all(|other| label(other) != Some(own)))
-        }
-    }
-}
-
 /// Counts the segments that do not have exactly the requested replicas, all in sync and correctly placed.
 pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
     let is_settled = |segment: &Segment| {
@@ -210,61 +158,37 @@ pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
             && !segment.replicas.keys().any(|id| volume.history.must_leave(*id))
             && segment.replicas.values().enumerate().all(|(index, replica)| {
                 replica.in_sync.is_some()
-                    && !state.is_misplaced(volume, replica)
+                    && !is_misplaced(state, volume, replica)
                     && is_separate(state, &volume.domain, replica.pool, pools().take(index))
             })
     };
     volume.segments.iter().filter(|segment| !is_settled(segment)).count() as u64
 }
 
-/// A pool that may be chosen.
+/// A pool, and what one run has placed in it.
 struct Candidate<'a> {
-    id: PoolId,
-    pool: &'a Pool,
-    node: &'a Node,
+    location: Location<'a>,
     /// Available bytes, less earlier placements in this run.
     free_bytes: u64,
     /// What remains of the limit of [`CapacityTracker::set_limits`].
     allowed_bytes: u64,
     /// Provisioned bytes, including earlier placements in this run.
     provisioned_bytes: u64,
-    /// The pool is slow or its node is impaired, so it is a last resort.
-    is_impaired: bool,
     /// The node has got an earlier segment in this run.
     has_segment: bool,
 }
 
-impl<'a> Candidate<'a> {
-    fn new(view: ClusterView<'a>, id: PoolId) -> Option<Self> {
-        let pool = view.state.pools.get(&id)?;
-        let free_bytes = view.available_bytes(id);
-        let provisioned_bytes = pool.provisioned_bytes;
-        Some(Self {
-            id,
-            pool,
-            node: view.state.nodes.get(&pool.node)?,
-            free_bytes,
-            allowed_bytes: u64::MAX,
-            provisioned_bytes,
-            is_impaired: view.state.is_impaired(pool.node),
-            has_segment: false,
-        })
-    }
-
+impl Candidate<'_> {
     fn provision(&mut self, bytes: u64) {
         self.free_bytes -= bytes;
         self.allowed_bytes = self.allowed_bytes.saturating_sub(bytes);
         self.provisioned_bytes += bytes;
     }
 
-    fn domain_name(&self, domain: &FailureDomain) -> Option<Cow<'a, str>> {
-        domain_name(self.node, self.pool, domain)
-    }
-
     /// Returns the free share of the pool after placing `bytes`, in parts per million. Integers keep the ranking
     /// deterministic. The share is negative beyond the physical capacity, so overcommit is a last resort.
     fn free_ppm(&self, bytes: u64) -> i128 {
-        let capacity = i128::from(self.pool.capacity_bytes);
+        let capacity = i128::from(self.location.pool.capacity_bytes);
         (capacity - i128::from(self.provisioned_bytes) - i128::from(bytes)) * 1_000_000 / capacity.max(1)
     }
 }
@@ -277,11 +201,12 @@ pub fn place(
     view: ClusterView<'_>,
     request: &PlacementRequest,
 ) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
-    let mut candidates = candidates_for(view, request);
+    let eligibility = Eligibility::new(view, Purpose::NewSegment);
+    let mut candidates = candidates_for(view, &eligibility, request);
     let mut placed = 0;
     let mut segments = Vec::new();
     for &bytes in &request.segments {
-        let chosen = place_segment(view, &mut candidates, request, bytes)
+        let chosen = place_segment(&eligibility, &mut candidates, request, bytes)
             .map_err(|shortage| InsufficientCapacity { placed, ..shortage })?;
         segments.push(chosen);
         placed += bytes;
@@ -302,18 +227,26 @@ pub struct Capacity {
 
 /// Returns the capacity for volumes that consist of a prefix of the request's segments, the last one shortened.
 pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
-    let mut candidates = candidates_for(view, request);
+    let eligibility = Eligibility::new(view, Purpose::NewSegment);
+    let mut candidates = candidates_for(view, &eligibility, request);
+    candidates.retain(|candidate| {
+        match eligibility.verdict(&request.replica(0), &candidate.location, 0, []) {
+            // Such a pool cannot take the first replica of a segment, but it can take a later one.
+            Verdict::Refused(Reason::Maintenance | Reason::Offline) => request.replica_count > 1,
+            verdict => !verdict.is_refused(),
+        }
+    });
     // Combines the available bytes of the pools in each failure domain, and sorts the results in descending order.
     let by_domain = |candidates: &[Candidate<'_>], combine: fn(u64, u64) -> u64| {
-        let mut domains = BTreeMap::<String, u64>::new();
+        let mut domains = BTreeMap::<DomainId<'_>, u64>::new();
         for candidate in candidates {
-            if let Some(name) = candidate.domain_name(&request.required) {
-                let bytes = domains.entry(name.into_owned()).or_default();
+            if let Some(domain) = candidate.location.domain(&request.required) {
+                let bytes = domains.entry(domain).or_default();
                 *bytes = combine(*bytes, candidate.free_bytes / EXTENT_BYTES * EXTENT_BYTES);
             }
         }
         let mut sizes = Vec::from_iter(domains.into_values());
-        sizes.sort_by_key(|bytes| std::cmp::Reverse(*bytes));
+        sizes.sort_by_key(|bytes| Reverse(*bytes));
         sizes
     };
     // The `large` largest domains hold at most one replica each, so the others must hold the rest.
@@ -327,7 +260,7 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
     for &bytes in &request.segments {
         let fitting = by_domain(&candidates, u64::max).get(replicas - 1).map_or(0, |free| bytes.min(*free));
         largest_bytes += fitting;
-        if place_segment(view, &mut candidates, request, bytes).is_err() {
+        if place_segment(&eligibility, &mut candidates, request, bytes).is_err() {
             break;
         }
     }
@@ -336,117 +269,100 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
     Capacity { largest_bytes, total_bytes, unusable_bytes }
 }
 
-fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
-    let mut candidates: Vec<Candidate<'_>> = candidates(view, &view.state.slow_pools())
-        .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
-        .filter(|candidate| request.node.as_ref().is_none_or(|name| *name == candidate.node.name))
-        .filter(|candidate| request.replica_count > 1 || candidate.node.maintenance.is_none())
-        .collect();
+fn candidates_for<'a>(
+    view: ClusterView<'_>,
+    eligibility: &Eligibility<'a>,
+    request: &PlacementRequest,
+) -> Vec<Candidate<'a>> {
+    let mut candidates = candidates(view, eligibility);
     for candidate in &mut candidates {
-        candidate.free_bytes += request.offline_pools.get(&candidate.id).unwrap_or(&0);
+        candidate.free_bytes += request.offline_pools.get(&candidate.location.id).unwrap_or(&0);
     }
     candidates
 }
 
-/// Returns the pools on nodes that are neither cordoned nor draining.
-fn candidates<'a>(view: ClusterView<'a>, slow: &BTreeSet<PoolId>) -> impl Iterator<Item = Candidate<'a>> {
-    let all = view.state.pools.keys().filter_map(move |id| Candidate::new(view, *id));
-    all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready).map(move |candidate| {
-        Candidate { is_impaired: candidate.is_impaired || slow.contains(&candidate.id), ..candidate }
-    })
+/// Includes the pools that refuse every replica, so that an error can name them.
+fn candidates<'a>(view: ClusterView<'_>, eligibility: &Eligibility<'a>) -> Vec<Candidate<'a>> {
+    let candidates = eligibility.locations().iter().map(|&location| Candidate {
+        location,
+        free_bytes: view.available_bytes(location.id),
+        allowed_bytes: u64::MAX,
+        provisioned_bytes: location.pool.provisioned_bytes,
+        has_segment: false,
+    });
+    candidates.collect()
 }
 
-fn place_segment(
-    view: ClusterView<'_>,
-    candidates: &mut [Candidate<'_>],
+fn place_segment<'a>(
+    eligibility: &Eligibility<'a>,
+    candidates: &mut [Candidate<'a>],
     request: &PlacementRequest,
     bytes: u64,
 ) -> Result<Vec<PoolId>, InsufficientCapacity> {
-    let mut chosen = Vec::<PoolId>::new();
-    let mut taken = BTreeSet::new();
-    let is_online = |pool| !request.offline_pools.contains_key(&pool);
-    let stays_up = |node: &Node| !node.is_down && node.maintenance.is_none();
-    // A node in maintenance may stop at any time, so the segment must not depend on it (CONTROL C51).
-    let mut survives_maintenance = false;
+    let replica = request.replica(bytes);
+    let mut chosen = Vec::<Location<'a>>::new();
     for _ in 0..request.replica_count {
-        let free = |candidate: &&mut Candidate<'_>| {
-            let domain = candidate.domain_name(&request.required);
-            candidate.free_bytes >= bytes
-                && domain.is_some_and(|domain| !taken.contains(&domain))
-                && (is_online(candidate.id) || !chosen.is_empty())
-                && (candidate.node.maintenance.is_none() || survives_maintenance)
-        };
-        let rank = |candidate: &&mut Candidate<'_>| {
-            let affinity =
-                if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
-            let free_ppm = candidate.free_ppm(bytes);
-            let id = std::cmp::Reverse(candidate.id);
-            // Avoid nodes that are down or about to be: a replica there would soon be out of sync.
-            let node = candidate.node;
+        let ranked = candidates.iter_mut().filter_map(|candidate| {
+            let location = &candidate.location;
+            let verdict = eligibility.verdict(&replica, location, candidate.free_bytes, &chosen);
+            if verdict.is_refused() {
+                return None;
+            }
             // A volume whose segments were on several nodes would fail with each of them.
             let spread = request.group_counts.as_ref().map(|counts| {
-                (
-                    std::cmp::Reverse(counts.get(&candidate.pool.node).copied().unwrap_or(0)),
-                    candidate.has_segment,
-                )
+                (counts.get(&location.pool.node).copied().unwrap_or(0), !candidate.has_segment)
             });
-            (
-                is_online(candidate.id),
-                stays_up(node),
-                !node.is_down,
-                !candidate.is_impaired,
-                spread,
-                affinity,
-                free_ppm,
-                id,
-            )
-        };
-        let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
-            let is_absent = |node: &Node| node.maintenance.is_some() && !survives_maintenance;
-            return Err(shortage(view, candidates, request, bytes, &chosen, is_absent));
+            let affinity =
+                if chosen.is_empty() { location.node.affinity(&request.preferred_topology) } else { 0 };
+            let rank = (verdict, spread, Reverse(affinity), Reverse(candidate.free_ppm(bytes)), location.id);
+            Some((rank, candidate))
+        });
+        let Some((_, best)) = ranked.min_by_key(|(rank, _)| *rank) else {
+            let shortage = shortage(eligibility, candidates, &replica, &chosen);
+            return Err(InsufficientCapacity { needed: request.replica_count, ..shortage });
         };
         best.provision(bytes);
-        taken.extend(best.domain_name(&request.required));
-        survives_maintenance |= stays_up(best.node) && is_online(best.id);
-        chosen.push(best.id);
-        let node = best.pool.node;
-        for candidate in candidates.iter_mut().filter(|candidate| candidate.pool.node == node) {
+        chosen.push(best.location);
+        let node = best.location.pool.node;
+        for candidate in candidates.iter_mut().filter(|candidate| candidate.location.pool.node == node) {
             candidate.has_segment = true;
         }
     }
-    Ok(chosen)
+    Ok(chosen.iter().map(|location| location.id).collect())
 }
 
+/// Explains why none of the `candidates` can take a replica in addition to those in `others`.
 fn shortage(
-    view: ClusterView<'_>,
+    eligibility: &Eligibility<'_>,
     candidates: &[Candidate<'_>],
-    request: &PlacementRequest,
-    bytes: u64,
-    chosen: &[PoolId],
-    is_absent: impl Fn(&Node) -> bool,
+    request: &ReplicaRequest<'_>,
+    others: &[Location<'_>],
 ) -> InsufficientCapacity {
-    // Pools already chosen for this segment had enough capacity too.
-    let has_capacity =
-        |candidate: &&Candidate<'_>| candidate.free_bytes >= bytes || chosen.contains(&candidate.id);
-    let eligible = candidates
-        .iter()
-        .filter(has_capacity)
-        .filter(|candidate| !is_absent(candidate.node))
-        .filter_map(|candidate| candidate.domain_name(&request.required));
-    let eligible = BTreeSet::from_iter(eligible);
-    let mut obstacles = obstacles(view, request.class.as_deref(), bytes, |_, node| is_absent(node));
-    obstacles.extend(request.node.as_deref().map(|node| pin_obstacle(view.state, node)));
+    let Requirements { class, node, domain, .. } = request.requirements;
+    let eligible = BTreeSet::from_iter(others.iter().filter_map(|other| domain_name(other, domain)));
+    let verdicts = candidates.iter().map(|Candidate { location, free_bytes, .. }| {
+        (location, eligibility.verdict(request, location, *free_bytes, others))
+    });
     InsufficientCapacity {
-        needed: request.replica_count,
-        domain: request.required.clone(),
-        class: request.class.clone(),
-        bytes,
+        needed: u32::try_from(eligible.len() + 1).unwrap_or(u32::MAX),
+        domain: domain.clone(),
+        class: class.map(str::to_owned),
+        bytes: request.bytes,
         placed: 0,
-        eligible: eligible.into_iter().map(Cow::into_owned).collect(),
-        obstacles,
+        eligible: eligible.into_iter().collect(),
+        refusals: eligibility.explain(request, verdicts),
         is_withheld: false,
-        is_pinned: request.node.is_some(),
+        is_pinned: node.is_some(),
     }
+}
+
+/// Returns `None` if the node does not have the topology label.
+fn domain_name(location: &Location<'_>, kind: &FailureDomain) -> Option<String> {
+    Some(match location.domain(kind)? {
+        DomainId::Pool(_) => format!("{}/{}", location.node.name, location.pool.name),
+        DomainId::Node(_) => location.node.name.clone(),
+        DomainId::Label(value) => value.to_owned(),
+    })
 }
 
 #[cfg(test)]

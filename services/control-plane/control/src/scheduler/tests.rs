@@ -6,8 +6,9 @@ use uuid::Uuid;
 
 use super::*;
 use crate::Command;
-use crate::fixture::{apply_ok, report_usage, view};
+use crate::fixture::{apply_ok, nodes, report_usage, view};
 use crate::ids::{Instance, MemberId};
+use crate::state::{Node, Pool, SchedulingState};
 
 const GIB: u64 = 1 << 30;
 
@@ -72,7 +73,12 @@ fn request(replica_count: u32, segments: usize, required: FailureDomain) -> Plac
         required,
         preferred_topology,
         offline_pools: BTreeMap::new(),
+        write_cache: WriteCache::WriteBack,
     }
+}
+
+fn rebuild_tracker(view: ClusterView<'_>) -> CapacityTracker<'_> {
+    CapacityTracker::new(view, Eligibility::new(view, Purpose::Rebuild))
 }
 
 fn numbers(placed: &[Vec<PoolId>]) -> Vec<Vec<u128>> {
@@ -95,8 +101,8 @@ fn segments_are_spread_by_free_capacity() {
     assert_eq!(
         rejected.to_string(),
         "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
-         placing the first 80 GiB; add nodes or devices, use fewer replicas, or see \
-         `ashlar pool set --help` for overcommit"
+         placing the first 80 GiB; pool n1/fast has too little free capacity, likewise n2/fast, n3/fast and 1 more; \
+         add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
     );
 }
 
@@ -136,7 +142,7 @@ fn placement_error_lists_eligible_domains() {
     let rejected =
         place(&state, &request(3, 1, FailureDomain::Topology("zone".to_owned()))).expect_err("two zones");
     let expected = "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity: \
-        a, b; add";
+        a, b; pool n2/fast shares its zone with another replica; pool n4/fast has too little free capacity; add";
     assert!(rejected.to_string().starts_with(expected), "{rejected}");
 }
 
@@ -152,17 +158,10 @@ fn placement_error_explains_unusable_capacity() {
     let expected = ": n1; node n2 is cordoned (undo with `ashlar node uncordon n2`); overcommit of pool n3/fast \
         is suspended because it is at least 80% used; add";
     assert!(rejected.to_string().contains(expected), "{rejected}");
-    let spec = ReplicaRequest {
-        bytes: 10 * GIB,
-        class: "nvme",
-        domain: &FailureDomain::Node,
-        others: &[],
-        excluded: &[],
-    };
-    let rejected = CapacityTracker::new(view, BTreeSet::new(), |_| false)
-        .reserve(&spec)
-        .expect_err("all nodes are down");
-    assert!(rejected.to_string().contains("; node n1 is down;"), "{rejected}");
+    let request = request(1, 1, FailureDomain::Node);
+    let rejected =
+        rebuild_tracker(view).reserve(&request.replica(10 * GIB), &[]).expect_err("all nodes are down");
+    assert!(rejected.to_string().contains("; node n1 is down, likewise n2, n3;"), "{rejected}");
 }
 
 #[test]
@@ -170,10 +169,10 @@ fn additional_replica_uses_live_node_in_unused_domain() {
     let state = cluster(&[("a", 40), ("b", 80), ("b", 60), ("c", 5)]);
     let pool = |number| PoolId(Uuid::from_u128(number));
     let reserve = |domain: FailureDomain, others: &[PoolId], dead: u128| {
-        let mut tracker =
-            CapacityTracker::new(view(&state, &NO_NODES), BTreeSet::new(), |node| node.0.as_u128() != dead);
-        let spec = ReplicaRequest { bytes: 10 * GIB, class: "nvme", domain: &domain, others, excluded: &[] };
-        tracker.reserve(&spec).map(|pool| pool.0.as_u128())
+        let live_nodes = state.nodes.keys().copied().filter(|node| node.0.as_u128() != dead).collect();
+        let request = request(1, 1, domain);
+        let mut tracker = rebuild_tracker(view(&state, &live_nodes));
+        tracker.reserve(&request.replica(10 * GIB), others).map(|pool| pool.0.as_u128())
     };
     let first = [pool(1)];
     assert_eq!(
@@ -189,16 +188,13 @@ fn additional_replica_uses_live_node_in_unused_domain() {
 #[test]
 fn reservations_reduce_remaining_capacity() {
     let state = cluster(&[("a", 40), ("b", 20), ("c", 10)]);
-    let mut tracker = CapacityTracker::new(view(&state, &NO_NODES), BTreeSet::new(), |_| true);
+    let live_nodes = nodes([1, 2, 3]);
+    let mut tracker = rebuild_tracker(view(&state, &live_nodes));
     let others = [PoolId(Uuid::from_u128(1))];
-    let spec = ReplicaRequest {
-        bytes: 10 * GIB,
-        class: "nvme",
-        domain: &FailureDomain::Node,
-        others: &others,
-        excluded: &[],
-    };
-    let placed: Vec<_> = (0..4).map(|_| tracker.reserve(&spec).ok().map(|pool| pool.0.as_u128())).collect();
+    let request = request(1, 1, FailureDomain::Node);
+    let replica = request.replica(10 * GIB);
+    let placed: Vec<_> =
+        (0..4).map(|_| tracker.reserve(&replica, &others).ok().map(|pool| pool.0.as_u128())).collect();
     assert_eq!(placed, [Some(2), Some(2), Some(3), None]);
 }
 
@@ -245,9 +241,9 @@ fn placement_error_names_a_maintenance_only_if_it_is_the_obstacle() {
         place(state, &request).expect_err("too few nodes").to_string()
     };
     state.nodes.get_mut(&node(1)).expect("node exists").maintenance = Some("reboot".to_owned());
-    assert!(error(&state, 3).contains(": n1, n2; add nodes"));
+    assert!(error(&state, 3).contains(": n1, n2; pool n3/fast has too little free capacity; add nodes"));
     state.nodes.get_mut(&node(2)).expect("node exists").is_down = true;
-    assert!(error(&state, 2).contains(": n2; node n1 is in maintenance; add nodes"));
+    assert!(error(&state, 2).contains(": n2; node n1 is in maintenance; pool n3/fast has too little"));
 }
 
 #[test]
@@ -276,6 +272,36 @@ fn impaired_nodes_are_used_only_as_last_resort() {
         numbers(&place(&state, &request(2, 1, FailureDomain::Node)).expect("place replicas")),
         [[2, 1]]
     );
+}
+
+#[test]
+fn volatile_cache_is_the_mildest_drawback_of_a_pool() {
+    let mut state = cluster(&[("a", 90), ("b", 80), ("c", 70), ("d", 60)]);
+    for number in [1, 2] {
+        let node = state.nodes.get_mut(&NodeId(Uuid::from_u128(number))).expect("node exists");
+        node.impairment = Some(crate::state::Impairment::CpuStarved);
+    }
+    for number in [1, 3] {
+        state.pools.get_mut(&PoolId(Uuid::from_u128(number))).expect("pool exists").is_volatile = true;
+    }
+    let request =
+        PlacementRequest { write_cache: WriteCache::WriteThrough, ..request(4, 1, FailureDomain::Node) };
+    assert_eq!(numbers(&place(&state, &request).expect("place replicas")), [[4, 3, 2, 1]]);
+}
+
+#[test]
+fn optional_move_refuses_what_a_rebuild_takes_as_a_last_resort() {
+    let mut state = cluster(&[("a", 40)]);
+    let node = state.nodes.get_mut(&NodeId(Uuid::from_u128(1))).expect("node exists");
+    node.impairment = Some(crate::state::Impairment::CpuStarved);
+    let live_nodes = nodes([1]);
+    let request = request(1, 1, FailureDomain::Node);
+    let [rebuild, optional] = [Purpose::Rebuild, Purpose::OptionalMove].map(|purpose| {
+        let eligibility = Eligibility::new(view(&state, &live_nodes), purpose);
+        eligibility.verdict(&request.replica(GIB), &eligibility.locations()[0], GIB, [])
+    });
+    assert!(matches!(rebuild, Verdict::LastResort(_)), "{rebuild:?}");
+    assert_eq!(optional, Verdict::Refused(Reason::Slow));
 }
 
 #[test]

@@ -456,13 +456,6 @@ impl State {
             && local().all(|(other, replica)| *other == id || replica.in_sync.is_none())
     }
 
-    /// Returns whether a replica is in a pool of the wrong class, or on the wrong node, for its volume.
-    pub fn is_misplaced(&self, volume: &Volume, replica: &Replica) -> bool {
-        let Some(pool) = self.pools.get(&replica.pool) else { return false };
-        volume.class.as_ref().is_some_and(|class| pool.class != *class)
-            || (volume.node.is_some() && self.nodes.get(&pool.node).is_some_and(|node| !volume.may_use(node)))
-    }
-
     /// Returns whether a device is missing and some segment has in-sync replicas only in pools with missing devices or
     /// on down nodes.
     pub fn is_blocked_by_missing_device(&self, volume: &Volume) -> bool {

@@ -82,7 +82,7 @@ impl Node {
         first..first + CONTROLLER_IDS_PER_NODE
     }
 
-    /// Returns whether replicas can be moved to the node. Those of new segments may also use one in maintenance.
+    /// Returns whether the node is neither cordoned, draining nor in maintenance.
     pub fn is_schedulable(&self) -> bool {
         self.scheduling == SchedulingState::Ready && self.maintenance.is_none()
     }

@@ -10,8 +10,8 @@ use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
     BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality,
-    Mechanism, Node, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
-    Unflushed, VolumeEncryption, WriteCache,
+    Mechanism, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState, Unflushed,
+    VolumeEncryption, WriteCache,
 };
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
@@ -220,11 +220,6 @@ impl Volume {
             return None;
         }
         self.node.as_deref()
-    }
-
-    /// Returns whether the volume may have a replica on `node`.
-    pub fn may_use(&self, node: &Node) -> bool {
-        self.pinned_node().is_none_or(|name| name == node.name)
     }
 
     /// Returns the settings that the user has asked for. A clone may have to be flattened before they take effect.

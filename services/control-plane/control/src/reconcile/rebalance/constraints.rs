@@ -1,4 +1,5 @@
-//! The conditions for moving a replica. They are checked when a move is planned, and again when it starts.
+//! The conditions for moving a replica, beyond the scheduler's placement rules. They are checked when a move is
+//! planned, and again when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,41 +7,13 @@ use ashlar_io::Bug;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, VolumeId};
-use crate::scheduler::SpreadGroups;
-use crate::state::{FailureDomain, MoveStage, Node, Pool, Replica, Segment, State, Volume};
+use crate::scheduler::{Eligibility, Location, ReplicaRequest, SpreadGroups};
+use crate::state::{FamilySize, MoveStage, Replica, Segment, State, Volume};
 
-/// A pool and its node.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Location<'a> {
-    pub(super) id: PoolId,
-    pub(super) pool: &'a Pool,
-    node: &'a Node,
-}
-
-impl<'a> Location<'a> {
-    pub(super) fn new(state: &'a State, id: PoolId) -> Option<Self> {
-        let pool = state.pools.get(&id)?;
-        Some(Self { id, pool, node: state.nodes.get(&pool.node)? })
-    }
-}
-
-/// Returns the capacity of each pool that takes part: healthy pools on live nodes that are not cordoned.
-pub(in crate::reconcile) fn eligible_pools(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
-    let state = view.state;
-    let is_ready = |Location { pool, node, .. }: &Location<'_>| {
-        pool.capacity_bytes > 0
-            && node.is_schedulable()
-            && view.is_live(pool.node)
-            && !state.is_impaired(pool.node)
-    };
-    let ready = state.pools.keys().filter_map(|id| Location::new(state, *id)).filter(is_ready);
-    let mut pools: BTreeMap<_, _> =
-        ready.map(|location| (location.id, location.pool.capacity_bytes)).collect();
-    let unusable = state.devices.values().filter(|device| device.is_missing || device.draining.is_some());
-    for pool in unusable.map(|device| device.pool).chain(state.slow_pools()) {
-        pools.remove(&pool);
-    }
-    pools
+/// Returns the capacity of each pool that takes part. A pool that may not receive replicas gives up none either.
+pub(super) fn eligible_pools(eligibility: &Eligibility<'_>) -> BTreeMap<PoolId, u64> {
+    let open = eligibility.locations().iter().filter(|location| !location.is_closed());
+    open.map(|location| (location.id, location.pool.capacity_bytes)).collect()
 }
 
 /// Returns how many bytes may move into each pool. Beyond its capacity, replicas are assumed to be fully written, so
@@ -115,17 +88,18 @@ impl LocalReplicas {
         Self { volumes, filling, pinned_sources }
     }
 
-    fn contains(&self, volume: VolumeId, location: Location<'_>) -> bool {
+    fn contains(&self, volume: VolumeId, location: &Location<'_>) -> bool {
         self.pinned_sources.contains(&volume)
             || (self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id))
     }
 }
 
 /// The restrictions on the destination of one replica.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(super) struct Constraints<'a> {
+    eligibility: &'a Eligibility<'a>,
     volume: &'a Volume,
-    from: Location<'a>,
+    from: &'a Location<'a>,
     /// The number of preferred topology labels that the destination must match.
     affinity_min: usize,
     /// An operator has chosen the replica's node as the primary, or a host uses the replica locally.
@@ -135,20 +109,22 @@ pub(super) struct Constraints<'a> {
 
 impl<'a> Constraints<'a> {
     pub(super) fn new(
-        state: &'a State,
+        state: &State,
+        eligibility: &'a Eligibility<'a>,
         local: &LocalReplicas,
         id: VolumeId,
         volume: &'a Volume,
         segment: &Segment,
         from: PoolId,
     ) -> Option<Self> {
-        let from = Location::new(state, from)?;
-        let affinity = |location: &Location<'_>| location.node.affinity(&volume.preferred_topology);
+        let from = eligibility.location(from)?;
+        let affinity = |location: &&Location<'_>| location.node.affinity(&volume.preferred_topology);
         // Only one replica has to stay in the preferred location.
-        let locations = segment.replicas.values().filter_map(|replica| Location::new(state, replica.pool));
+        let locations = segment.replicas.values().filter_map(|replica| eligibility.location(replica.pool));
         let closest = locations.max_by_key(affinity).filter(|closest| closest.id == from.id);
         let requested = state.paths.get(&id).and_then(|paths| paths.requested_primary);
         Some(Self {
+            eligibility,
             volume,
             from,
             affinity_min: closest.as_ref().map_or(0, affinity),
@@ -157,31 +133,20 @@ impl<'a> Constraints<'a> {
         })
     }
 
-    /// Returns the restrictions on a move to the host's node, which outranks the preferred topology.
-    pub(super) fn for_locality(volume: &'a Volume, from: Location<'a>) -> Self {
-        Self { volume, from, affinity_min: 0, is_pinned: false, ignores_domain: false }
-    }
-
-    /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas.
-    pub(super) fn allow(&self, to: Location<'a>, mut others: impl Iterator<Item = Location<'a>>) -> bool {
-        let from = self.from.pool;
-        let stays_on_node = self.from.pool.node == to.pool.node;
-        let label = |location: Location<'a>| match &self.volume.domain {
-            FailureDomain::Topology(key) => Some(location.node.topology.get(key)),
-            FailureDomain::Device | FailureDomain::Node => None,
-        };
-        // Replicas on different nodes are not brought together, even if the failure domain allows it.
-        let is_separate = |other: Location<'a>| {
-            (other.pool.node != to.pool.node || stays_on_node)
-                && (label(to).is_none() || label(to) != label(other))
-        };
-        let lacks_label = label(to) == Some(None);
-        to.pool.class == from.class
-            && self.volume.may_use(to.node)
-            && (from.is_volatile || !to.pool.is_volatile)
-            && (stays_on_node || !self.is_pinned)
+    /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas. `bytes` and
+    /// `family` include the clones that follow it.
+    pub(super) fn allow(
+        &self,
+        bytes: u64,
+        family: FamilySize,
+        to: &Location<'a>,
+        free_bytes: u64,
+        others: impl Iterator<Item = &'a Location<'a>>,
+    ) -> bool {
+        let request = ReplicaRequest::moving(self.volume, self.from.pool, bytes, family);
+        let others = others.filter(|other| !self.ignores_domain || other.id == to.id);
+        (self.from.pool.node == to.pool.node || !self.is_pinned)
+            && !self.eligibility.verdict(&request, to, free_bytes, others).is_refused()
             && to.node.affinity(&self.volume.preferred_topology) >= self.affinity_min
-            && !lacks_label
-            && others.all(|other| other.id != to.id && (is_separate(other) || self.ignores_domain))
     }
 }

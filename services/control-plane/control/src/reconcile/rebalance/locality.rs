@@ -10,15 +10,17 @@ use std::fmt;
 
 use ashlar_io::Bug;
 
-use super::constraints::{Constraints, Location, eligible_pools, headroom, is_filling, is_healthy};
+use super::constraints::{eligible_pools, headroom, is_filling, is_healthy};
 use crate::ClusterView;
 use crate::command::ITEMS_MAX;
 use crate::connectivity::{Connectivity, STANDBY_DELAY_MS};
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::reconcile::dependents::Dependents;
 use crate::reconcile::flatten::room_before_crowding;
-use crate::scheduler::SpreadGroups;
-use crate::state::{DeviceLimits, Home, Locality, MoveCause, MoveStatus, ReplicaMove, Segment, Volume};
+use crate::scheduler::{
+    Eligibility, Location, Purpose, Refusals, ReplicaRequest, Requirements, SpreadGroups, Verdict,
+};
+use crate::state::{FamilySize, Home, Locality, MoveCause, MoveStatus, ReplicaMove, Segment, Volume};
 
 /// Maximum number of planned moves, which leaves half of the plan to rebalancing. Further ones follow as these end.
 const MOVES_MAX: usize = ITEMS_MAX / 2;
@@ -30,7 +32,7 @@ const RESERVE_PERCENT: u64 = 10;
 type Room = BTreeMap<PoolId, u64>;
 
 /// Whether the I/O of a volume's hosts crosses the network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalityStatus {
     /// No host is connected.
     NoHost,
@@ -58,7 +60,7 @@ pub enum LocalityWait {
 }
 
 /// Why a volume cannot follow its host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalityObstacle {
     /// The node is down, being drained, in maintenance or impaired.
     NodeUnavailable,
@@ -77,9 +79,7 @@ pub enum LocalityObstacle {
     /// Rebalancing is paused.
     Paused,
     /// No pool of the node can replace one of the current ones.
-    NoSuitablePool,
-    /// The suitable pools are too full.
-    NoCapacity,
+    NoEligiblePool(Refusals),
 }
 
 /// Why a volume follows no host.
@@ -122,11 +122,9 @@ impl fmt::Display for LocalityObstacle {
                 "that node has another volume with the same spread-group label, and its failure would lose both"
             }
             Self::Paused => "rebalancing is paused; run `ashlar rebalance resume`",
-            Self::NoSuitablePool => {
-                "that node is cordoned, or has no healthy pool that keeps the volume's class, write cache and failure \
-                 domain; see `ashlar pool list`"
+            Self::NoEligiblePool(refusals) => {
+                return write!(f, "no pool of that node can take a replica{refusals}; see `ashlar pool list`");
             }
-            Self::NoCapacity => "that node has too little free capacity; see `ashlar pool list`",
         })
     }
 }
@@ -149,7 +147,7 @@ pub struct Localities<'a> {
     view: ClusterView<'a>,
     dependents: Dependents<'a>,
     groups: SpreadGroups<'a>,
-    device_limits: DeviceLimits,
+    eligibility: Eligibility<'a>,
     room: Room,
 }
 
@@ -159,19 +157,14 @@ impl<'a> Localities<'a> {
         let headroom = headroom(view);
         let uncrowded = room_before_crowding(state);
         let mut room = Room::new();
-        for id in eligible_pools(view).into_keys() {
+        let eligibility = Eligibility::new(view, Purpose::OptionalMove);
+        for id in eligible_pools(&eligibility).into_keys() {
             let Some(pool) = state.pools.get(&id) else { continue };
             let unreserved = pool.free_bytes().saturating_sub(pool.limit_bytes() / 100 * RESERVE_PERCENT);
             let limits = [headroom.get(&id), uncrowded.get(&id)];
             room.insert(id, limits.into_iter().flatten().copied().fold(unreserved, u64::min));
         }
-        Self {
-            view,
-            dependents: Dependents::new(state),
-            groups: SpreadGroups::new(state),
-            device_limits: state.device_limits(),
-            room,
-        }
+        Self { view, dependents: Dependents::new(state), groups: SpreadGroups::new(state), eligibility, room }
     }
 
     /// Returns whether a volume's I/O is local, and if not, why.
@@ -297,7 +290,7 @@ impl<'a> Localities<'a> {
         room: &mut Room,
     ) -> Result<Vec<(ReplicaId, ReplicaMove)>, LocalityObstacle> {
         let state = self.view.state;
-        let locations = room.keys().filter_map(|pool| Location::new(state, *pool));
+        let locations = self.eligibility.locations().iter();
         let destinations = Vec::from_iter(locations.filter(|location| location.pool.node == node));
         let mut moves = Vec::new();
         for (index, segment) in (0..).zip(&volume.segments) {
@@ -335,25 +328,16 @@ impl<'a> Localities<'a> {
         id: SegmentId,
         volume: &'a Volume,
         segment: &Segment,
-        destinations: &[Location<'a>],
+        destinations: &[&Location<'a>],
         room: &Room,
     ) -> Result<(ReplicaId, ReplicaMove), LocalityObstacle> {
         let state = self.view.state;
-        let bytes = volume.segment_space(id.index.into());
-        let mut obstacle = LocalityObstacle::NoSuitablePool;
         let mut choices = Vec::new();
         for (&replica_id, replica) in &segment.replicas {
-            let Some(from) = Location::new(state, replica.pool) else { continue };
-            let constraints = Constraints::for_locality(volume, from);
-            let family = self.dependents.family_in(id, volume, from.id);
+            let Some(from) = self.eligibility.location(replica.pool) else { continue };
             for &to in destinations {
-                let others = segment.replicas.values().filter(|other| other.pool != from.id);
-                if !constraints.allow(to, others.filter_map(|other| Location::new(state, other.pool))) {
-                    continue;
-                }
                 let free_bytes = room.get(&to.id).copied().unwrap_or(0);
-                if free_bytes < bytes || !family.fits_pool(&self.device_limits, to.id) {
-                    obstacle = LocalityObstacle::NoCapacity;
+                if self.verdict(id, volume, segment, from, to, free_bytes).is_refused() {
                     continue;
                 }
                 let plan = ReplicaMove { segment: id, to: to.id, cause: MoveCause::Locality };
@@ -367,7 +351,54 @@ impl<'a> Localities<'a> {
                 choices.push((rank, (replica_id, plan)));
             }
         }
-        choices.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, choice)| choice).ok_or(obstacle)
+        match choices.into_iter().min_by_key(|(rank, _)| *rank) {
+            Some((_, choice)) => Ok(choice),
+            None => {
+                Err(LocalityObstacle::NoEligiblePool(self.explain(id, volume, segment, destinations, room)))
+            }
+        }
+    }
+
+    /// Judges one move. The host's node outranks the preferred topology, so rebalancing's constraints do not apply.
+    fn verdict(
+        &self,
+        id: SegmentId,
+        volume: &'a Volume,
+        segment: &Segment,
+        from: &Location<'a>,
+        to: &Location<'a>,
+        free_bytes: u64,
+    ) -> Verdict {
+        let family = self.dependents.family_in(id, volume, from.id);
+        let request =
+            ReplicaRequest::moving(volume, from.pool, volume.segment_space(id.index.into()), family);
+        let others = segment.replicas.values().filter(|other| other.pool != from.id);
+        let others = others.filter_map(|other| self.eligibility.location(other.pool));
+        self.eligibility.verdict(&request, to, free_bytes, others)
+    }
+
+    /// Says why each destination is refused. Of the replicas that could move there, the one that passes the most checks
+    /// tells what would have to change.
+    fn explain(
+        &self,
+        id: SegmentId,
+        volume: &'a Volume,
+        segment: &Segment,
+        destinations: &[&Location<'a>],
+        room: &Room,
+    ) -> Refusals {
+        let verdicts = destinations.iter().filter_map(|&to| {
+            let free_bytes = room.get(&to.id).copied().unwrap_or(0);
+            let origins =
+                segment.replicas.values().filter_map(|replica| self.eligibility.location(replica.pool));
+            Some((to, origins.map(|from| self.verdict(id, volume, segment, from, to, free_bytes)).max()?))
+        });
+        let index = id.index.into();
+        let request = ReplicaRequest {
+            family: FamilySize::of([volume].into_iter(), index),
+            ..ReplicaRequest::new(Requirements::of(volume), volume.segment_space(index))
+        };
+        self.eligibility.explain(&request, verdicts)
     }
 }
 

@@ -8,7 +8,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `constraints` | which pools take part, and where a replica may go |
+//! | `constraints` | the space for moves, and the replicas that stay near their hosts |
 //! | `planner` | the choice of moves that even out the pools |
 //! | `locality` | the choice of moves to the node of a volume's host (CONTROL C73) |
 //! | `replicas` | when to plan, start and cancel moves |
@@ -20,7 +20,6 @@ mod planner;
 mod primaries;
 mod replicas;
 
-pub(super) use constraints::eligible_pools;
 pub use locality::{Localities, LocalityObstacle, LocalityStatus, LocalityWait, RemoteCause};
 pub(crate) use primaries::PrimaryBalancer;
 pub use primaries::{PrimaryProgress, primary_progress};

@@ -15,11 +15,12 @@ use std::ops::Range;
 
 use ashlar_io::{Bug, Bugs};
 
-use super::constraints::{Constraints, LocalReplicas, Location, headroom, is_healthy};
+use super::constraints::{Constraints, LocalReplicas, headroom, is_healthy};
 use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::reconcile::dependents::Dependents;
-use crate::state::{DeviceLimits, FamilySize, MoveCause, ReplicaMove, is_injected};
+use crate::scheduler::{Eligibility, Location};
+use crate::state::{FamilySize, MoveCause, ReplicaMove, is_injected};
 
 /// Number of valid replicas from which a step chooses.
 const CHOICES_MAX: usize = 64;
@@ -31,7 +32,7 @@ const WORK_MAX: u64 = 2_000_000;
 const POINT: u64 = 10_000_000;
 
 struct PoolModel<'a> {
-    location: Location<'a>,
+    location: &'a Location<'a>,
     provisioned_bytes: u64,
     /// Bytes that can still arrive, without relying on any departure.
     headroom_bytes: u64,
@@ -77,7 +78,6 @@ struct Step {
 struct Planner<'a> {
     pools: Vec<PoolModel<'a>>,
     replicas: Vec<ReplicaModel<'a>>,
-    device_limits: DeviceLimits,
     moves: usize,
     moves_max: usize,
     work: Cell<u64>,
@@ -88,13 +88,14 @@ struct Planner<'a> {
 /// the changes in progress have completed.
 pub(super) fn plan(
     view: ClusterView<'_>,
+    eligibility: &Eligibility<'_>,
     loads: &BTreeMap<PoolId, u64>,
     moves_max: usize,
 ) -> Vec<(ReplicaId, ReplicaMove)> {
-    let mut planner = Planner::new(view, loads, moves_max);
+    let mut planner = Planner::new(view, eligibility, loads, moves_max);
     let mut classes = BTreeMap::<&str, Vec<usize>>::new();
     for (index, Location { id, pool, .. }) in planner.pools.iter().map(|pool| pool.location).enumerate() {
-        if loads.contains_key(&id) {
+        if loads.contains_key(id) {
             classes.entry(&pool.class).or_default().push(index);
         }
     }
@@ -114,17 +115,21 @@ pub(super) fn plan(
 }
 
 impl<'a> Planner<'a> {
-    fn new(view: ClusterView<'a>, loads: &BTreeMap<PoolId, u64>, moves_max: usize) -> Self {
+    fn new(
+        view: ClusterView<'a>,
+        eligibility: &'a Eligibility<'a>,
+        loads: &BTreeMap<PoolId, u64>,
+        moves_max: usize,
+    ) -> Self {
         let state = view.state;
         let headroom = headroom(view);
-        let model = |location: Location<'a>| PoolModel {
+        let model = |location: &'a Location<'a>| PoolModel {
             location,
             provisioned_bytes: loads.get(&location.id).copied().unwrap_or(0),
             headroom_bytes: headroom.get(&location.id).copied().unwrap_or(0),
             replicas: Vec::new(),
         };
-        let mut pools: Vec<_> =
-            state.pools.keys().filter_map(|id| Location::new(state, *id)).map(model).collect();
+        let mut pools: Vec<_> = eligibility.locations().iter().map(model).collect();
         let mut replicas = Vec::new();
         let dependents = Dependents::new(state);
         let local = LocalReplicas::new(view);
@@ -142,6 +147,7 @@ impl<'a> Planner<'a> {
                         family: dependents.family_in(segment_id, volume, replica.pool),
                         constraints: Constraints::new(
                             state,
+                            eligibility,
                             &local,
                             volume_id,
                             volume,
@@ -164,8 +170,7 @@ impl<'a> Planner<'a> {
         for (index, replica) in replicas.iter().enumerate() {
             pools[replica.pool].replicas.push(index);
         }
-        let device_limits = state.device_limits();
-        Self { pools, replicas, device_limits, moves: 0, moves_max, work: Cell::new(0), bugs: state.bugs }
+        Self { pools, replicas, moves: 0, moves_max, work: Cell::new(0), bugs: state.bugs }
     }
 
     /// Takes steps between pools that differ by more than `gap_min`, until each pool has failed to offer one. Returns
@@ -238,10 +243,16 @@ impl<'a> Planner<'a> {
             [origin, if returning == Some(other) { origin } else { pool }]
                 .map(|pool| self.pools[pool].location)
         });
-        let fits = (returning.is_some() || self.pools[to].headroom_bytes >= replica.bytes)
-            && replica.family.fits_pool(&self.device_limits, self.pools[to].location.id);
-        let is_allowed =
-            to == replica.origin || (fits && replica.constraints.allow(self.pools[to].location, others));
+        // The sibling has already been given the space that this replica takes over.
+        let free_bytes = if returning.is_some() { u64::MAX } else { self.pools[to].headroom_bytes };
+        let is_allowed = to == replica.origin
+            || replica.constraints.allow(
+                replica.bytes,
+                replica.family,
+                self.pools[to].location,
+                free_bytes,
+                others,
+            );
         is_allowed.then_some(Step { replica: index, to, returning })
     }
 

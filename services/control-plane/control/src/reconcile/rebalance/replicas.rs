@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::Bug;
 
-use super::constraints::{
-    Constraints, LocalReplicas, Location, eligible_pools, headroom, is_filling, is_healthy,
-};
+use super::constraints::{Constraints, LocalReplicas, eligible_pools, headroom, is_filling, is_healthy};
 use super::locality::{Localities, lacking_volumes};
 use super::planner;
 use crate::command::{ITEMS_MAX, Placement};
@@ -17,7 +15,8 @@ use crate::reconcile::dependents::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::revision::StateRevision;
-use crate::state::{MoveCause, MoveStage, MoveStatus, ReplicaMove, State};
+use crate::scheduler::{Eligibility, Location, Purpose};
+use crate::state::{FamilySize, MoveCause, MoveStage, MoveStatus, ReplicaMove, State};
 use crate::{ClusterView, Command};
 
 /// A byte count for each pool that takes part.
@@ -55,9 +54,10 @@ pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
     let done = view.state.rebalance_progress;
     let remaining_bytes = state.pending_moves().map(|status| status.bytes).reduce(u64::saturating_add)?;
     let is_idle = state.pending_moves().all(|status| status.stage == MoveStage::Planned);
+    let pools = || eligible_pools(&Eligibility::new(view, Purpose::OptionalMove));
     let blocked = if state.rebalance.is_paused {
         Some(Blocker::Paused)
-    } else if is_idle && Observation::new(view, &eligible_pools(view)).free_slots == 0 {
+    } else if is_idle && Observation::new(view, &pools()).free_slots == 0 {
         Some(Blocker::Recovery)
     } else {
         None
@@ -158,11 +158,10 @@ struct PendingMoves<'a> {
 
 impl<'a> PendingMoves<'a> {
     /// Moves for locality are planned afresh in every pass, so they are not checked here.
-    fn new(view: ClusterView<'a>, pools: &PoolBytes, headroom: &PoolBytes) -> Self {
+    fn new(view: ClusterView<'a>, eligibility: &Eligibility<'_>, headroom: &PoolBytes) -> Self {
         let state = view.state;
         let local = LocalReplicas::new(view);
         let dependents = Dependents::new(state);
-        let limits = state.device_limits();
         let mut pending = Self { waiting: Vec::new(), started: Vec::new(), has_followers: false };
         for mut status in state.pending_moves() {
             let clone_bytes = dependents.bytes_in(status.plan.segment, status.from);
@@ -170,8 +169,7 @@ impl<'a> PendingMoves<'a> {
             if status.stage == MoveStage::Planned {
                 let family = dependents.family_in(status.plan.segment, status.volume, status.from);
                 if status.plan.cause == MoveCause::Locality
-                    || (family.fits_pool(&limits, status.plan.to)
-                        && is_valid(view, &status, &local, pools, headroom))
+                    || is_valid(view, eligibility, &status, family, &local, headroom)
                 {
                     pending.waiting.push(status);
                 }
@@ -203,7 +201,8 @@ impl Reconciler for ReplicaBalancer {
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
         let state = view.state;
-        let pools = eligible_pools(view);
+        let eligibility = Eligibility::new(view, Purpose::OptionalMove);
+        let pools = eligible_pools(&eligibility);
         if self.pools != pools {
             *self = Self { pools, last_change: elapsed, ..Self::default() };
         }
@@ -227,7 +226,7 @@ impl Reconciler for ReplicaBalancer {
         let is_paused = state.rebalance.is_paused && !state.has_bug(Bug::IgnoreRebalancePause);
         let observed = Observation::new(view, &self.pools);
         let headroom = headroom(view);
-        let mut pending = PendingMoves::new(view, &self.pools, &headroom);
+        let mut pending = PendingMoves::new(view, &eligibility, &headroom);
         for status in &pending.started {
             let to = status.plan.to;
             let must_stop = is_paused
@@ -247,7 +246,8 @@ impl Reconciler for ReplicaBalancer {
             self.revision = state.revision;
             if !state.is_evening_out_pools() || self.expected != Some(observed.loads_after(state, &moves)) {
                 let loads = observed.loads_after(state, &local_moves);
-                let planned = planner::plan(view, &loads, limit.saturating_sub(local_moves.len()));
+                let planned =
+                    planner::plan(view, &eligibility, &loads, limit.saturating_sub(local_moves.len()));
                 moves = merge(&local_moves, planned.into_iter(), limit);
                 self.expected = Some(observed.loads_after(state, &moves));
             }
@@ -295,29 +295,34 @@ fn is_recorded(state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> bool {
 /// Returns whether a move that has not started is still possible, now or after another move of its segment.
 fn is_valid(
     view: ClusterView<'_>,
+    eligibility: &Eligibility<'_>,
     status: &MoveStatus<'_>,
+    family: FamilySize,
     local: &LocalReplicas,
-    pools: &PoolBytes,
     headroom: &PoolBytes,
 ) -> bool {
     let state = view.state;
     let MoveStatus { from, plan, volume, segment, .. } = *status;
-    if !pools.contains_key(&from) || !pools.contains_key(&plan.to) || volume.primary.is_none() {
+    if eligibility.location(from).is_none_or(Location::is_closed) || volume.primary.is_none() {
         return false;
     }
     let usable = segment
         .replicas
         .values()
         .filter(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool));
-    if usable.count() < volume.replica_count as usize || !fits_destination(status, headroom) {
+    if usable.count() < volume.replica_count as usize {
         return false;
     }
-    let Some(constraints) = Constraints::new(state, local, plan.segment.volume, volume, segment, from) else {
+    let Some(constraints) =
+        Constraints::new(state, eligibility, local, plan.segment.volume, volume, segment, from)
+    else {
         return false;
     };
-    let Some(to) = Location::new(state, plan.to) else { return false };
+    let Some(to) = eligibility.location(plan.to) else { return false };
     let others = segment.replicas.values().filter(|replica| replica.pool != from);
-    constraints.allow(to, others.filter_map(|replica| Location::new(state, replica.pool)))
+    let others = others.filter_map(|replica| eligibility.location(replica.pool));
+    let free_bytes = headroom.get(&plan.to).copied().unwrap_or(0);
+    constraints.allow(status.bytes, family, to, free_bytes, others)
 }
 
 fn fits_destination(status: &MoveStatus<'_>, headroom: &PoolBytes) -> bool {

@@ -1,6 +1,7 @@
 //! Tests of the replica reconciler's planning.
 
 mod impairments;
+mod write_cache;
 
 use std::collections::BTreeSet;
 

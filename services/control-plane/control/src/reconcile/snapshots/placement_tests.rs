@@ -315,7 +315,8 @@ fn volume_does_not_follow_its_host_into_a_pool_whose_clones_would_be_flattened()
     connect_from(&mut model, volume, 1);
     let status =
         Localities::new(view(&model.state, &model.live_nodes)).status(volume, &model.state.volumes[&volume]);
-    assert_eq!(status, LocalityStatus::Blocked(LocalityObstacle::NoCapacity));
+    let LocalityStatus::Blocked(obstacle) = status else { panic!("{status:?}") };
+    assert!(obstacle.to_string().contains("pool n1/p has too little free capacity"), "{obstacle}");
 }
 
 #[test]
@@ -339,5 +340,5 @@ fn family_follows_its_hosts_only_after_a_flatten() {
     assert_eq!(statuses(&mut model), obstacles.map(LocalityStatus::Blocked));
     assert_eq!(model.pools(clone), [1, 2].into());
     model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
-    assert_eq!(statuses(&mut model), [LocalityStatus::Local; 2]);
+    assert_eq!(statuses(&mut model), [LocalityStatus::Local, LocalityStatus::Local]);
 }

@@ -208,10 +208,13 @@ fn volume_moves_only_if_all_of_it_fits_a_suitable_pool() {
     let mut model = Model::with_volume(|spec| spec.bytes = 3 * SEGMENT_BYTES);
     model.add_node(3);
     model.add_node(100).is_volatile = true;
-    for (origin, obstacle) in [(5, LocalityObstacle::NoCapacity), (6, LocalityObstacle::NoSuitablePool)] {
+    for (origin, reason) in [(5, "has too little free capacity"), (6, "has a volatile write cache")] {
         model.connect(VOLUME, "a", origin);
         model.reconcile(DELAY_PASSES);
-        assert_eq!(model.status(VOLUME), LocalityStatus::Blocked(obstacle));
+        let status = model.status(VOLUME);
+        let LocalityStatus::Blocked(obstacle) = status else { panic!("{status:?}") };
+        let pool = model.state.pool_name(PoolId(id(origin)));
+        assert!(obstacle.to_string().contains(&format!("; pool {pool} {reason};")), "{obstacle}");
         model.disconnect("a");
     }
     assert_eq!(model.copied_bytes, 0);
@@ -243,7 +246,7 @@ fn rebalancing_moves_only_what_is_not_local() {
     model.reconcile(DELAY_PASSES);
     assert_eq!(model.segments(), [4, 0, 4]);
     assert_eq!(model.copied_bytes, 4 * SEGMENT_BYTES);
-    assert_eq!(volumes.map(|volume| model.status(volume)), [LocalityStatus::Local; 4]);
+    assert_eq!(volumes.map(|volume| model.status(volume)), [const { LocalityStatus::Local }; 4]);
 }
 
 fn in_group(spec: &mut NewVolume) {
