@@ -375,6 +375,14 @@ impl<'a> Classifier<'a> {
         self.expired.pools.contains(&pool) || (self.expired.allows_early && is_needed && is_harmful)
     }
 
+    /// Returns whether a replica has to leave its pool, wherever the other replicas are.
+    fn must_leave(&self, volume: &Volume, id: ReplicaId, replica: &Replica) -> bool {
+        let state = self.view.state;
+        self.draining.contains(state, id, replica)
+            || is_misplaced(state, volume, replica)
+            || volume.history.must_leave(id)
+    }
+
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
         let state = self.view.state;
         let mut replicas: Vec<_> = all.replicas.iter().map(|(id, replica)| (*id, *replica)).collect();
@@ -410,15 +418,19 @@ impl<'a> Classifier<'a> {
             parent,
             dependents: Vec::new(),
         };
+        // A slow pool may be the only place for a replica that has to leave. If the new replica there counted as too
+        // slow, it would be removed in place of the old one, and then be placed again.
+        let has_leaving = !self.slow_pools.is_empty()
+            && replicas
+                .iter()
+                .any(|(id, replica)| !self.is_lost(*id, replica) && self.must_leave(volume, *id, replica));
         for (id, replica) in replicas {
             // The device of the last in-sync replica may return, and there is no other source.
             let is_awaited = self.on_missing_devices.contains(&id) && all.in_sync().eq([id]);
             let stays = |target: &Target| target.pool == replica.pool && target.is_kept;
-            let must_move = self.draining.contains(state, id, &replica)
+            let must_move = self.must_leave(volume, id, &replica)
                 || segment.parent.as_ref().is_some_and(|targets| !targets.iter().any(stays))
                 || ((is_moving(id) || is_slow(&replica)) && !segment.needs_replica())
-                || is_misplaced(state, volume, &replica)
-                || volume.history.must_leave(id)
                 || !is_separate(
                     state,
                     &volume.domain,
@@ -429,7 +441,7 @@ impl<'a> Classifier<'a> {
                 segment.lost.push((id, replica));
             } else if must_move && !is_awaited {
                 segment.evict.push((id, replica));
-            } else if !is_awaited && self.is_too_slow(&segment, replica.pool) {
+            } else if !is_awaited && !has_leaving && self.is_too_slow(&segment, replica.pool) {
                 // It stays until its replacement is in sync (CONTROL C19).
                 segment.replaces_slow = true;
                 segment.evict.push((id, replica));

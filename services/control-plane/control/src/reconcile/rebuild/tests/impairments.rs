@@ -131,3 +131,24 @@ fn several_flapping_nodes_do_not_fill_the_others() {
     hold(&mut state, 1);
     assert_eq!(early_replacements(view(&state, &live_nodes)).len(), 8);
 }
+
+#[test]
+fn drain_ends_although_only_a_slow_pool_can_take_the_replica() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    hold(&mut state, 3);
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages { pools: [PoolId(id(3))].into(), ..ExpiredOutages::default() };
+    for command in plan_pass(&state, &live_nodes, &expired) {
+        apply_ok(&mut state, command);
+    }
+    let segment = &state.volumes[&VolumeId(id(1))].segments[0];
+    let (&new, _) = segment.replicas.iter().find(|(_, item)| item.in_sync.is_none()).expect("new replica");
+    change(&mut state, 1, new, Some(3));
+    for command in plan_pass(&state, &live_nodes, &expired) {
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(pools(&state), [1, 3].into());
+    assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
+}
