@@ -13,6 +13,7 @@ pub mod rpc;
 pub mod short_id;
 pub mod size;
 pub mod trace;
+mod volume_spec;
 
 pub use credential::{SERVER_NAME, root_cause};
 pub use json::{decode_request, descriptor_pool, json};

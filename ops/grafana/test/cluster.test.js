@@ -80,7 +80,7 @@ function expected() {
     'cluster: Unavailable volumes': [volumes.length - served.length],
     'cluster: Unreachable nodes': [NODES.length - nodes.length],
     'cluster: Volumes without redundancy': [
-      served.filter((item) => inSync(item) === 1 && item.replica_count > 1).length,
+      served.filter((item) => inSync(item) === 1 && item.spec.replica_count > 1).length,
     ],
     'cluster: Degraded volumes': [served.filter(({ health }) => health !== 'VOLUME_HEALTH_HEALTHY').length],
     'cluster: Failed devices': [devices.length - working.length],
@@ -88,7 +88,7 @@ function expected() {
     'cluster: Provisioned capacity': ifAllUp(sum(pools, 'provisioned_bytes') / sum(pools, 'capacity_bytes')),
     'node: Nodes down': [NODES.length - nodes.length],
     'node: Volumes served': [served.length],
-    'volume: In-sync replicas': [inSync(db), db.replica_count],
+    'volume: In-sync replicas': [inSync(db), db.spec.replica_count],
     // No data was written to other volumes.
     'volume: Usage and size': [working.find(({ node }) => node === db.primary_node).used_bytes, db.size_bytes],
     'device: Space used': working.map((device) => used([device])),

@@ -85,7 +85,7 @@ async fn check_replica(
         let extent = ExtentId { segment, index: ExtentIndex(index) };
         let id = ShardId { segment, index: extent.index.shard(volume.shards) };
         let stored = shards.get(&(pool, id));
-        if volume.history.is_plain() {
+        if volume.is_plain() {
             let StoredShard { lane, .. } = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
             for blocks in used_blocks(cluster) {
                 compare(cluster, segment.volume, first, blocks, &lane.read(extent, blocks).await?)?;
@@ -111,7 +111,7 @@ async fn check_replica(
     }
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
     // Thin snapshots are provisioned only after they have grown (C33).
-    let is_guaranteed = !volume.history.has_thin_snapshots();
+    let is_guaranteed = !volume.has_thin_snapshots();
     if is_guaranteed && allocated > provisioned {
         return Err(
             format!("{allocated} extents are allocated, but only {provisioned} provisioned (C33)").into()

@@ -32,7 +32,7 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
     cluster.full_periods.update(|periods| FullPeriods { started: periods.started + 1, ..periods });
     while cluster.world.now() < end {
         let state = cluster.state();
-        let volumes = state.volumes.iter().filter(|(_, volume)| volume.history.uses_shared_space());
+        let volumes = state.volumes.iter().filter(|(_, volume)| volume.uses_shared_space());
         let thin = VolumeSet { volumes: volumes.map(|(id, _)| *id).collect(), provisioned_bytes: 0 };
         let policy = SharingPolicy { limit_bytes: 0, thin, ..SharingPolicy::default() };
         let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (*pool, policy.clone())));
@@ -47,5 +47,5 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
 /// Returns whether a write may fail for lack of space. `before` is from the time at which it started.
 pub(crate) fn may_refuse(cluster: &Cluster, volume: VolumeId, before: FullPeriods) -> bool {
     cluster.full_periods.get().started > before.ended
-        && cluster.state().volumes.get(&volume).is_none_or(|volume| volume.history.uses_shared_space())
+        && cluster.state().volumes.get(&volume).is_none_or(|volume| volume.uses_shared_space())
 }

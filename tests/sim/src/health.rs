@@ -135,7 +135,7 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
         let Object::Volume(id) = object else { return false };
         let Some(volume) = state.volumes.get(id) else { return false };
         let is_volatile = |pool| state.pools.get(&pool).is_some_and(|pool| pool.is_volatile);
-        volume.write_cache == WriteCache::WriteThrough && volume.pools().into_iter().any(is_volatile)
+        volume.spec.write_cache == WriteCache::WriteThrough && volume.pools().into_iter().any(is_volatile)
     };
     let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;

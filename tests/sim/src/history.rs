@@ -78,10 +78,7 @@ impl History {
             self.epochs.insert(primary.instance, volume.primary_epoch);
         }
         // Nobody can flush, or the operator replaces the contents.
-        if volume.hosts.is_empty()
-            || volume.history.reverting.is_some()
-            || volume.history.population.is_some()
-        {
+        if !volume.grants.has_hosts() || !volume.contents.is_complete() {
             self.flushes.forget();
         }
         for (index, segment) in volume.segments.iter().enumerate() {

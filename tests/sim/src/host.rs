@@ -62,7 +62,7 @@ pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
     for process in cluster.processes() {
         for (&volume, export) in process.environment.exports.borrow().iter() {
             let is_closed = match state.volumes.get(&volume) {
-                Some(record) => record.history.reverting.is_some() || record.history.population.is_some(),
+                Some(record) => !record.contents.is_complete(),
                 // A restored control plane may not know the volume yet.
                 None => export.admission.hosts.is_empty(),
             };

@@ -81,7 +81,8 @@ impl Keys {
     pub(crate) fn observe(&self, id: VolumeId, volume: &Volume) {
         if let Some(encryption) = &volume.encryption {
             self.ciphers.borrow_mut().entry(id).or_insert_with(|| {
-                let key = DataKey::unwrap(&self.keyring(), &encryption.data_key, volume.block_size.bytes());
+                let key =
+                    DataKey::unwrap(&self.keyring(), &encryption.data_key, volume.spec.block_size.bytes());
                 key.and_then(|key| key.cipher()).expect("a new volume has a key that still exists (E12)")
             });
         }

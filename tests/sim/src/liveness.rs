@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::leader::VOTERS_MAX;
-use ashlar_control::state::{Access, FailureDomain, History, SchedulingState, State, Volume};
+use ashlar_control::state::{FailureDomain, SchedulingState, State, Volume};
 
 use crate::cluster::{Cluster, Machine};
 use crate::multipath;
@@ -45,7 +45,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     }
     for (id, volume) in &state.volumes {
         check_replicas(&state, volume)
-            .and_then(|()| check_history(&volume.history))
+            .and_then(|()| check_history(volume))
             .map_err(|problem| format!("{problem}: {}", describe(&state, *id)))?;
     }
     for machine in cluster.machines() {
@@ -69,7 +69,7 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
         "no running primary"
     );
     for segment in &volume.segments {
-        ensure!(segment.replicas.len() == volume.replica_count as usize, "wrong number of replicas");
+        ensure!(segment.replicas.len() == volume.spec.replica_count as usize, "wrong number of replicas");
         let mut nodes = BTreeSet::new();
         for replica in segment.replicas.values() {
             let node = state.node_of(replica.pool);
@@ -78,18 +78,22 @@ fn check_replicas(state: &State, volume: &Volume) -> Result<(), String> {
                 "replica on {} is not in sync",
                 state.pool_name(replica.pool)
             );
-            ensure!(nodes.insert(node) || volume.domain == FailureDomain::Device, "replicas share a node");
+            ensure!(
+                nodes.insert(node) || volume.spec.domain == FailureDomain::Device,
+                "replicas share a node"
+            );
         }
     }
     Ok(())
 }
 
-fn check_history(history: &History) -> Result<(), String> {
-    let takes_snapshots = history.policies.iter().any(|assignment| assignment.policy.target.is_none());
+fn check_history(volume: &Volume) -> Result<(), String> {
+    let history = &volume.history;
+    let takes_snapshots = volume.policies.iter().any(|assignment| assignment.policy.target.is_none());
     ensure!(!takes_snapshots, "a policy would disturb the checks");
     ensure!(history.cut.is_none(), "a snapshot is pending");
-    ensure!(history.flatten.is_none(), "the flatten has not ended");
-    ensure!(history.reverting.is_none(), "the revert has not ended");
+    ensure!(!volume.is_flattening(), "the flatten has not ended");
+    ensure!(volume.contents.revert().is_none(), "the revert has not ended");
     ensure!(history.revision == history.reported_revision, "the usage has not been reported");
     Ok(())
 }
@@ -124,7 +128,7 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
             Some(volume)
                 if !volume.is_hidden() && state.exporting_nodes(id, volume).contains(&local.node) =>
             {
-                Some((volume.bytes, epoch.is_some(), volume.history.access == Access::ReadOnly))
+                Some((volume.bytes, epoch.is_some(), volume.is_read_only()))
             }
             _ => None,
         };

@@ -69,7 +69,7 @@ pub(crate) fn check_served(cluster: &Cluster) -> Result<(), String> {
     let processes = cluster.processes();
     let hosts = cluster.hosts.borrow();
     for (&id, volume) in &state.volumes {
-        if volume.hosts.is_empty() || volume.history.population.is_some() {
+        if !volume.grants.has_hosts() || volume.contents.awaits_population() {
             continue;
         }
         let hosts_of = |process: &Rc<Process>| -> BTreeSet<&str> {

@@ -3,8 +3,11 @@
 //! Hardware that breaks stays broken. If it holds the only current data, the operator gives that up (see `remedies`).
 //! In runs without the fault class for dead hardware, it is repaired instead.
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::operator::Source;
+use ashlar_control::state::SpecPatch;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use ashlar_agent::{Agent, Environment, VersionedState};
 use ashlar_control::command::ClusterUpdate;
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
-use ashlar_control::operator::{NewVolume, Request, VolumeUpdate};
+use ashlar_control::operator::{NewVolume, Request};
 use ashlar_control::raft::MemberChange;
 use ashlar_control::reconcile::drain::{self, DrainSet};
 use ashlar_control::state::{
@@ -228,33 +231,28 @@ impl Operator {
         domain: Option<FailureDomain>,
         random: &mut Random,
     ) -> Request {
-        let spec = NewVolume {
-            required_security: Default::default(),
-            has_thick_snapshots: random.one_in(4),
-            is_protected: false,
+        let new = NewVolume {
+            spec: SpecPatch {
+                has_thick_snapshots: Some(random.one_in(4)),
+                write_cache: Some(WriteCache::WriteBack),
+                replica_count: Some(replica_count),
+                domain,
+                block_size: Some(if self.cluster.keys.are_used() && random.coin() {
+                    BlockSize::B512
+                } else {
+                    BlockSize::B4096
+                }),
+                ..SpecPatch::default()
+            },
             is_encrypted: (self.cluster.keys.are_used() && random.one_in(5)).then_some(false),
-            population: None,
-            write_cache: Some(WriteCache::WriteBack),
             name: format!("v{}", random.below(100_000)),
-            bytes: random.between(1, 4) * EXTENT_BYTES,
+            bytes: Some(random.between(1, 4) * EXTENT_BYTES),
             segment_bytes: 2 * EXTENT_BYTES,
             shards: 2,
-            replica_count,
-            domain,
-            class: None,
-            node: None,
-            block_size: if self.cluster.keys.are_used() && random.coin() {
-                BlockSize::B512
-            } else {
-                BlockSize::B4096
-            },
-            preferred_topology: BTreeMap::new(),
-            labels: BTreeMap::new(),
-            locality: Default::default(),
-            io_limits: Default::default(),
             hosts: [ANY_HOST.to_owned()].into(),
+            source: Source::Empty,
         };
-        Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), spec }
+        Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), new }
     }
 
     /// Like [`Self::create_request`], but a quarter of the volumes are write-through even on volatile caches, and
@@ -266,8 +264,8 @@ impl Operator {
         random: &mut Random,
     ) -> Request {
         let mut request = self.create_request(replica_count, domain, random);
-        if let Request::CreateVolume { volume, spec } = &mut request {
-            spec.write_cache = match volume.0.as_u128().count_ones() % 4 {
+        if let Request::CreateVolume { volume, new } = &mut request {
+            new.spec.write_cache = match volume.0.as_u128().count_ones() % 4 {
                 0 => Some(WriteCache::WriteThrough),
                 2 => None,
                 _ => Some(WriteCache::WriteBack),
@@ -287,22 +285,22 @@ impl Operator {
         if current.is_hidden() {
             return;
         }
-        let mut update = VolumeUpdate::default();
-        update.io_limits.iops = *random.pick(&[None, Some(0), Some(200)]);
-        update.io_limits.bytes_per_s = *random.pick(&[None, Some(0), Some(4 << 20)]);
+        let mut patch = VolumePatch::default();
+        patch.spec.io_limits.iops = *random.pick(&[None, Some(0), Some(200)]);
+        patch.spec.io_limits.bytes_per_s = *random.pick(&[None, Some(0), Some(4 << 20)]);
         match random.below(6) {
             0 => {
                 self.cluster.history(volume).may_be_deleted = true;
                 return self.spawn_request(Request::DeleteVolume { volume });
             }
-            1 => update.domain = domain,
-            2 | 3 => update.replica_count = Some(replica_count),
+            1 => patch.spec.domain = domain,
+            2 | 3 => patch.spec.replica_count = Some(replica_count),
             _ => {
                 let extents = current.bytes / EXTENT_BYTES + random.between(1, 2);
-                update.bytes = Some(extents.min(VOLUME_EXTENTS_MAX) * EXTENT_BYTES);
+                patch.bytes = Some(extents.min(VOLUME_EXTENTS_MAX) * EXTENT_BYTES);
             }
         }
-        self.spawn_request(Request::UpdateVolume { volume, update });
+        self.spawn_request(Request::UpdateVolume { volume, patch });
     }
 
     pub(crate) fn move_volume(self: &Rc<Self>, random: &mut Random) {
@@ -560,9 +558,13 @@ impl Operator {
         let nodes: BTreeSet<_> = pools.iter().map(|pool| state.node_of(*pool)).collect();
         for (&volume, current) in &state.volumes {
             let replica_count =
-                if current.domain == FailureDomain::Device { pools.len() } else { nodes.len() } as u32;
-            if replica_count < current.replica_count {
-                self.propose(Command::SetReplicaCount { volume, replica_count }).await;
+                if current.spec.domain == FailureDomain::Device { pools.len() } else { nodes.len() } as u32;
+            if replica_count < current.spec.replica_count {
+                self.propose(Command::update_volume(
+                    volume,
+                    SpecPatch { replica_count: Some(replica_count), ..SpecPatch::default() },
+                ))
+                .await;
             }
         }
     }

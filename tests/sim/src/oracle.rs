@@ -439,13 +439,13 @@ impl Oracle {
             accepted: BTreeSet::new(),
             last_lost: BTreeMap::new(),
         });
-        versions.is_plain &= volume.history.is_plain();
+        versions.is_plain &= volume.is_plain();
         versions.segments.resize_with(volume.segments.len().max(versions.segments.len()), Members::default);
         let mut has_changed = false;
         for (index, segment) in volume.segments.iter().enumerate() {
             has_changed |= versions.observe(index, segment, model);
         }
-        let stages = [volume.history.flatten, volume.history.reverting.map(|revert| revert.stage)];
+        let stages = [volume.flatten_stage(), volume.contents.revert().map(|revert| revert.stage)];
         if stages.contains(&Some(CopyStage::Copying)) {
             for (block, value) in Vec::from_iter(versions.copies.keys().copied()) {
                 versions.outdate(block, &[value]);
@@ -462,7 +462,7 @@ impl Oracle {
             has_changed = true;
         }
         // A restore or an import changes the model without a host's write, at the latest in the state that ends it.
-        if std::mem::replace(&mut versions.is_populating, volume.history.population.is_some()) {
+        if std::mem::replace(&mut versions.is_populating, volume.contents.awaits_population()) {
             for first in (0..versions.extents).map(|extent| extent * EXTENT) {
                 for block in first..first + self.used_blocks {
                     versions.add_possible(block, model);

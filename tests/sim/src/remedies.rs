@@ -310,7 +310,7 @@ fn find_stale_source(
     stranded: &[&Segment],
     dead: &BTreeSet<PoolId>,
 ) -> Option<NodeId> {
-    if !volume.history.is_plain() {
+    if !volume.is_plain() {
         return None;
     }
     let has_replica = |node: &NodeId, segment: &Segment| {

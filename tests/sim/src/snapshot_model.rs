@@ -11,9 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{
-    BACKUP_PREFIX, CopyStage, History, Revert, SnapshotRef, SnapshotState, State, Volume,
-};
+use ashlar_control::state::{BACKUP_PREFIX, CopyStage, Revert, SnapshotRef, SnapshotState, State, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;
@@ -119,19 +117,16 @@ impl SnapshotModel {
     pub(crate) fn observe_record(&mut self, id: VolumeId, volume: &Volume, head: &mut Model) {
         let history = &volume.history;
         let now = self.simulation.steps();
-        if let Some(origin) = history.origin
+        if let Some(origin) = volume.source()
             && self.origins.insert(id, origin).is_none()
         {
-            self.simulation.cover(match history {
-                History { snapshot_copy: Some(_), .. } => "copies of snapshots",
-                _ => "clones",
-            });
+            self.simulation.cover(if volume.is_snapshot_copy() { "copies of snapshots" } else { "clones" });
             self.inherit(origin, head, CopyStage::Copied);
         }
-        if history.reverting.is_some() {
+        if volume.contents.revert().is_some() {
             self.reverted.insert(id);
         }
-        match history.reverting {
+        match volume.contents.revert() {
             // A restore has brought back the last stage of a finished revert. Later writes must survive.
             Some(Revert { stage: CopyStage::Copied, .. }) if !self.reverting.contains_key(&id) => {}
             Some(revert) if self.reverting.insert(id, revert) != Some(revert) => {
@@ -144,7 +139,7 @@ impl SnapshotModel {
                 self.reverting.remove(&id);
             }
         }
-        if history.flatten.is_some() {
+        if volume.is_flattening() {
             self.flattening.insert(id);
         } else if self.flattening.remove(&id) && volume.ancestors().is_empty() {
             self.simulation.cover("flattens");
@@ -163,7 +158,7 @@ impl SnapshotModel {
                         observed: BTreeMap::new(),
                         may_be_deleted: snapshot.is_temporary()
                             || snapshot.name.starts_with(BACKUP_PREFIX)
-                            || history.snapshot_copy.is_some(),
+                            || volume.is_snapshot_copy(),
                         scheduled_for: (snapshot.policy.is_some()
                             && !snapshot.name.starts_with(BACKUP_PREFIX))
                         .then_some(id),

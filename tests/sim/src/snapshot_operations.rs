@@ -1,5 +1,6 @@
 //! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C32–C36).
 
+use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -69,9 +70,8 @@ impl Operator {
         }
         let source = *random.pick(&snapshots);
         let may_clone = state.volumes.len() < RECORDS_MAX;
-        let clones = state.volumes.iter().filter(|(_, volume)| {
-            volume.history.access == Access::ReadWrite && !volume.ancestors().is_empty()
-        });
+        let clones =
+            state.volumes.iter().filter(|(_, volume)| volume.is_writable() && !volume.ancestors().is_empty());
         let clones = Vec::from_iter(clones.map(|(id, _)| *id));
         match random.below(16) {
             0..3 if !clones.is_empty() => {
@@ -126,8 +126,9 @@ impl Operator {
         let parent = &state.volumes[&source.volume];
         let mut request = self.clone_request(source);
         let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
-        let spec = request.volume.get_or_insert_default();
-        spec.size_bytes = if random.one_in(3) { larger } else { 0 };
+        let volume = request.volume.get_or_insert_default();
+        volume.size_bytes = if random.one_in(3) { larger } else { 0 };
+        let spec = volume.spec.get_or_insert_default();
         spec.replica_count = if random.one_in(3) { random.between(1, 3) as u32 } else { 0 };
         if random.one_in(4) {
             request.source = format!("volumes/{}", source.volume);
@@ -139,7 +140,7 @@ impl Operator {
 
     fn snapshot_random_volumes(self: &Rc<Self>, random: &mut Random) {
         let state = self.cluster.state();
-        let writable = state.volumes.iter().filter(|(_, volume)| volume.history.access == Access::ReadWrite);
+        let writable = state.volumes.iter().filter(|(_, volume)| volume.is_writable());
         let writable = Vec::from_iter(writable.map(|(id, _)| *id));
         if writable.is_empty() {
             return;
@@ -183,7 +184,7 @@ impl Operator {
 
     pub(crate) async fn remove_snapshot_policies(&self) {
         for (&volume, record) in &self.cluster.state().volumes {
-            for item in record.history.policies.iter().filter(|item| item.policy.target.is_none()) {
+            for item in record.policies.iter().filter(|item| item.policy.target.is_none()) {
                 self.delete_policy(PolicyRef::own(volume, &item.policy)).await;
             }
         }
@@ -293,16 +294,24 @@ impl Operator {
     /// Detaches the snapshot's volume, reverts it and attaches it again. Returns whether the revert was started.
     pub(crate) async fn revert(&self, source: SnapshotRef) -> bool {
         let volume = source.volume;
-        self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
+        self.propose(Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some(BTreeSet::new()), ..VolumePatch::default() },
+        ))
+        .await;
         let result = Workflows(self).revert(&volume.to_string(), &source.snapshot.to_string()).await;
         let has_started = self.outcome(result).is_some();
         let is_reverting = |state: State| {
-            state.volumes.get(&volume).is_some_and(|record| record.history.reverting.is_some())
+            state.volumes.get(&volume).is_some_and(|record| record.contents.revert().is_some())
         };
         while is_reverting(self.cluster.state()) {
             self.wait_for_volume_change().await;
         }
-        self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
+        self.propose(Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some([ANY_HOST.to_owned()].into()), ..VolumePatch::default() },
+        ))
+        .await;
         has_started
     }
 

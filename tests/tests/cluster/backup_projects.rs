@@ -80,9 +80,9 @@ fn backups_stay_in_their_project_and_keep_their_protection_in_any_cluster() {
             );
         }
         succeed(&mut tenant("backup restore db copy"));
-        assert_eq!(show(site, "shop/copy")["required_security"]["tls"], true);
+        assert_eq!(show(site, "shop/copy")["spec"]["required_security"]["tls"], true);
         site.run("backup restore shop/db lax --require none");
-        assert!(show(site, "shop/lax")["required_security"].is_null());
+        assert!(show(site, "shop/lax")["spec"]["required_security"].is_null());
         let message = refusal(tenant("backup restore db lax --in-place"));
         assert!(message.contains("would not require TLS"), "{message}");
 

@@ -80,9 +80,10 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     {
         assert!(report.contains(expected), "{expected}: {report}");
     }
-    for field in ["uid", "subsystem_nqn", "host_nqns", "io_limits"] {
+    for field in ["uid", "subsystem_nqn", "host_nqns"] {
         assert_eq!(show(&new, "app")[field], show(&old, "app")[field], "{field}");
     }
+    assert_eq!(show(&new, "app")["spec"]["io_limits"], show(&old, "app")["spec"]["io_limits"]);
     assert_eq!(show(&new, "db")["allow_any_host"], false);
     assert!(new.run("policy list app").contains("new-name"));
     assert!(

@@ -83,9 +83,19 @@ fn assert_fields(actual: &Value, expected: &Value) {
     }
 }
 
+#[track_caller]
+fn assert_volume(actual: &Value, fields: &Value, spec: &Value) {
+    assert_fields(actual, fields);
+    assert_fields(&actual["spec"], spec);
+}
+
 fn check_volumes(cluster: &Cluster) {
     let db = json!({
         "uid": "3fa5da6d-7f1c-4498-8764-089f1ee39c47",
+        "host_nqns": [READER, WEB],
+        "read_only_host_nqns": [READER],
+    });
+    let spec = json!({
         "replica_count": 3,
         "labels": { "tier": "gold" },
         "delete_protection": true,
@@ -95,23 +105,19 @@ fn check_volumes(cluster: &Cluster) {
         "resync_limit": 50 * MIB,
         "thick_snapshots": true,
         "write_through": true,
-        "host_nqns": [READER, WEB],
-        "read_only_host_nqns": [READER],
     });
-    assert_fields(&cluster.volume("default/db"), &db);
-    let orders = json!({
-        "project": "shop",
+    assert_volume(&cluster.volume("default/db"), &db, &spec);
+    let orders = json!({ "project": "shop", "host_nqns": [SHOP], "keyed_host_nqns": [SHOP] });
+    let spec = json!({
         "replica_count": 1,
         "failure_domain": "device",
         "block_size": 512,
         "write_through": false,
-        "host_nqns": [SHOP],
-        "keyed_host_nqns": [SHOP],
         "required_security": { "authentication": true, "tls": false },
     });
-    assert_fields(&cluster.volume("shop/orders"), &orders);
-    let vault = json!({ "encrypted": true, "labels": { "owner": "bank" }, "host_nqns": [WEB] });
-    assert_fields(&cluster.volume("default/vault"), &vault);
+    assert_volume(&cluster.volume("shop/orders"), &orders, &spec);
+    let vault = json!({ "encrypted": true, "host_nqns": [WEB] });
+    assert_volume(&cluster.volume("default/vault"), &vault, &json!({ "labels": { "owner": "bank" } }));
 }
 
 fn check_policies(listed: &Value) {

@@ -97,7 +97,11 @@ pub(crate) fn check_capacity_queries(fixture: &Fixture) {
 /// Raises the volume's replica count from two to three.
 pub(crate) fn check_adding_replica(fixture: &Fixture) {
     fixture.expect_failure(&["volume", "set", "db", "--replicas", "3", "--class", "nowhere"], 5);
-    assert_eq!(fixture.volume()["replica_count"], 2, "a rejected update must not be partially applied");
+    assert_eq!(
+        fixture.volume()["spec"]["replica_count"],
+        2,
+        "a rejected update must not be partially applied"
+    );
     assert!(fixture.run(&["volume", "set", "db", "--replicas", "3"]).contains("3 replicas"));
     wait_until("three replicas are in sync", || {
         let replicas = run_json(fixture, &["replica", "list", "db"])["replicas"].take();

@@ -51,7 +51,7 @@ fn images_survive_round_trips_through_any_node() {
     // One of the nodes is not the primary.
     for (node, format, other) in [(0, "raw", "qcow2"), (1, "qcow2", "raw")] {
         succeed(&mut command(node, &format!("volume import {format} disk.{format} --allow-any-host")));
-        assert_eq!(cluster.volume(format)["block_size"], 512);
+        assert_eq!(cluster.volume(format)["spec"]["block_size"], 512);
         succeed(&mut command(1 - node, &format!("volume export {format} copy.{other}")));
         qemu(&format!("compare disk.raw copy.{other}"));
         let allocated =

@@ -138,7 +138,7 @@ fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
     cli.cluster.wait_until_healthy("db");
     cli.refuses("snapshot create db@one", 5, "overcommit");
     assert!(cli.names("snapshot list db", "snapshots").is_empty());
-    assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["thick_snapshots"], false);
+    assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["spec"]["thick_snapshots"], false);
     cli.cluster.snapshot("one", &["db"]);
 }
 

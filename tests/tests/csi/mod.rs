@@ -175,9 +175,9 @@ fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
     assert_eq!(modify([("replicas", "1"), ("blockSize", "512")]), Code::InvalidArgument);
     let volume = cluster.volume(&id);
     let unquoted = |value: &serde_json::Value| value.to_string().replace('"', "");
-    assert_eq!(unquoted(&volume["replica_count"]), "2");
-    assert_eq!(unquoted(&volume["io_limits"]["iops"]), "100");
-    assert_eq!(unquoted(&volume["io_limits"]["bytes_per_second"]), "1048576");
+    assert_eq!(unquoted(&volume["spec"]["replica_count"]), "2");
+    assert_eq!(unquoted(&volume["spec"]["io_limits"]["iops"]), "100");
+    assert_eq!(unquoted(&volume["spec"]["io_limits"]["bytes_per_second"]), "1048576");
 }
 
 #[test]

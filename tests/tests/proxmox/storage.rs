@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ashlar_proto::credential::{Credential, connect_from};
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
-use ashlar_proto::v1::{AttachVolumeRequest, Attachment, DetachVolumeRequest, Volume};
-use ashlar_proxmox::{Access, DiskName, GuestRole, Node, Placement, SnapshotName, Storage, StorageId};
+use ashlar_proto::v1::{AttachVolumeRequest, Attachment, DetachVolumeRequest, Volume, VolumeSpec};
+use ashlar_proxmox::{Access, DiskName, GuestRole, Node, SnapshotName, Storage, StorageId};
 use ashlar_tests::cluster::{Cluster, NAMES, configuration, node};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::ports::free_ports;
@@ -157,8 +157,8 @@ fn start_cluster() -> Cluster {
     cluster
 }
 
-fn one_replica() -> Placement {
-    Placement { replicas: Some(1), class: None }
+fn one_replica() -> VolumeSpec {
+    VolumeSpec { replica_count: 1, ..VolumeSpec::default() }
 }
 
 async fn allocate(storage: &Storage<&TestNode>, guest: u32) -> DiskName {
@@ -227,8 +227,8 @@ async fn guest_starts_while_the_first_member_of_the_credential_has_no_quorum() {
     credential.addresses = ports[3..].iter().map(ToString::to_string).collect();
     let text = serde_json::to_vec(&credential).expect("serialize credential");
     std::fs::write(&host.credential, text).expect("write credential");
-    let placement = Placement { replicas: Some(3), class: None };
-    let disk = host.storage(STORAGE).allocate(100, None, EFI_BYTES, &placement).await.expect("allocate disk");
+    let spec = VolumeSpec { replica_count: 3, ..VolumeSpec::default() };
+    let disk = host.storage(STORAGE).allocate(100, None, EFI_BYTES, &spec).await.expect("allocate disk");
 
     cut_off.cut();
     wait_until("only the other members have a quorum", || {

@@ -45,7 +45,7 @@ pub fn disk(host: &impl Host, volume: Uuid) -> Result<Option<Disk>, Status> {
 
 /// Returns whether the volume refuses connections without TLS.
 pub fn requires_tls(volume: &Volume) -> bool {
-    volume.required_security.is_some_and(|required| required.tls)
+    volume.spec().required_security.is_some_and(|required| required.tls)
 }
 
 /// Returns whether the kernel supports DH-HMAC-CHAP.

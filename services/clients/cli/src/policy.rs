@@ -15,7 +15,7 @@ use ashlar_proto::v1::{
 use clap::{Args, Subcommand};
 
 use crate::qualified::Qualified;
-use crate::volume::create::parse_key_value;
+use crate::volume::spec::parse_key_value;
 use crate::watch::WatchArgs;
 
 /// Maximum number of warnings that `ashlar policy set` prints.

@@ -11,7 +11,9 @@ use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{GetCapacityRequest, GetCapacityResponse, Node, Pool, UpdatePoolRequest, Volume};
+use ashlar_proto::v1::{
+    GetCapacityRequest, GetCapacityResponse, Node, Pool, UpdatePoolRequest, Volume, VolumeSpec,
+};
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 use serde_json::json;
@@ -153,7 +155,8 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
 /// tell.
 fn mirror_capacity(node: &ApiArgs) -> Option<GetCapacityResponse> {
     let response = node.call("querying the capacity", async |channel| {
-        let request = GetCapacityRequest { replica_count: 2, ..GetCapacityRequest::default() };
+        let spec = VolumeSpec { replica_count: 2, ..VolumeSpec::default() };
+        let request = GetCapacityRequest { spec: Some(spec) };
         VolumeServiceClient::new(channel).get_capacity(request).await
     });
     response.ok().map(Response::into_inner)
@@ -234,12 +237,13 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
 
 fn query_size(args: &QueryArgs, format: Format) -> Outcome {
     let QueryArgs { replicas, failure_domain, class, node } = args;
-    let request = GetCapacityRequest {
+    let spec = VolumeSpec {
         replica_count: *replicas,
         failure_domain: failure_domain.clone().unwrap_or_default(),
         class: class.clone().unwrap_or_default(),
-        ..GetCapacityRequest::default()
+        ..VolumeSpec::default()
     };
+    let request = GetCapacityRequest { spec: Some(spec) };
     let GetCapacityResponse { max_volume_bytes: bytes, failure_domain, unusable_bytes, .. } =
         node.call("querying the maximum volume size", async |channel| {
             let response = VolumeServiceClient::new(channel).get_capacity(request).await?.into_inner();

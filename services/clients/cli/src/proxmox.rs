@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output;
 use ashlar_host_tools::attachment::host_nqn;
-use ashlar_proxmox::{DiskName, LinuxNode, Node, Placement, SnapshotName, Storage, StorageId};
+use ashlar_proto::v1::VolumeSpec;
+use ashlar_proxmox::{DiskName, LinuxNode, Node, SnapshotName, Storage, StorageId};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -42,8 +43,12 @@ struct PlacementArgs {
 }
 
 impl PlacementArgs {
-    fn placement(&self) -> Placement {
-        Placement { replicas: self.replicas, class: self.class.clone() }
+    fn spec(&self) -> VolumeSpec {
+        VolumeSpec {
+            replica_count: self.replicas.unwrap_or_default(),
+            class: self.class.clone().unwrap_or_default(),
+            ..VolumeSpec::default()
+        }
     }
 }
 
@@ -161,15 +166,11 @@ impl Operation {
         let path = |args: &ContentArgs| json!({ "path": id.device_path(&args.disk, args.snapshot.as_ref()) });
         Ok(match self {
             Self::Check => json!({ "project": storage.check().await? }),
-            Self::Status(args) => json!(storage.capacity(&args.placement()).await?),
+            Self::Status(args) => json!(storage.capacity(&args.spec()).await?),
             Self::List => json!(storage.list().await?),
             Self::Info { disk } => json!(storage.info(disk).await?),
             Self::Allocate { target, size, placement } => {
-                json!(
-                    storage
-                        .allocate(target.vmid, target.name.as_ref(), *size, &placement.placement())
-                        .await?
-                )
+                json!(storage.allocate(target.vmid, target.name.as_ref(), *size, &placement.spec()).await?)
             }
             Self::Free { disk } => storage.free(disk).await.map(done)?,
             Self::Resize { disk, size } => json!({ "size": storage.resize(disk, *size).await? }),

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use ashlar_proto::names::LABEL_VALUE_BYTES_MAX;
 use ashlar_proto::size::parse_size;
-use ashlar_proto::v1::{IoLimits, Locality, RequiredSecurity, Volume};
+use ashlar_proto::v1::{IoLimits, Locality, RequiredSecurity, Volume, VolumeSpec};
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, SPREAD_GROUP_LABEL};
 use tonic::Status;
 
@@ -137,58 +137,15 @@ impl ConnectionParameters {
     }
 }
 
-/// How a volume relates to the node of its pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LocalityMode {
-    /// The volume follows the pod.
-    Follow,
-    /// Neither follows the other.
-    Off,
-    /// The volume stays on the node of the first pod, and later pods follow it.
-    Strict,
-}
-
-impl LocalityMode {
-    fn of(volume: &Volume) -> Self {
-        match volume.locality() {
-            _ if !volume.pinned_node.is_empty() => Self::Strict,
-            Locality::Unspecified | Locality::Follow => Self::Follow,
-            Locality::Off => Self::Off,
-        }
-    }
-
-    pub(crate) fn to_proto(self) -> Locality {
-        match self {
-            Self::Follow | Self::Strict => Locality::Follow,
-            Self::Off => Locality::Off,
-        }
-    }
-}
-
 /// Parsed StorageClass parameters.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct VolumeParameters {
-    /// `replicas`: the replica count, 1 to 3.
-    pub(crate) replicas: u32,
-    /// `failureDomain`: the failure domain for replica placement. Empty means the cluster's default.
-    pub(crate) failure_domain: String,
-    /// `class`: the pool class for replicas. Empty means any class.
-    pub(crate) class: String,
-    /// `blockSize`: the logical block size in bytes, 4096 or 512.
-    pub(crate) block_size: u32,
-    /// `writeCache`: `write-through` or `write-back`. With `None`, the drives that get the replicas decide.
-    pub(crate) write_through: Option<bool>,
-    /// `locality`: `follow`, `off` or `strict`. With `None`, the cluster's default applies.
-    pub(crate) locality: Option<LocalityMode>,
+    /// The settings, except for those that depend on the claim: its labels, its node and its topology.
+    pub(crate) spec: VolumeSpec,
+    /// `locality: strict`: the volume is pinned to the node of its first pod, and later pods follow it.
+    pub(crate) is_strictly_local: bool,
     /// `encrypted`: `true` or `false`. `None` means the cluster's default, or the setting of the source.
     pub(crate) encrypted: Option<bool>,
-    /// `authentication` and `tls`: `required` or `none`.
-    pub(crate) security: RequiredSecurity,
-    /// `snapshotProvisioning`: `thin` or `thick`.
-    pub(crate) thick_snapshots: bool,
-    /// `iopsLimit`, `iopsBurst`, `bandwidthLimit` and `bandwidthBurst`.
-    pub(crate) io_limits: IoLimits,
-    /// Host-side connection settings.
     pub(crate) connection: ConnectionParameters,
 }
 
@@ -197,19 +154,14 @@ const DEFAULT_BLOCK_SIZE: u32 = 4096;
 
 impl Default for VolumeParameters {
     fn default() -> Self {
-        Self {
-            replicas: 2,
-            failure_domain: String::new(),
-            class: String::new(),
+        let spec = VolumeSpec {
+            replica_count: 2,
             block_size: DEFAULT_BLOCK_SIZE,
-            write_through: None,
-            locality: None,
-            encrypted: None,
-            security: RequiredSecurity::default(),
-            thick_snapshots: false,
-            io_limits: IoLimits::default(),
-            connection: ConnectionParameters::default(),
-        }
+            io_limits: Some(IoLimits::default()),
+            required_security: Some(RequiredSecurity::default()),
+            ..VolumeSpec::default()
+        };
+        Self { spec, is_strictly_local: false, encrypted: None, connection: ConnectionParameters::default() }
     }
 }
 
@@ -217,29 +169,18 @@ impl VolumeParameters {
     /// Parses and validates the parameters of a StorageClass.
     pub(crate) fn parse(parameters: &HashMap<String, String>) -> Result<Self, Status> {
         let mut settings = Self::default().with(parameters)?;
-        if settings.is_strictly_local() && !parameters.contains_key("replicas") {
-            settings.replicas = 1;
+        if settings.is_strictly_local && !parameters.contains_key("replicas") {
+            settings.spec.replica_count = 1;
         }
         Ok(settings)
-    }
-
-    pub(crate) fn is_strictly_local(&self) -> bool {
-        self.locality == Some(LocalityMode::Strict)
     }
 
     /// Returns the parameters of an existing volume, with the default connection settings.
     pub(crate) fn of(volume: &Volume) -> Self {
         Self {
-            replicas: volume.replica_count,
-            failure_domain: volume.failure_domain.clone(),
-            class: volume.class.clone(),
-            block_size: volume.block_size,
-            write_through: Some(volume.write_through),
-            locality: Some(LocalityMode::of(volume)),
+            spec: volume.spec().clone(),
+            is_strictly_local: !volume.spec().pinned_node.is_empty(),
             encrypted: Some(volume.encrypted),
-            security: volume.required_security.unwrap_or_default(),
-            thick_snapshots: volume.thick_snapshots,
-            io_limits: volume.io_limits.unwrap_or_default(),
             connection: ConnectionParameters::default(),
         }
     }
@@ -258,6 +199,7 @@ impl VolumeParameters {
 
     fn with(self, parameters: &HashMap<String, String>) -> Result<Self, Status> {
         let mut settings = self;
+        let spec = &mut settings.spec;
         for (key, value) in parameters.iter().filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)) {
             let invalid = |allowed| {
                 Status::invalid_argument(format!(
@@ -278,40 +220,42 @@ impl VolumeParameters {
                             "parameters: invalid replicas {value:?}; allowed values are 1, 2 and 3"
                         )));
                     };
-                    settings.replicas = replicas;
+                    spec.replica_count = replicas;
                 }
-                "failureDomain" if !value.is_empty() => settings.failure_domain.clone_from(value),
-                "class" if !value.is_empty() => settings.class.clone_from(value),
+                "failureDomain" if !value.is_empty() => spec.failure_domain.clone_from(value),
+                "class" if !value.is_empty() => spec.class.clone_from(value),
                 "blockSize" => {
                     let Ok(bytes @ (4096 | 512)) = value.parse::<u32>() else {
                         return Err(Status::invalid_argument(format!(
                             "parameters: invalid blockSize {value:?}; allowed values are 4096 and 512"
                         )));
                     };
-                    settings.block_size = bytes;
+                    spec.block_size = bytes;
                 }
                 "writeCache" => {
-                    settings.write_through = match value.as_str() {
+                    spec.write_through = match value.as_str() {
                         "write-back" => Some(false),
                         "write-through" => Some(true),
                         _ => return Err(invalid("write-back and write-through")),
                     }
                 }
                 "locality" => {
-                    settings.locality = match value.as_str() {
-                        "follow" => Some(LocalityMode::Follow),
-                        "off" => Some(LocalityMode::Off),
-                        "strict" => Some(LocalityMode::Strict),
+                    spec.set_locality(match value.as_str() {
+                        "follow" | "strict" => Locality::Follow,
+                        "off" => Locality::Off,
                         _ => return Err(invalid("follow, off and strict")),
-                    }
+                    });
+                    settings.is_strictly_local = value == "strict";
                 }
                 "encrypted" => {
                     settings.encrypted = Some(value.parse().map_err(|_| invalid("true and false"))?)
                 }
-                "authentication" => settings.security.authentication = is_required()?,
-                "tls" => settings.security.tls = is_required()?,
+                "authentication" => {
+                    spec.required_security.get_or_insert_default().authentication = is_required()?
+                }
+                "tls" => spec.required_security.get_or_insert_default().tls = is_required()?,
                 "snapshotProvisioning" => {
-                    settings.thick_snapshots = match value.as_str() {
+                    spec.thick_snapshots = match value.as_str() {
                         "thin" => false,
                         "thick" => true,
                         _ => return Err(invalid("thin and thick")),
@@ -320,10 +264,10 @@ impl VolumeParameters {
                 LABELS => {
                     parse_labels(value).ok_or_else(|| invalid("lists such as tier=gold,team=shop"))?;
                 }
-                "iopsLimit" => settings.io_limits.iops = count()?,
-                "iopsBurst" => settings.io_limits.burst_ios = count()?,
-                "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,
-                "bandwidthBurst" => settings.io_limits.burst_bytes = size()?,
+                "iopsLimit" => spec.io_limits.get_or_insert_default().iops = count()?,
+                "iopsBurst" => spec.io_limits.get_or_insert_default().burst_ios = count()?,
+                "bandwidthLimit" => spec.io_limits.get_or_insert_default().bytes_per_second = size()?,
+                "bandwidthBurst" => spec.io_limits.get_or_insert_default().burst_bytes = size()?,
                 _ => {
                     let is_connection_parameter = settings.connection.apply(key, value)?;
                     if !is_connection_parameter {
@@ -340,47 +284,50 @@ impl VolumeParameters {
 
     /// Returns whether a volume has these parameters. Connection settings are not stored, so they are not compared.
     pub(crate) fn matches(&self, volume: &Volume) -> bool {
-        let Self {
-            replicas,
-            failure_domain,
-            class,
-            block_size,
-            write_through,
-            locality,
-            encrypted,
-            security,
-            thick_snapshots,
-            io_limits,
-            connection: _,
-        } = self;
+        let wanted = &self.spec;
+        let actual = volume.spec();
         // The default depends on the size of the cluster when the volume was created.
-        let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
-        (is_default || *failure_domain == volume.failure_domain)
-            && write_through.is_none_or(|write_through| write_through == volume.write_through)
-            && locality.is_none_or(|locality| locality == LocalityMode::of(volume))
-            && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
-            && *security == volume.required_security.unwrap_or_default()
+        let is_default =
+            wanted.failure_domain.is_empty() && ["node", "device"].contains(&&*actual.failure_domain);
+        (is_default || wanted.failure_domain == actual.failure_domain)
+            && wanted.write_through.is_none_or(|write_through| write_through == actual.write_through())
+            && self.matches_locality(actual)
+            && self.encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
+            && wanted.required_security.unwrap_or_default() == actual.required_security.unwrap_or_default()
             // An operator may have made the snapshots thick since.
-            && (volume.thick_snapshots || !thick_snapshots)
-            && *io_limits == volume.io_limits.unwrap_or_default()
-            && *replicas == volume.replica_count
-            && *class == volume.class
-            && *block_size == volume.block_size
+            && (actual.thick_snapshots || !wanted.thick_snapshots)
+            && wanted.io_limits.unwrap_or_default() == actual.io_limits.unwrap_or_default()
+            && wanted.replica_count == actual.replica_count
+            && wanted.class == actual.class
+            && wanted.block_size == actual.block_size
+    }
+
+    fn matches_locality(&self, actual: &VolumeSpec) -> bool {
+        let is_pinned = !actual.pinned_node.is_empty();
+        match self.spec.locality() {
+            _ if self.is_strictly_local => is_pinned,
+            Locality::Unspecified => true,
+            Locality::Follow => !is_pinned && actual.locality() != Locality::Off,
+            Locality::Off => !is_pinned && actual.locality() == Locality::Off,
+        }
     }
 
     /// Like [`Self::matches`], but a clone inherits the placement parameters that are not set, and the required
     /// security of its source (CONTROL C70).
     pub(crate) fn matches_clone(&self, clone: &Volume) -> bool {
         let mut settings = self.clone();
-        if settings.failure_domain.is_empty() {
-            settings.failure_domain.clone_from(&clone.failure_domain);
+        let wanted = &mut settings.spec;
+        let actual = clone.spec();
+        if wanted.failure_domain.is_empty() {
+            wanted.failure_domain.clone_from(&actual.failure_domain);
         }
-        if settings.class.is_empty() {
-            settings.class.clone_from(&clone.class);
+        if wanted.class.is_empty() {
+            wanted.class.clone_from(&actual.class);
         }
-        let inherited = clone.required_security.unwrap_or_default();
-        settings.security.authentication |= inherited.authentication;
-        settings.security.tls |= inherited.tls;
+        let inherited = actual.required_security.unwrap_or_default();
+        let security = wanted.required_security.get_or_insert_default();
+        security.authentication |= inherited.authentication;
+        security.tls |= inherited.tls;
         settings.matches(clone)
     }
 }
@@ -396,25 +343,25 @@ mod tests {
 
     #[test]
     fn volume_matches_only_if_all_parameters_match() {
-        let mut volume = Volume {
+        let spec = VolumeSpec {
             replica_count: 2,
             failure_domain: "node".to_owned(),
             class: "ssd".to_owned(),
             block_size: DEFAULT_BLOCK_SIZE,
-            ..Volume::default()
+            ..VolumeSpec::default()
         };
+        let mut volume = Volume { spec: Some(spec), ..Volume::default() };
         let settings = parse(&[("class", "ssd")]).expect("parse parameters");
         assert!(settings.matches(&volume));
         for (domain, is_default) in [("device", true), ("zone", false)] {
-            assert_eq!(
-                settings.matches(&Volume { failure_domain: domain.to_owned(), ..volume.clone() }),
-                is_default
-            );
+            let mut other = volume.clone();
+            other.spec_mut().failure_domain = domain.to_owned();
+            assert_eq!(settings.matches(&other), is_default);
         }
         assert!(
             !parse(&[("class", "ssd"), ("blockSize", "512")]).expect("parse parameters").matches(&volume)
         );
-        volume.class = "disks".to_owned();
+        volume.spec_mut().class = "disks".to_owned();
         assert!(!settings.matches(&volume) && !VolumeParameters::default().matches(&volume));
         assert!(!settings.matches_clone(&volume) && VolumeParameters::default().matches_clone(&volume));
     }
@@ -424,12 +371,13 @@ mod tests {
         let write_back = parse(&[("writeCache", "write-back")]).expect("parse parameters");
         let write_through = parse(&[("writeCache", "write-through")]).expect("parse parameters");
         for is_write_through in [false, true] {
-            let volume = Volume {
+            let spec = VolumeSpec {
                 replica_count: 2,
                 block_size: DEFAULT_BLOCK_SIZE,
-                write_through: is_write_through,
-                ..Volume::default()
+                write_through: Some(is_write_through),
+                ..VolumeSpec::default()
             };
+            let volume = Volume { spec: Some(spec), ..Volume::default() };
             assert!(VolumeParameters::default().matches(&volume));
             assert_eq!(write_through.matches(&volume), is_write_through);
             assert_eq!(write_back.matches(&volume), !is_write_through);
@@ -442,7 +390,9 @@ mod tests {
         let modified = |key: &str, value: &str| {
             class.clone().modified(&[(key.to_owned(), value.to_owned())].into()).ok()
         };
-        assert_eq!(modified("replicas", "1"), Some(VolumeParameters { replicas: 1, ..class.clone() }));
+        let mut one_replica = class.clone();
+        one_replica.spec.replica_count = 1;
+        assert_eq!(modified("replicas", "1"), Some(one_replica));
         assert_eq!(modified("iopsLimit", "0"), parse(&[("replicas", "3")]).ok());
         assert_eq!(modified("csi.storage.k8s.io/pv/name", "a"), Some(class.clone()));
         assert_eq!(modified("blockSize", "512"), None);
@@ -463,16 +413,14 @@ mod tests {
     fn parameters_are_validated() {
         assert_eq!(parse(&[]), Ok(VolumeParameters::default()));
         assert_eq!(parse(&[("csi.storage.k8s.io/pvc/name", "db")]), Ok(VolumeParameters::default()));
-        let zones = VolumeParameters {
-            replicas: 3,
-            failure_domain: "zone".to_owned(),
-            ..VolumeParameters::default()
-        };
+        let mut zones = VolumeParameters::default();
+        zones.spec.replica_count = 3;
+        zones.spec.failure_domain = "zone".to_owned();
         assert_eq!(parse(&[("replicas", "3"), ("failureDomain", "zone")]), Ok(zones));
         let limits =
             [("iopsLimit", "1"), ("iopsBurst", "2"), ("bandwidthLimit", "3Mi"), ("bandwidthBurst", "4Gi")];
         let expected = IoLimits { iops: 1, burst_ios: 2, bytes_per_second: 3 << 20, burst_bytes: 4 << 30 };
-        assert_eq!(parse(&limits).map(|parsed| parsed.io_limits), Ok(expected));
+        assert_eq!(parse(&limits).map(|parsed| parsed.spec.io_limits), Ok(Some(expected)));
         let connection = ConnectionParameters { io_queues: 8, read_ahead_kib: Some(4096) };
         let parsed = parse(&[(IO_QUEUES, "8"), (READ_AHEAD, "4096")]).expect("parse parameters");
         assert_eq!(parsed.connection, connection);

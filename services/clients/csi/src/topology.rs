@@ -63,10 +63,10 @@ pub(crate) fn selected_node(requirement: Option<&TopologyRequirement>) -> Result
 
 /// Returns where the pods of a volume may run. An empty list means anywhere.
 pub(crate) fn accessible(volume: &Volume) -> Vec<Topology> {
-    if volume.pinned_node.is_empty() {
+    if volume.spec().pinned_node.is_empty() {
         return Vec::new();
     }
-    vec![Topology { segments: [(NODE_TOPOLOGY_KEY.to_owned(), volume.pinned_node.clone())].into() }]
+    vec![Topology { segments: [(NODE_TOPOLOGY_KEY.to_owned(), volume.spec().pinned_node.clone())].into() }]
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use ashlar_client::requests::update_volume;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, Volume};
+use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, Volume, VolumeSpec};
 use tonic::{Code, Status};
 
 use crate::names::{DiskName, SnapshotName, TEMPLATE_SNAPSHOT};
 use crate::node::Node;
-use crate::storage::{Disk, DiskInfo, LABELS, Placement, Storage, if_found, labels};
+use crate::storage::{Disk, DiskInfo, LABELS, Storage, if_found, labels};
 
 /// Guests, and the images that are copied to their disks, expect sectors of this size.
 const BLOCK_BYTES: u32 = 512;
@@ -22,21 +22,17 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<N: Node> Storage<N> {
     /// Creates a disk. Its size is `bytes`, rounded up to a multiple of 4 KiB. Without a name, it gets the next number.
+    /// The block size and the labels in `spec` are replaced.
     pub async fn allocate(
         &self,
         guest: u32,
         name: Option<&DiskName>,
         bytes: u64,
-        placement: &Placement,
+        spec: &VolumeSpec,
     ) -> Result<DiskInfo, Status> {
         self.with_name(guest, name, async |name| {
-            let request = CreateVolumeRequest {
-                size_bytes: bytes,
-                block_size: BLOCK_BYTES,
-                replica_count: placement.replicas.unwrap_or_default(),
-                class: placement.class.clone().unwrap_or_default(),
-                ..self.new_volume(&name, None)
-            };
+            let spec = VolumeSpec { block_size: BLOCK_BYTES, ..spec.clone() };
+            let request = CreateVolumeRequest { size_bytes: bytes, ..self.new_volume(&name, None, spec) };
             let response =
                 self.call(async |channel| VolumeServiceClient::new(channel).create_volume(request).await);
             let volume = response.await?.into_inner().volume.unwrap_or_default();
@@ -67,7 +63,7 @@ impl<N: Node> Storage<N> {
         self.with_name(guest, None, async |name| {
             let request = CloneVolumeRequest {
                 source: disk.snapshot_resource(&origin),
-                volume: Some(self.new_volume(&name, parent)),
+                volume: Some(self.new_volume(&name, parent, VolumeSpec::default())),
                 read_only: false,
             };
             let response =
@@ -131,7 +127,7 @@ impl<N: Node> Storage<N> {
     /// exist.
     pub async fn free(&self, name: &DiskName) -> Result<(), Status> {
         let Some(disk) = if_found(self.disk(name).await)? else { return self.deactivate(name).await };
-        if disk.volume.delete_protection {
+        if disk.volume.spec().delete_protection {
             return Err(Status::failed_precondition(format!(
                 "volume {} is protected from deletion; clear that with `ashlar volume set --unprotect`",
                 disk.volume.display_name
@@ -168,10 +164,15 @@ impl<N: Node> Storage<N> {
         Ok(())
     }
 
-    fn new_volume(&self, name: &DiskName, parent: Option<&DiskName>) -> CreateVolumeRequest {
+    fn new_volume(
+        &self,
+        name: &DiskName,
+        parent: Option<&DiskName>,
+        spec: VolumeSpec,
+    ) -> CreateVolumeRequest {
         CreateVolumeRequest {
             display_name: self.id.volume_name(name, None),
-            labels: labels(&self.id, name, parent),
+            spec: Some(VolumeSpec { labels: labels(&self.id, name, parent), ..spec }),
             ..CreateVolumeRequest::default()
         }
     }
@@ -181,10 +182,13 @@ impl<N: Node> Storage<N> {
         let desired = Volume {
             name: disk.volume.name.clone(),
             display_name: self.id.volume_name(&name, None),
-            labels: labels(&self.id, &name, disk.parent.as_ref()),
+            spec: Some(VolumeSpec {
+                labels: labels(&self.id, &name, disk.parent.as_ref()),
+                ..VolumeSpec::default()
+            }),
             ..Volume::default()
         };
-        let label_fields = LABELS.map(|key| format!("labels.{key}"));
+        let label_fields = LABELS.map(|key| format!("spec.labels.{key}"));
         let fields = Vec::from_iter(label_fields.iter().map(String::as_str).chain(["display_name"]));
         let volume = self.call(async |channel| update_volume(channel, desired, &fields).await).await?;
         Ok(Disk { name, parent: disk.parent.clone(), volume })

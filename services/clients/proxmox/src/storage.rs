@@ -14,7 +14,7 @@ use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CredentialRole, GetCallerRequest, GetCapacityRequest, GetSnapshotRequest, GetVolumeRequest, Snapshot,
-    Volume, VolumeHealth,
+    Volume, VolumeHealth, VolumeSpec,
 };
 use serde::Serialize;
 use tokio::sync::OnceCell;
@@ -53,13 +53,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval for polling the cluster.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The settings of a storage entry for new disks. Those that are unset have the cluster's defaults.
-#[derive(Debug, Clone, Default)]
-pub struct Placement {
-    pub replicas: Option<u32>,
-    pub class: Option<String>,
-}
-
 /// The space of a storage entry in bytes, as the sizes of disks count it: without replicas, and whether written or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Capacity {
@@ -95,10 +88,10 @@ impl Disk {
     /// Returns `None` unless the volume is a disk of `storage`. The labels alone do not make it one, because a backup
     /// that is restored beside the original has them too.
     fn recognize(storage: &StorageId, volume: Volume) -> Option<Self> {
-        let name = volume.labels.get(NAME_LABEL)?.parse().ok()?;
-        let is_own = volume.labels.get(STORAGE_LABEL)? == storage.as_str()
+        let name = volume.spec().labels.get(NAME_LABEL)?.parse().ok()?;
+        let is_own = volume.spec().labels.get(STORAGE_LABEL)? == storage.as_str()
             && volume.display_name == storage.volume_name(&name, None);
-        let parent = volume.labels.get(PARENT_LABEL).and_then(|parent| parent.parse().ok());
+        let parent = volume.spec().labels.get(PARENT_LABEL).and_then(|parent| parent.parse().ok());
         is_own.then_some(Self { name, parent, volume })
     }
 
@@ -209,12 +202,8 @@ impl<N: Node> Storage<N> {
     }
 
     /// Returns the size of this entry's disks, and the room for more within the pools and the project's quota.
-    pub async fn capacity(&self, placement: &Placement) -> Result<Capacity, Status> {
-        let request = GetCapacityRequest {
-            replica_count: placement.replicas.unwrap_or_default(),
-            class: placement.class.clone().unwrap_or_default(),
-            ..GetCapacityRequest::default()
-        };
+    pub async fn capacity(&self, spec: &VolumeSpec) -> Result<Capacity, Status> {
+        let request = GetCapacityRequest { spec: Some(spec.clone()) };
         let measure = async {
             let room =
                 self.call(async |channel| VolumeServiceClient::new(channel).get_capacity(request).await);
@@ -311,7 +300,10 @@ mod tests {
         let parent: DiskName = "base-100-disk-0".parse().expect("name is valid");
         let volume = Volume {
             display_name: storage.volume_name(&name, None),
-            labels: labels(&storage, &name, Some(&parent)),
+            spec: Some(VolumeSpec {
+                labels: labels(&storage, &name, Some(&parent)),
+                ..VolumeSpec::default()
+            }),
             ..Volume::default()
         };
         let disk = Disk::recognize(&storage, volume.clone()).expect("volume is a disk");
@@ -321,6 +313,6 @@ mod tests {
         assert!(Disk::recognize(&"slow".parse().expect("ID is valid"), volume.clone()).is_none());
         let restored = Volume { display_name: "restored".to_owned(), ..volume.clone() };
         assert!(Disk::recognize(&storage, restored).is_none());
-        assert!(Disk::recognize(&storage, Volume { labels: HashMap::new(), ..volume }).is_none());
+        assert!(Disk::recognize(&storage, Volume { spec: None, ..volume }).is_none());
     }
 }

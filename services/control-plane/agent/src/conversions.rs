@@ -16,7 +16,7 @@ pub(crate) fn store_layer(Layer(layer): Layer) -> ashlar_store::Layer {
 
 /// Returns the views of a volume whose newest layer is `head`.
 pub(crate) fn views(volume: &Volume, head: Layer) -> History {
-    let revert = volume.history.reverting.filter(|revert| revert.stage == CopyStage::Copying);
+    let revert = volume.contents.revert().filter(|revert| revert.stage == CopyStage::Copying);
     History {
         snapshots: volume.history.snapshots.range(..head).map(|(layer, _)| store_layer(*layer)).collect(),
         head: if volume.has_head() { Head::Live(store_layer(head)) } else { Head::Deleted },
@@ -26,7 +26,7 @@ pub(crate) fn views(volume: &Volume, head: Layer) -> History {
 
 /// Returns the ancestors that the primary must read from.
 pub(crate) fn ancestry(volume: &Volume) -> Ancestry {
-    let is_copied = volume.history.flatten == Some(CopyStage::Copied);
+    let is_copied = volume.flatten_stage() == Some(CopyStage::Copied);
     let inheriting = (0..)
         .map(SegmentIndex)
         .zip(&volume.segments)

@@ -23,7 +23,7 @@ use ashlar_control::Command;
 use ashlar_control::command::EncryptionChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
-use ashlar_control::state::{Access, Volume, WriteCache};
+use ashlar_control::state::{Volume, WriteCache};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
@@ -161,12 +161,12 @@ impl<E: Environment> Reconciler<'_, E> {
             self.close().await?;
             self.unexport().await?;
         }
-        if self.write_cache.is_some_and(|mode| mode != volume.write_cache) {
+        if self.write_cache.is_some_and(|mode| mode != volume.spec.write_cache) {
             // Gates and controllers keep their mode for life. A change also ends the primary epoch (NVME N16).
             self.close().await?;
             self.remove_export_and_gates().await?;
         }
-        self.write_cache = Some(volume.write_cache);
+        self.write_cache = Some(volume.spec.write_cache);
         self.update_export(volume).await?;
         if let Role::Primary(primary) = &self.role
             && (assigned_epoch != Some(primary.epoch()) || !primary.is_active().await?)
@@ -264,8 +264,8 @@ impl<E: Environment> Reconciler<'_, E> {
         let id = self.id;
         let layout = layout(volume)?;
         let protection = if volume.encryption.is_some() { Protection::Encrypted } else { Protection::Plain };
-        let is_write_through =
-            volume.write_cache == WriteCache::WriteThrough && !self.node.bug(Bug::WriteThroughKeepsCaching);
+        let is_write_through = volume.spec.write_cache == WriteCache::WriteThrough
+            && !self.node.bug(Bug::WriteThroughKeepsCaching);
         self.node
             .engine()
             .on_all_cores(move |core| async move {
@@ -316,15 +316,15 @@ impl<E: Environment> Reconciler<'_, E> {
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let state = self.parts.dispatched.get().ok_or(ControlError::NotInCluster)?;
         let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
-        let read_only_hosts = volume.read_only_hosts.clone();
+        let read_only_hosts = volume.grants.read_only_hosts().cloned().collect();
         self.apply(Export {
             name: volume.name.to_string(),
             bytes,
-            block_size: volume.block_size,
-            write_cache: volume.write_cache,
+            block_size: volume.spec.block_size,
+            write_cache: volume.spec.write_cache,
             admission,
             read_only_hosts,
-            is_read_only: volume.history.access == Access::ReadOnly,
+            is_read_only: volume.is_read_only(),
             is_primary,
         })
         .await?;

@@ -51,7 +51,7 @@ pub(crate) async fn volume_statuses<E: Environment>(
             bytes: volume.bytes,
             layout: layout(volume).ok(),
             primary_epoch: volume.primary_epoch,
-            replica_count: volume.replica_count.into(),
+            replica_count: volume.spec.replica_count.into(),
             lost_bytes: volume.integrity.lost_blocks().saturating_mul(BLOCK_BYTES),
             replicas: replicas.collect(),
         }

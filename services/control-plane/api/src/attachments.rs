@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use ashlar_control::Command;
 use ashlar_control::command::NewAttachment;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{ANY_HOST, HostAttachment, KeySet, Sharing, State, is_attachment};
+use ashlar_control::state::{HostAttachment, KeySet, Sharing, State, is_attachment};
 use ashlar_nvme::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_server::AttachmentService;
 use ashlar_proto::v1::{
     AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, DetachVolumeResponse,
-    GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin,
+    GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin, VolumeSpec,
 };
 use ashlar_workflows::lookup::{
     check_adopted, check_all_reported, find_volume, resolve_in, resource_id, volume_not_found,
@@ -112,7 +112,7 @@ impl<'a> Subject<'a> {
             return Ok(None);
         };
         let Some(volume) = state.known_volume(id) else { return Ok(None) };
-        let listed = volume.hosts.iter().chain(&volume.revoking_hosts);
+        let listed = volume.grants.all_hosts();
         let mut attachments = listed.filter_map(|nqn| HostAttachment::parse(nqn));
         let Some(attachment) = attachments.find(|attachment| attachment.belongs_to(self.host_nqn)) else {
             return Ok(None);
@@ -120,7 +120,7 @@ impl<'a> Subject<'a> {
         if let Some(credential) = self.credential {
             credential.find_volume(state, self.scope, self.volume)?;
         }
-        let is_revoked = !volume.hosts.contains(&attachment.to_string());
+        let is_revoked = !volume.grants.lists(&attachment.to_string());
         Ok(Some(Listed { volume: id, attachment, is_revoked }))
     }
 
@@ -140,17 +140,18 @@ impl<'a> Subject<'a> {
 /// Keeps the fields that the attachment `nqn` needs. A list of what to remove would disclose every field added later.
 fn visible_part(volume: Volume, nqn: &str) -> Volume {
     let own = |nqns: Vec<String>| Vec::from_iter(nqns.into_iter().filter(|listed| listed == nqn));
+    let VolumeSpec { block_size, required_security, .. } = *volume.spec();
+    let spec = VolumeSpec { block_size, required_security, ..VolumeSpec::default() };
     Volume {
         name: volume.name,
         uid: volume.uid,
         display_name: volume.display_name,
         project: volume.project,
         size_bytes: volume.size_bytes,
-        block_size: volume.block_size,
+        spec: Some(spec),
         health: volume.health,
         subsystem_nqn: volume.subsystem_nqn,
         addresses: volume.addresses,
-        required_security: volume.required_security,
         read_only: volume.read_only,
         filesystem: volume.filesystem,
         formatting: volume.formatting,
@@ -222,7 +223,7 @@ impl AttachmentService for Api {
             None => resolve_in(&state, &self.scope, subject.volume)?,
         };
         let volume = check_adopted(&state, id)?;
-        if volume.hosts.contains(ANY_HOST) {
+        if volume.grants.allows_any_host() {
             let text =
                 format!("volume {} allows any host, so other hosts cannot be kept from it", volume.name);
             return Err(Reason::AnyHostAllowed.status(text));
@@ -235,7 +236,7 @@ impl AttachmentService for Api {
         let sharing = if *shared { Sharing::Shared } else { Sharing::Exclusive };
         let label = credential.as_deref().map_or_else(|| host_name.clone(), bare_name);
         let new = HostAttachment::new(&label, host_nqn, sharing, Uuid::new_v4());
-        let needs_keys = *authenticate || !volume.required_security.is_empty();
+        let needs_keys = *authenticate || !volume.spec.required_security.is_empty();
         let attachment = NewAttachment {
             volume: id,
             host_nqn: host_nqn.clone(),

@@ -19,8 +19,8 @@ fn with_lost_targets(state: &State, project: &str) -> impl Iterator<Item = Volum
     let visible =
         state.volumes.iter().filter(move |(_, volume)| volume.project() == project && !volume.is_hidden());
     visible.filter_map(move |(id, volume)| {
-        let of_policies = volume.history.policies.iter().filter_map(|item| item.policy.target.as_ref());
-        let mut targets = volume.history.backup_targets.iter().chain(of_policies);
+        let of_policies = volume.policies.iter().filter_map(|item| item.policy.target.as_ref());
+        let mut targets = volume.backup_targets.iter().chain(of_policies);
         targets.any(|target| !state.backups.targets.contains_key(target)).then_some(*id)
     })
 }

@@ -291,11 +291,16 @@ impl CredentialService for Api {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_control::command::CreateVolume;
+    use ashlar_control::command::Deletion;
+    use ashlar_control::command::IndependentSource;
+    use ashlar_control::command::VolumeSource;
+    use ashlar_control::state::VolumeSpec;
     use std::collections::BTreeMap;
 
-    use ashlar_control::command::{Placement, TrashChange};
+    use ashlar_control::command::Placement;
     use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
-    use ashlar_control::state::{BlockSize, FailureDomain, WriteCache};
+
     use ashlar_control::{Entry, apply};
     use ashlar_workflows::trash::check_hosts_can_change;
     use uuid::Uuid;
@@ -308,21 +313,15 @@ mod tests {
     const VOLUME_BYTES: u64 = 64 << 20;
 
     fn create_db(volume: VolumeId) -> Command {
-        Command::CreateVolume {
+        Command::CreateVolume(Box::new(CreateVolume {
             volume,
             name: "db".to_owned(),
             bytes: VOLUME_BYTES,
-            segment_bytes: VOLUME_BYTES,
-            shards: 1,
-            replica_count: 1,
-            domain: FailureDomain::Node,
-            class: None,
-            block_size: BlockSize::default(),
-            write_cache: WriteCache::default(),
-            preferred_topology: BTreeMap::new(),
+            spec: VolumeSpec { replica_count: 1, ..VolumeSpec::default() },
             hosts: BTreeSet::new(),
+            source: VolumeSource::Independent(IndependentSource::empty(VOLUME_BYTES, 1)),
             segments: vec![vec![Placement { replica: ReplicaId(Uuid::new_v4()), pool: POOL }]],
-        }
+        }))
     }
 
     /// Returns a cluster in which a volume has taken the name `db` from one in the trash.
@@ -346,7 +345,7 @@ mod tests {
                 is_volatile: false,
             },
             create_db(DELETED),
-            Command::ChangeTrash { change: TrashChange::Delete { volume: DELETED } },
+            Command::DeleteVolume { volume: DELETED, deletion: Deletion::ToTrash },
             create_db(LIVE),
         ];
         let mut state = State::new(Uuid::nil());

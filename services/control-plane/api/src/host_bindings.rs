@@ -37,7 +37,7 @@ pub(crate) fn to_proto(state: &State, volume: &Volume) -> Vec<v1::HostBinding> {
         any_address: *binding == HostBinding::AnyAddress,
         keys_lost: state.host(nqn).is_some_and(|host| host.keys == Keys::Lost),
     };
-    volume.host_bindings.iter().map(convert).collect()
+    volume.grants.bindings().map(convert).collect()
 }
 
 impl Api {
@@ -55,7 +55,8 @@ impl Api {
         }
         let host = request.host_nqn;
         let state = self.plane.read(State::clone).await?;
-        let current = state.volumes.get(&volume).and_then(|volume| volume.host_bindings.get(&host));
+        let current =
+            state.volumes.get(&volume).and_then(|volume| volume.grants.get(&host)?.binding.as_ref());
         if keys.is_empty() && current == Some(&binding) {
             return Ok(());
         }

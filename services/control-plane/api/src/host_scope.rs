@@ -72,8 +72,7 @@ impl Api {
         let id = credential.find_volume(&state, &self.scope, resource_id("volumes", name)?)?;
         let own_nqn = &credential.scope(&state)?.nqn;
         let is_own = HostAttachment::parse(host_nqn).is_some_and(|attachment| attachment.belongs_to(own_nqn));
-        let is_read_only =
-            state.known_volume(id).is_some_and(|volume| volume.read_only_hosts.contains(host_nqn));
+        let is_read_only = state.known_volume(id).is_some_and(|volume| volume.grants.is_read_only(host_nqn));
         if !is_own || is_read_only {
             return Err(Reason::NotAllowed.status("host_nqn: not a writable attachment of this host"));
         }

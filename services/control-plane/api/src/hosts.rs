@@ -197,13 +197,13 @@ impl Api {
     /// Waits until a host whose keys are revoked is fenced from every volume that they protected.
     async fn wait_for_key_revocation(&self, nqn: &str) -> Result<(), Status> {
         let state = self.plane.read(State::clone).await?;
-        if state.adoptions.values().any(|adoption| adoption.newest.volume.keyed_hosts.contains_key(nqn)) {
+        if state.adoptions.values().any(|adoption| adoption.newest.volume.grants.has_keys(nqn)) {
             return Err(Reason::HostRemains.status(
                 "the keys are revoked, but one of the host's volumes is waiting for control plane recovery; \
                  see `ashlar cluster check`, and retry",
             ));
         }
-        let volumes = state.volumes.iter().filter(|(_, volume)| volume.keyed_hosts.contains_key(nqn));
+        let volumes = state.volumes.iter().filter(|(_, volume)| volume.grants.has_keys(nqn));
         let volumes = stream::iter(Vec::from_iter(volumes.map(|(id, _)| *id))).map(Ok);
         volumes.try_for_each_concurrent(CONFIRMATIONS_MAX, |id| self.wait_for_revocation(id, nqn)).await
     }

@@ -43,9 +43,9 @@ const IDLE_POLLS_MAX: u32 = 5;
 
 fn has_operation(volume: &state::Volume) -> bool {
     let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-    volume.history.flatten.is_some()
-        || volume.history.reverting.is_some()
-        || volume.history.restore().is_some()
+    volume.is_flattening()
+        || volume.contents.revert().is_some()
+        || volume.contents.restore().is_some()
         || volume.integrity.running_scrub().is_some()
         || volume.integrity.acceptance.is_some()
         || replicas.any(|replica| replica.in_sync.is_none())

@@ -7,7 +7,7 @@ use ashlar_control::calendar::Calendar;
 use ashlar_control::command::{PolicyChange, PolicyRef};
 use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, QualifiedName, State, Volume};
+use ashlar_control::state::{Assignment, Policy, PolicyScope, QualifiedName, State, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::policy_service_server::PolicyService;
@@ -45,7 +45,7 @@ impl<'a> Converter<'a> {
 
     fn volume(&mut self, id: VolumeId, volume: &Volume, assignment: &'a Assignment) -> v1::PolicyVolume {
         let policy = assignment.policy.as_ref();
-        let skipped = volume.history.population.is_some();
+        let skipped = volume.contents.awaits_population();
         let next_ms = match self.calendar.runs(policy, id, volume) {
             Ok(runs) if !skipped && assignment.last_ms < runs.latest_ms => Some(runs.latest_ms),
             Ok(runs) if !skipped => Some(runs.next_ms),
@@ -54,7 +54,7 @@ impl<'a> Converter<'a> {
         let condition = policy_condition(self.state, &mut self.calendar, id, volume, assignment);
         v1::PolicyVolume {
             volume: relative_name(&volume.name, self.implied),
-            group: policy.group_of(&volume.labels).unwrap_or_default().to_owned(),
+            group: policy.group_of(&volume.spec.labels).unwrap_or_default().to_owned(),
             newest_time: self.state.protected_ms(id, assignment, self.calendar.now_ms()).and_then(time),
             next_time: next_ms.and_then(time),
             skipped,
@@ -88,8 +88,8 @@ fn list(state: &State, scope: &Scope, selected: Option<VolumeId>, now_ms: u64) -
         if !selected.map_or_else(|| scope.lists(volume.project()), |selected| selected == id) {
             continue;
         }
-        let policies = &volume.history.policies;
-        if volume.history.access == Access::ReadWrite
+        let policies = &volume.policies;
+        if volume.is_writable()
             && !volume.is_trashed()
             && policies.iter().all(|item| item.policy.target.is_none())
         {
@@ -143,13 +143,13 @@ fn find_shared<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Po
         return Some(policy.as_ref());
     }
     let policy = state.policies.get(name)?;
-    let mut assignments = scope.volumes(state).flat_map(|(_, volume)| &volume.history.policies);
+    let mut assignments = scope.volumes(state).flat_map(|(_, volume)| &volume.policies);
     assignments.any(|assignment| assignment.policy == *policy).then_some(policy.as_ref())
 }
 
 /// Returns the policies that belong to a volume and have this name.
 fn find_own<'a>(volume: &'a Volume, name: &str) -> Vec<&'a Policy> {
-    let all = volume.history.policies.iter().map(|assignment| assignment.policy.as_ref());
+    let all = volume.policies.iter().map(|assignment| assignment.policy.as_ref());
     all.filter(|policy| policy.scope == PolicyScope::Own && policy.name == name).collect()
 }
 
@@ -212,7 +212,7 @@ fn get(
     let mut converter = Converter::new(state, scope, now_ms);
     let mut volumes = Vec::new();
     for (&id, volume) in candidates {
-        let assignment = volume.history.policies.iter().find(|assignment| *assignment.policy == *policy);
+        let assignment = volume.policies.iter().find(|assignment| *assignment.policy == *policy);
         volumes.extend(assignment.map(|assignment| converter.volume(id, volume, assignment)));
     }
     volumes.sort_by(|a, b| a.volume.cmp(&b.volume));

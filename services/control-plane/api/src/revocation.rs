@@ -33,7 +33,7 @@ pub(crate) fn grants_of(state: &State, id: VolumeId, host: &str) -> Vec<String> 
         Some(attachment) if attachment.name == host || attachment.belongs_to(host) => true,
         _ => *nqn == host,
     };
-    volume.hosts.iter().chain(&volume.revoking_hosts).filter(is_of_host).cloned().collect()
+    volume.grants.all_hosts().filter(is_of_host).cloned().collect()
 }
 
 impl Api {

@@ -39,7 +39,7 @@ fn to_proto(
     now_s: u64,
 ) -> v1::TrashedVolume {
     let TrashedVolume { id, volume, entry } = trashed;
-    let claim = volume_claim(|key| volume.labels.get(key).cloned());
+    let claim = volume_claim(|key| volume.spec.labels.get(key).cloned());
     v1::TrashedVolume {
         name: format!("trash/{id}"),
         uid: id.to_string(),

@@ -1,19 +1,18 @@
 //! Handles `VolumeService` requests through the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 
 use ashlar_control::health::Observation;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::scheduler::pending_segments;
-use ashlar_control::state::{self, ANY_HOST, Access, Mechanism, State, subsystem};
-use ashlar_proto::v1::{IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth, VolumeOrigin};
+use ashlar_control::state::{self, ANY_HOST, State, subsystem};
+use ashlar_proto::v1::{Replica, Volume, VolumeHealth, VolumeOrigin};
 use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
 use ashlar_workflows::scope::{Scope, bare_name};
 use ashlar_workflows::snapshot_catalog;
 use ashlar_workflows::trash::check_hosts_can_change;
-use ashlar_workflows::volume_spec::validate_update;
+use ashlar_workflows::volume_spec::{describe_spec, validate_update};
 use tonic::Status;
 
 use crate::context::Api;
@@ -89,7 +88,7 @@ impl Api {
     ) -> Result<Volume, Status> {
         let id = self.resolve_mutable(name_or_id).await?;
         let before = self.get(id).await?;
-        let changes = validate_update(&before, desired, mask)?;
+        let patch = validate_update(&before, desired, mask)?;
         let is_updated = |field: &str| mask.iter().any(|path| path == field);
         if is_updated("project") {
             self.scope.check_project(&desired.project)?;
@@ -100,24 +99,12 @@ impl Api {
         }
         let allows_any_host =
             if is_updated("allow_any_host") { desired.allow_any_host } else { before.allow_any_host };
-        self.workflows().execute(Request::UpdateVolume { volume: id, update: changes }).await?;
+        self.workflows().execute(Request::UpdateVolume { volume: id, patch }).await?;
         if updates_hosts && !allows_any_host {
             self.wait_for_all_revocations(id, before.allow_any_host).await?;
         }
         self.get(id).await
     }
-}
-
-fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
-    let state::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
-    (!limits.is_default()).then_some(IoLimits { iops, burst_ios, bytes_per_second: bytes_per_s, burst_bytes })
-}
-
-fn describe_security(required: &BTreeSet<Mechanism>) -> Option<RequiredSecurity> {
-    (!required.is_empty()).then(|| RequiredSecurity {
-        authentication: required.contains(&Mechanism::Authentication),
-        tls: required.contains(&Mechanism::Tls),
-    })
 }
 
 pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
@@ -163,9 +150,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     if !volume.is_hidden() {
         addresses.extend(exporters.flat_map(|node| node.addresses.clone()));
     }
-    let placement = volume.requested_placement();
     let revert_target =
-        volume.history.reverting.and_then(|revert| volume.history.snapshots.get(&revert.layer));
+        volume.contents.revert().and_then(|revert| volume.history.snapshots.get(&revert.layer));
     Volume {
         name: resource_name(id, volume),
         uid: id.to_string(),
@@ -178,35 +164,22 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         subsystem_nqn: if volume.is_hidden() { String::new() } else { subsystem(id) },
         primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),
         addresses: addresses.into_iter().collect(),
-        host_nqns: volume.hosts.iter().filter(|host| *host != ANY_HOST).cloned().collect(),
-        labels: volume.labels.clone().into_iter().collect(),
-        read_only_host_nqns: volume.read_only_hosts.iter().cloned().collect(),
-        revoking_host_nqns: volume.revoking_hosts.iter().cloned().collect(),
-        keyed_host_nqns: volume.keyed_hosts.keys().cloned().collect(),
+        host_nqns: volume.grants.hosts().filter(|host| *host != ANY_HOST).cloned().collect(),
+        read_only_host_nqns: volume.grants.read_only_hosts().cloned().collect(),
+        revoking_host_nqns: volume.grants.revoking_hosts().cloned().collect(),
+        keyed_host_nqns: volume.grants.keyed_hosts().map(|(nqn, _)| nqn.clone()).collect(),
         host_bindings: crate::host_bindings::to_proto(state, volume),
-        required_security: describe_security(&volume.required_security),
-        allow_any_host: volume.hosts.contains(ANY_HOST),
-        replica_count: placement.replica_count,
-        class: placement.class.unwrap_or_default(),
-        pinned_node: placement.node.unwrap_or_default(),
+        allow_any_host: volume.grants.allows_any_host(),
+        spec: Some(describe_spec(volume.requested_spec())),
         reservation: crate::reservations::to_proto(&volume.reservations.state),
-        block_size: volume.block_size.bytes(),
-        delete_protection: volume.is_protected,
-        locality: ashlar_workflows::volume_spec::describe_locality(volume.locality).into(),
-        write_through: volume.write_cache == state::WriteCache::WriteThrough,
-        preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
-        resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),
-        io_limits: describe_io_limits(volume.io_limits),
-        failure_domain: placement.domain.to_string(),
         pending_segments: pending_segments(state, volume),
         filesystem: volume.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
         formatting: volume.format.as_ref().is_some_and(|format| !format.is_done),
-        read_only: volume.history.access == Access::ReadOnly,
+        read_only: volume.is_read_only(),
         origin: snapshot_catalog::origin(state, volume),
-        thick_snapshots: volume.history.next_provisioning() == state::Provisioning::Thick,
         reverting_to: revert_target.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
         population: ashlar_workflows::backup::catalog::population(volume),
-        unrestored: volume.history.unrestored.as_ref().map(ashlar_workflows::backup::catalog::unrestored),
+        unrestored: volume.integrity.unrestored.as_ref().map(ashlar_workflows::backup::catalog::unrestored),
         encrypted: volume.encryption.is_some(),
         master_key_id: volume
             .encryption

@@ -138,8 +138,7 @@ impl Api {
         let state = self.plane.read_local(State::clone).await?;
         let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
         let Some(primary) = volume.primary else { return Ok(()) };
-        let has_hosts = !volume.hosts.is_empty() || !volume.revoking_hosts.is_empty();
-        if !has_hosts || state.is_down(primary.node) {
+        if volume.grants.is_empty() || state.is_down(primary.node) {
             return Ok(());
         }
         // The message omits the NQNs, which are enough to gain access.

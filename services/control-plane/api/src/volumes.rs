@@ -1,8 +1,8 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::{IntegrityChange, UnboundGrant};
+use ashlar_control::command::{Deletion, GrantHost, IntegrityChange};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, HostChange, KeySet, PathPolicy, State};
+use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, KeySet, PathPolicy, State};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
@@ -23,8 +23,8 @@ use ashlar_proto::v1::{
 };
 use ashlar_workflows::CreatedClone;
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
-use ashlar_workflows::trash::{Deletion, check_hosts_can_change};
-use ashlar_workflows::volume_spec::validate_create;
+use ashlar_workflows::trash::check_hosts_can_change;
+use ashlar_workflows::volume_spec::{mask_field, validate_create};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -156,8 +156,8 @@ impl VolumeService for Api {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
         let volume = VolumeId(Uuid::new_v4());
-        let spec = validate_create(&self.scope, request.into_inner())?;
-        self.workflows().execute(operator::Request::CreateVolume { volume, spec }).await?;
+        let new = validate_create(&self.scope, request.into_inner())?;
+        self.workflows().execute(operator::Request::CreateVolume { volume, new }).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -205,9 +205,9 @@ impl VolumeService for Api {
         &self,
         request: Request<CheckVolumeRequest>,
     ) -> Result<Response<CheckVolumeResponse>, Status> {
-        let spec = validate_create(&self.scope, request.into_inner().request.unwrap_or_default())?;
+        let new = validate_create(&self.scope, request.into_inner().request.unwrap_or_default())?;
         let volume = VolumeId(Uuid::new_v4());
-        let state = self.workflows().dry_run(operator::Request::CreateVolume { volume, spec }).await?;
+        let state = self.workflows().dry_run(operator::Request::CreateVolume { volume, new }).await?;
         // The volume does not exist, so it has no identifiers.
         let volume = find(&state, volume).map(|volume| Volume {
             name: String::new(),
@@ -222,24 +222,20 @@ impl VolumeService for Api {
         &self,
         request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
-        let GetCapacityRequest { replica_count, failure_domain, class, pinned_node } = request.into_inner();
-        let spec = validate_create(
-            &self.scope,
-            CreateVolumeRequest {
-                display_name: "unused".to_owned(),
-                replica_count,
-                failure_domain,
-                class,
-                pinned_node,
-                ..CreateVolumeRequest::default()
-            },
-        )?;
-        let capacity =
-            self.plane.query(|view| operator::capacity(view.without_trash().view(), &spec)).await?;
+        let spec = request.into_inner().spec;
+        let request = CreateVolumeRequest { display_name: "unused".to_owned(), spec, ..Default::default() };
+        let new = validate_create(&self.scope, request)?;
+        let (capacity, replica_count) = self
+            .plane
+            .query(|view| {
+                let capacity = operator::capacity(view.without_trash().view(), &new);
+                (capacity, new.resolve_spec(view.state).replica_count)
+            })
+            .await?;
         let project = self.scope.home().to_owned();
         let quota_left_bytes = self.plane.read_local(move |state| state.quota_left_bytes(&project)).await?;
         let allowed_bytes = quota_left_bytes
-            .map_or(u64::MAX, |left| left / u64::from(spec.replica_count) / EXTENT_BYTES * EXTENT_BYTES);
+            .map_or(u64::MAX, |left| left / u64::from(replica_count) / EXTENT_BYTES * EXTENT_BYTES);
         Ok(Response::new(match capacity {
             Ok((capacity, domain)) => GetCapacityResponse {
                 max_volume_bytes: capacity.largest_bytes.min(allowed_bytes),
@@ -264,8 +260,9 @@ impl VolumeService for Api {
         if is_delegated && mask.paths != ["size_bytes"] {
             return Err(delegation::refusal("update other fields than size_bytes"));
         }
-        let is_csi_field =
-            |path: &String| path.split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field));
+        let is_csi_field = |path: &String| {
+            mask_field(path).split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field))
+        };
         if role == Some(CredentialRole::CsiController) && !mask.paths.iter().all(is_csi_field) {
             let fields = CSI_FIELDS.join(", ");
             return Err(Reason::NotAllowed.status(format!("this credential's role can only update {fields}")));
@@ -283,19 +280,15 @@ impl VolumeService for Api {
         check_nqn(&host)?;
         let volume = self.resolve_for_host(&name).await?;
         let keys = if is_keyed { generate_keys(DEFAULT_KEY_TYPES)? } else { KeySet::new() };
-        let command = if unbound {
-            Command::GrantUnboundHost { grant: UnboundGrant { volume, host, exclusive, read_only, keys } }
-        } else if is_keyed {
-            Command::ChangeHost {
-                nqn: host,
-                change: HostChange::Attach { volume, exclusive, read_only, keys },
-            }
-        } else if read_only {
-            Command::GrantReadOnlyHost { volume, host, exclusive }
-        } else {
-            Command::GrantHost { volume, host, exclusive }
+        let grant = GrantHost {
+            volume,
+            host,
+            is_exclusive: exclusive,
+            is_read_only: read_only,
+            keys,
+            is_unbound: unbound,
         };
-        self.workflows().submit(command).await?;
+        self.workflows().submit(Command::GrantHost(grant)).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -311,7 +304,7 @@ impl VolumeService for Api {
         let volume = self.resolve_mutable(name).await?;
         let state = self.plane.read_local(State::clone).await?;
         // Do not reveal the volume's existence to hosts without access.
-        if !state.visible_volume(volume).is_some_and(|volume| volume.hosts.contains(&request.host_nqn)) {
+        if !state.visible_volume(volume).is_some_and(|volume| volume.grants.lists(&request.host_nqn)) {
             return Err(volume_not_found(name));
         }
         self.bind_attachment(volume, request, caller).await?;
@@ -453,7 +446,7 @@ impl VolumeService for Api {
         // Do not have anyone disconnect hosts for a deletion that is refused anyway.
         let is_protected = self
             .plane
-            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_protected))
+            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.spec.is_protected))
             .await?;
         if !force && !is_protected {
             self.check_no_connected_hosts(volume).await?;

@@ -89,7 +89,7 @@ impl<'a> Calendar<'a> {
     /// Fails if this version cannot evaluate the policy.
     pub fn runs(&mut self, policy: &'a Policy, id: VolumeId, volume: &Volume) -> Result<Runs, CalendarError> {
         let times = self.times(policy)?;
-        let seed = policy.group_of(&volume.labels).map_or(id.0.as_bytes().as_slice(), str::as_bytes);
+        let seed = policy.group_of(&volume.spec.labels).map_or(id.0.as_bytes().as_slice(), str::as_bytes);
         let hash = u64::from(crc32c::crc32c(seed));
         // A run is never delayed beyond the policy's next time.
         let run = |index: usize| {
@@ -111,7 +111,7 @@ impl<'a> Calendar<'a> {
     /// Returns the seconds between a volume's backups in a target, by which a standby judges its lag. For a cron
     /// expression, that is the average until the third run from now, so that a weekend counts as no delay.
     fn backup_interval_s(&mut self, volume: &'a Volume, target: &str) -> Option<u32> {
-        let policies = volume.history.policies.iter().map(|assignment| assignment.policy.as_ref());
+        let policies = volume.policies.iter().map(|assignment| assignment.policy.as_ref());
         let policies = policies.filter(|policy| policy.target.as_deref() == Some(target));
         let intervals = policies.filter_map(|policy| match policy.timing {
             Timing::Interval(seconds) => Some(seconds),
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(minutes(&nightly, &volume), BTreeSet::from_iter(0..60));
         let often = Policy { window_s: 3600, ..policy("*/5 * * * *", "UTC") };
         assert_eq!(minutes(&often, &volume), BTreeSet::from_iter(0..5));
-        volume.labels.insert("app".to_owned(), "shop".to_owned());
+        volume.spec.labels.insert("app".to_owned(), "shop".to_owned());
         assert_eq!(minutes(&Policy { group_by: Some("app".to_owned()), ..nightly }, &volume).len(), 1);
     }
 
@@ -275,7 +275,7 @@ mod tests {
     fn interval_for_standbys_spans_a_weekend() {
         let mut volume = volume();
         let policy = Arc::new(policy("0 2 * * MON-FRI", "UTC"));
-        volume.history.policies.push(Assignment { policy, since_ms: 0, last_ms: 0 });
+        volume.policies.push(Assignment { policy, since_ms: 0, last_ms: 0 });
         let interval_h =
             |now| Calendar::new(at(now)).backup_interval_s(&volume, "t").map(|seconds| seconds / 3600);
         assert_eq!(interval_h("2027-01-04T02:00Z"), Some(24), "a Monday");

@@ -13,9 +13,9 @@ mod settings;
 mod snapshots;
 mod trash;
 mod unflushed;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
@@ -26,12 +26,12 @@ use crate::ids::{
 };
 use crate::pki::PkiChange;
 use crate::state::{
-    BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence, Format, HostBinding,
-    HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy, PathState, Primary,
-    PrimaryChangeCause, ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord, WriteCache,
+    CacheReport, ConditionKey, Credential, FailureKey, Fence, Format, HostBinding, HostChange, Impairment,
+    KeySet, PathPolicy, PathState, Primary, PrimaryChangeCause, ReplicaMove, ReservationRecord,
+    SchedulingState, VolumeRecord,
 };
 
-pub use self::attachments::{NewAttachment, UnboundGrant};
+pub use self::attachments::{GrantHost, NewAttachment};
 pub use self::backups::{AdoptedSeries, BackupChange, DeletionCause, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
@@ -40,9 +40,13 @@ pub use self::placement::Placement;
 pub use self::policies::{PolicyChange, PolicyRef};
 pub use self::projects::ProjectChange;
 pub use self::settings::{ClusterUpdate, TrashUpdate};
-pub use self::snapshots::{CloneLayout, Proposer, SealStage, SnapshotChange};
+pub use self::snapshots::{CopyLayout, Proposer, SealStage, SnapshotChange};
 pub use self::trash::TrashChange;
 pub use self::unflushed::UnflushedChange;
+pub use self::volumes::{
+    CloneSource, CreateVolume, Deletion, IndependentSource, InitialContents, UpdateVolume, VolumePatch,
+    VolumeSource,
+};
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -335,45 +339,10 @@ pub enum Command {
     },
     /// Removes a node that no longer holds needed data.
     RemoveNode { node: NodeId },
-    CreateVolume {
-        /// A newly generated volume ID.
-        volume: VolumeId,
-        /// The volume name.
-        name: String,
-        /// Size in bytes.
-        bytes: u64,
-        /// Segment size in bytes. The last segment may be shorter.
-        segment_bytes: u64,
-        /// Number of shards per segment.
-        shards: u32,
-        /// Desired number of replicas.
-        replica_count: u32,
-        /// Failure domain for replica placement, kept for later rebuilds.
-        domain: FailureDomain,
-        /// Required pool class, or `None` for any.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        class: Option<String>,
-        /// Logical block size presented to hosts.
-        #[serde(default, skip_serializing_if = "BlockSize::is_default")]
-        block_size: BlockSize,
-        #[serde(default, skip_serializing_if = "crate::state::is_default")]
-        write_cache: WriteCache,
-        /// Topology labels of the preferred location for the primary.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        preferred_topology: BTreeMap<String, String>,
-        /// Host NQNs that may connect.
-        hosts: BTreeSet<String>,
-        /// Replicas of each segment.
-        segments: Vec<Vec<Placement>>,
-    },
-    /// Expands a volume.
-    GrowVolume {
-        volume: VolumeId,
-        /// The new size in bytes.
-        bytes: u64,
-        /// Replica placements for the added segments.
-        segments: Vec<Vec<Placement>>,
-    },
+    /// Creates a volume, which may be a clone.
+    CreateVolume(Box<CreateVolume>),
+    /// Renames, expands or reconfigures a volume, or replaces its hosts.
+    UpdateVolume(Box<UpdateVolume>),
     /// Changes the trusted CAs or the members' keys (CONTROL C26).
     ChangePki { change: PkiChange },
     /// Creates, changes or deletes a project.
@@ -392,81 +361,15 @@ pub enum Command {
         /// The credential name.
         name: String,
     },
-    /// Renames a volume, with its hidden records. A name in another project moves the volume there (CONTROL C65).
-    RenameVolume { volume: VolumeId, name: String },
-    /// Sets a volume's desired replica count. The leader adds or removes replicas asynchronously.
-    SetReplicaCount {
-        volume: VolumeId,
-        /// Desired number of replicas.
-        replica_count: u32,
-    },
-    /// Sets a volume's failure domain. The leader migrates replicas asynchronously.
-    SetFailureDomain {
-        volume: VolumeId,
-        /// Failure domain for replica placement.
-        domain: FailureDomain,
-    },
-    /// Sets a volume's pool class. The leader migrates replicas asynchronously.
-    SetClass {
-        volume: VolumeId,
-        /// Required pool class, or `None` for any.
-        class: Option<String>,
-    },
-    /// Pins a volume to a node, or releases it. The leader migrates replicas asynchronously.
-    PinVolume {
-        volume: VolumeId,
-        /// The name of the node, or `None` for any.
-        node: Option<String>,
-    },
-    /// Sets a volume's resync bandwidth limit.
-    SetResyncLimit {
-        volume: VolumeId,
-        /// The limit. With `None`, resync is throttled only in favor of host I/O.
-        bytes_per_s: Option<NonZeroU64>,
-    },
-    /// Changes a volume's limits on host I/O.
-    SetIoLimits {
-        volume: VolumeId,
-        /// The fields to change.
-        update: IoLimitsUpdate,
-    },
-    /// Changes the write cache mode of a volume to which no host has access, and raises its primary epoch. A change to
-    /// write-back is rejected (NVME N16).
-    SetWriteCache { volume: VolumeId, mode: WriteCache },
-    /// Sets whether a volume follows its host, and ends an operator's choice of its primary.
-    SetLocality { volume: VolumeId, locality: Locality },
     /// Raises the cluster's feature level.
     SetFeatureLevel {
         /// The new level, which must not be lower than the current one.
         level: FeatureLevel,
     },
-    /// Replaces a volume's list of allowed hosts.
-    SetHosts {
-        volume: VolumeId,
-        /// Host NQNs.
-        hosts: BTreeSet<String>,
-    },
     /// Grants a host access to a volume.
-    GrantHost {
-        volume: VolumeId,
-        /// The host's NQN.
-        host: String,
-        /// Reject the grant if another host has access or is still being revoked.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        exclusive: bool,
-    },
-    /// Like [`Self::GrantHost`], but the host cannot write.
-    GrantReadOnlyHost {
-        volume: VolumeId,
-        /// The host's NQN.
-        host: String,
-        /// Reject the grant if another host has access or is still being revoked.
-        exclusive: bool,
-    },
+    GrantHost(GrantHost),
     /// Attaches a volume to a host.
     AttachVolume { attachment: NewAttachment },
-    /// Grants access to a CSI attachment that cannot connect until [`Self::BindHost`].
-    GrantUnboundHost { grant: UnboundGrant },
     /// Sets from where a CSI attachment may connect (CONTROL C71).
     BindHost {
         volume: VolumeId,
@@ -483,18 +386,10 @@ pub enum Command {
     },
     /// Creates or deletes a host with keys, or changes its keys (CONTROL C24).
     ChangeHost {
-        /// The host's NQN, qualified with its project. [`HostChange::Attach`] takes that of the volume instead.
+        /// The host's NQN, qualified with its project.
         nqn: String,
         change: HostChange,
     },
-    /// Changes the security mechanisms that a volume requires of its hosts.
-    RequireSecurity {
-        volume: VolumeId,
-        /// Whether each mechanism is required. The others are unchanged.
-        mechanisms: BTreeMap<Mechanism, bool>,
-    },
-    /// Replaces a volume's labels.
-    SetLabels { volume: VolumeId, labels: BTreeMap<String, String> },
     /// Starts revoking a host's access to a volume.
     RevokeHost {
         volume: VolumeId,
@@ -525,10 +420,10 @@ pub enum Command {
     ChangePolicies { change: Box<PolicyChange> },
     /// Changes master keys, or what they wrap.
     ChangeEncryption { change: EncryptionChange },
-    /// Moves volumes to the trash and out of it, or protects them from deletion (CONTROL C62, C64).
+    /// Undeletes or purges the volumes in the trash (CONTROL C62, C64).
     ChangeTrash { change: TrashChange },
-    /// Deletes a volume permanently. Its snapshots remain.
-    DeleteVolume { volume: VolumeId },
+    /// Takes a volume from its hosts, and deletes it.
+    DeleteVolume { volume: VolumeId, deletion: Deletion },
     /// Changes the primaries of a batch of volumes.
     ChangePrimaries {
         /// The changes; at most [`ITEMS_MAX`].
@@ -651,22 +546,11 @@ impl Command {
             | Self::ReleaseNode { .. }
             | Self::SetDeviceSlow { .. }
             | Self::ChangePki { .. }
-            | Self::SetReplicaCount { .. }
-            | Self::SetClass { .. }
-            | Self::PinVolume { .. }
-            | Self::SetResyncLimit { .. }
-            | Self::SetIoLimits { .. }
-            | Self::SetLocality { .. }
             | Self::SetFeatureLevel { .. }
-            | Self::SetHosts { .. }
             | Self::GrantHost { .. }
-            | Self::GrantReadOnlyHost { .. }
             | Self::AttachVolume { .. }
-            | Self::GrantUnboundHost { .. }
             | Self::BindHost { .. }
             | Self::RegisterHost { .. }
-            | Self::RequireSecurity { .. }
-            | Self::SetLabels { .. }
             | Self::RevokeHost { .. }
             | Self::CompleteRevocation { .. }
             | Self::RecordFormat { .. }
@@ -681,13 +565,11 @@ impl Command {
             | Self::RequestPrimary { .. }
             | Self::SetFailure { .. }
             | Self::RecordConditions { .. }
-            | Self::SetFailureDomain { .. }
             | Self::RewindTime { .. }
             | Self::ClearTombstones { .. } => true,
             // A late retry must not undo a later decision to encrypt.
             Self::UpdateCluster { update } => update.encrypts_by_default.is_none(),
             Self::ReportReplicaLoss { loss, .. } => *loss == ReplicaLoss::Data,
-            Self::ChangeHost { change, .. } => matches!(change, HostChange::Attach { .. }),
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),
             Self::ChangeBackups { change } => change.is_idempotent(),
@@ -696,6 +578,7 @@ impl Command {
             Self::ChangeTrash { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
+            | Self::ChangeHost { .. }
             | Self::Batch { .. }
             | Self::MarkNodeLost { .. }
             | Self::ChangeProject { .. }
@@ -705,9 +588,7 @@ impl Command {
             | Self::MovePool { .. }
             | Self::RemoveNode { .. }
             | Self::CreateVolume { .. }
-            | Self::GrowVolume { .. }
-            | Self::RenameVolume { .. }
-            | Self::SetWriteCache { .. }
+            | Self::UpdateVolume { .. }
             | Self::DeleteVolume { .. }
             | Self::ClearReservations { .. }
             | Self::ChangeUnflushed { .. }

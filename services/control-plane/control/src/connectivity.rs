@@ -253,7 +253,7 @@ impl<'a> Connectivity<'a> {
             host.connections().any(|(node, age_ms)| node == primary && age_ms >= STANDBY_DELAY_MS)
         };
         let served = Vec::from_iter(self.hosts.iter().filter(is_served));
-        if served.is_empty() || self.volume.replica_count == 1 {
+        if served.is_empty() || self.volume.spec.replica_count == 1 {
             return Vec::new();
         }
         let replicas = self.volume.segments.iter().flat_map(|segment| segment.replicas.values());
@@ -261,7 +261,7 @@ impl<'a> Connectivity<'a> {
         let mut standbys =
             BTreeSet::from_iter(in_sync.filter_map(|replica| self.view.state.node_of(replica.pool)));
         standbys.retain(|node| *node != primary && self.view.has_usable_paths(*node));
-        let required = standbys.len().min((self.volume.replica_count as usize).saturating_sub(1));
+        let required = standbys.len().min((self.volume.spec.replica_count as usize).saturating_sub(1));
         // A path that drops large packets has a condition of its own.
         let has_path = |host: &Host<'_>, node: NodeId| {
             node != primary

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::command::{Placement, PolicyChange};
+use crate::command::{CreateVolume, IndependentSource, Placement, PolicyChange, VolumeSource};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::operator::NewVolume;
+use crate::operator::{NewVolume, Source};
 use crate::report::{DeviceReport, NodeReport, Reports};
-use crate::state::{BlockSize, FailureDomain, Policy, PolicyScope, Retention, SchedulingState, Timing};
+use crate::state::{Policy, PolicyScope, Retention, SchedulingState, SpecPatch, Timing, VolumeSpec};
 use crate::{ClusterView, Command, Entry, State, apply};
 
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
@@ -45,21 +45,15 @@ pub(crate) fn cluster(volumes: u128) -> State {
     for volume in 1..=volumes {
         let placement =
             |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
-        let create = Command::CreateVolume {
+        let create = Command::CreateVolume(Box::new(CreateVolume {
             volume: VolumeId(id(volume)),
             name: format!("v{volume}"),
             bytes: SEGMENT_BYTES,
-            segment_bytes: SEGMENT_BYTES,
-            shards: 1,
-            replica_count: 2,
-            domain: FailureDomain::Node,
-            class: None,
-            block_size: BlockSize::default(),
-            write_cache: Default::default(),
-            preferred_topology: BTreeMap::new(),
+            spec: VolumeSpec::default(),
             hosts: BTreeSet::new(),
+            source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
             segments: vec![vec![placement(1), placement(2)]],
-        };
+        }));
         apply_ok(&mut state, create);
     }
     state
@@ -67,26 +61,14 @@ pub(crate) fn cluster(volumes: u128) -> State {
 
 pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
     NewVolume {
-        required_security: Default::default(),
-        has_thick_snapshots: false,
-        is_protected: false,
+        spec: SpecPatch::default(),
         is_encrypted: None,
-        write_cache: None,
-        population: None,
         name: format!("v{number}"),
-        bytes,
+        bytes: Some(bytes),
         segment_bytes: SEGMENT_BYTES,
         shards: 1,
-        replica_count: 2,
-        domain: None,
-        class: None,
-        node: None,
-        block_size: BlockSize::default(),
-        preferred_topology: BTreeMap::new(),
-        labels: BTreeMap::new(),
-        locality: Default::default(),
-        io_limits: Default::default(),
         hosts: BTreeSet::new(),
+        source: Source::Empty,
     }
 }
 

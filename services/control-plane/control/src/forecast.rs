@@ -93,7 +93,7 @@ impl<'a> Forecast<'a> {
                 let kept_bytes = kept.get(&pool).copied().unwrap_or(0);
                 let freed = freed.entry(pool).or_default();
                 freed.allocated_bytes += allocated_bytes.saturating_sub(kept_bytes);
-                if before.history.uses_shared_space() {
+                if before.uses_shared_space() {
                     freed.shared_bytes += allocated_bytes.saturating_sub(kept_bytes);
                 } else {
                     freed.guaranteed_bytes += provisioned_bytes.saturating_sub(kept_bytes);
@@ -214,7 +214,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the volumes that may be purged early, in order of preference. Those of the `requester` come first.
     fn purgeable(&self, requester: Option<&str>) -> Vec<TrashRef> {
         let mut all =
-            self.state.purge_order(|volume| volume.bytes.saturating_mul(volume.replica_count.into()));
+            self.state.purge_order(|volume| volume.bytes.saturating_mul(volume.spec.replica_count.into()));
         all.sort_by_key(|trashed| Some(trashed.volume.project()) != requester);
         all.iter().map(|trashed| trashed.reference()).collect()
     }

@@ -4,7 +4,6 @@ use crate::ClusterView;
 use crate::apply::SnapshotError;
 use crate::ids::{PoolId, VolumeId};
 use crate::report::SharedSpace;
-use crate::state::Provisioning;
 
 /// A volume's first thin snapshot needs room for an eighth of the volume, but for no more than a twentieth of the pool.
 const VOLUME_HEADROOM_DIVISOR: u64 = 8;
@@ -23,7 +22,7 @@ impl ClusterView<'_> {
     /// Fails if one of the volume's pools has too little room.
     pub fn check_headroom(&self, id: VolumeId) -> Result<(), SnapshotError> {
         let Some(volume) = self.state.volumes.get(&id) else { return Ok(()) };
-        if !volume.history.snapshots.is_empty() || volume.history.next_provisioning() != Provisioning::Thin {
+        if !volume.history.snapshots.is_empty() || volume.spec.has_thick_snapshots {
             return Ok(());
         }
         for (pool, bytes) in volume.space_by_pool() {

@@ -2,7 +2,7 @@
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{NewClone, NewVolume, Request};
+use ashlar_control::operator::{Request, Source};
 use ashlar_control::state::{Access, Authority, Protection, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CloneVolumeRequest;
@@ -17,7 +17,7 @@ use crate::trash::TRIAL_SNAPSHOT;
 
 /// What a clone is created from.
 #[derive(Debug, Clone, Copy)]
-enum Source<'a> {
+enum Original<'a> {
     Snapshot(Selector<'a>),
     Volume(&'a str),
 }
@@ -32,25 +32,21 @@ pub struct CreatedClone {
 
 /// A validated request. Settings that it omits are those of the source.
 #[derive(Debug, Clone)]
-struct CloneSpec<'a> {
-    source: Source<'a>,
+struct CloneRequest<'a> {
+    source: Original<'a>,
     access: Access,
     copy: CopyRequest,
-    replica_count: Option<u32>,
-    block_size: Option<u32>,
 }
 
-impl<'a> CloneSpec<'a> {
+impl<'a> CloneRequest<'a> {
     fn parse(scope: &Scope, request: &'a CloneVolumeRequest, authority: Authority) -> Result<Self, Status> {
         let volume = request.volume.clone().unwrap_or_default();
         Ok(Self {
             source: match resource_id("volumes", &request.source)? {
-                path if path.contains("/snapshots/") => Source::Snapshot(Selector::parse(&request.source)?),
-                name => Source::Volume(name),
+                path if path.contains("/snapshots/") => Original::Snapshot(Selector::parse(&request.source)?),
+                name => Original::Volume(name),
             },
             access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
-            replica_count: (volume.replica_count > 0).then_some(volume.replica_count),
-            block_size: (volume.block_size > 0).then_some(volume.block_size),
             copy: CopyRequest::parse(scope, volume, authority)?,
         })
     }
@@ -58,8 +54,8 @@ impl<'a> CloneSpec<'a> {
     /// Returns the project of the source. If that is gone, a repeated call must still find its clone.
     fn source_project<'s>(&self, state: &'s State, scope: &'s Scope) -> &'s str {
         let id = match self.source {
-            Source::Snapshot(selector) => selector.one(state, scope).map(|entry| entry.volume_id),
-            Source::Volume(name) => resolve_in(state, scope, name),
+            Original::Snapshot(selector) => selector.one(state, scope).map(|entry| entry.volume_id),
+            Original::Volume(name) => resolve_in(state, scope, name),
         };
         let source = id.ok().and_then(|id| state.known_volume(id));
         source.map_or_else(|| scope.lookup_project(state), Volume::project)
@@ -75,31 +71,23 @@ impl<'a> CloneSpec<'a> {
             };
             let is_snapshot = |key: &str| key == origin.snapshot_uid || key == origin.snapshot;
             match self.source {
-                Source::Snapshot(source) => {
+                Original::Snapshot(source) => {
                     // The source is gone if it was deleted and the clone inherits nothing from it.
                     (origin.volume_uid.is_empty() || source.volume.is_none_or(is_volume))
                         && source.snapshot.is_some_and(is_snapshot)
                 }
-                Source::Volume(key) => is_volume(key) && origin.snapshot.is_empty(),
+                Original::Volume(key) => is_volume(key) && origin.snapshot.is_empty(),
             }
         });
-        if has_source && clone.history.access == self.access {
+        if has_source && clone.access() == Some(self.access) {
             return Ok(Some(id));
         }
         Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
     }
 
-    /// Checks that a clone has the block size and encryption of its source, and adds the security settings
-    /// that it inherits.
-    fn inherit(&self, source: &Volume) -> Result<Self, Status> {
-        let expected = source.block_size.bytes();
-        if let Some(bytes) = self.block_size
-            && bytes != expected
-        {
-            let text =
-                format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
-            return Err(Reason::InvalidField.status(text));
-        }
+    /// Returns the request for a clone of `snapshot`. Fails if that would lack the protection of its source.
+    fn to_request(&self, state: &State, volume: VolumeId, snapshot: SnapshotRef) -> Result<Request, Status> {
+        let source = check_adopted(state, snapshot.volume)?;
         if self.copy.volume.is_encrypted.is_some_and(|wanted| wanted != source.encryption.is_some()) {
             let setting = if source.encryption.is_some() { "encrypted" } else { "not encrypted" };
             return Err(Reason::InvalidField.status(format!(
@@ -108,49 +96,9 @@ impl<'a> CloneSpec<'a> {
                 source.name
             )));
         }
-        let mut spec = self.clone();
-        spec.copy.volume = self.copy.inherit(&Protection::of(source))?;
-        Ok(spec)
-    }
-
-    fn to_request(&self, volume: VolumeId, source: SnapshotRef) -> Request {
-        let NewVolume {
-            name,
-            bytes,
-            domain,
-            class,
-            node,
-            labels,
-            is_protected,
-            preferred_topology,
-            locality,
-            io_limits,
-            hosts,
-            required_security,
-            has_thick_snapshots,
-            write_cache,
-            ..
-        } = self.copy.volume.clone();
-        let spec = NewClone {
-            name,
-            source,
-            access: self.access,
-            bytes: (bytes > 0).then_some(bytes),
-            replica_count: self.replica_count,
-            domain,
-            class,
-            node,
-            labels,
-            is_protected,
-            preferred_topology,
-            locality,
-            io_limits,
-            hosts,
-            required_security,
-            has_thick_snapshots,
-            write_cache,
-        };
-        Request::CloneSnapshot { volume, spec }
+        let shared = Source::Snapshot { snapshot, access: self.access };
+        let new = self.copy.copy_of(state, shared, &Protection::of(source))?;
+        Ok(Request::CreateVolume { volume, new })
     }
 }
 
@@ -161,19 +109,19 @@ impl<C: Client> Workflows<'_, C> {
         request: &CloneVolumeRequest,
         authority: Authority,
     ) -> Result<CreatedClone, Status> {
-        let mut spec = CloneSpec::parse(self.0.scope(), request, authority)?;
+        let mut clone = CloneRequest::parse(self.0.scope(), request, authority)?;
         let new = VolumeId(self.0.new_id());
         let state = self.0.read().await?;
-        let project = spec.source_project(&state, self.0.scope());
-        spec.copy.inherit_project(&state, project);
-        let id = match spec.existing(&state, self.0.scope())? {
+        let project = clone.source_project(&state, self.0.scope());
+        clone.copy.inherit_project(&state, project);
+        let id = match clone.existing(&state, self.0.scope())? {
             Some(id) => id,
-            None => match self.clone_source(&state, &spec, new).await {
+            None => match self.clone_source(&state, &clone, new).await {
                 Ok(()) => new,
                 // A concurrent call may have created the same clone.
                 Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => {
                     let state = self.0.read().await?;
-                    spec.existing(&state, self.0.scope())?.ok_or(status)?
+                    clone.existing(&state, self.0.scope())?.ok_or(status)?
                 }
                 Err(status) => return Err(status),
             },
@@ -181,31 +129,41 @@ impl<C: Client> Workflows<'_, C> {
         Ok(CreatedClone { id, already_existed: id != new })
     }
 
-    async fn clone_source(&self, state: &State, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
-        match spec.source {
-            Source::Snapshot(selector) => {
+    async fn clone_source(
+        &self,
+        state: &State,
+        clone: &CloneRequest<'_>,
+        new: VolumeId,
+    ) -> Result<(), Status> {
+        match clone.source {
+            Original::Snapshot(selector) => {
                 let entry = selector.one(state, self.0.scope())?;
-                let spec = spec.inherit(check_adopted(state, entry.volume_id)?)?;
-                self.execute(spec.to_request(new, entry.reference())).await
+                self.execute(clone.to_request(state, new, entry.reference())?).await
             }
-            Source::Volume(name) => {
+            Original::Volume(name) => {
                 let id = resolve_in(state, self.0.scope(), name)?;
-                let spec = spec.inherit(check_adopted(state, id)?)?;
-                self.clone_head(id, &spec, new).await
+                self.clone_head(state, id, clone, new).await
             }
         }
     }
 
     /// Clones a volume through a temporary snapshot. If this node fails to delete that, the leader does (CONTROL C35).
-    async fn clone_head(&self, source: VolumeId, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
+    async fn clone_head(
+        &self,
+        state: &State,
+        source: VolumeId,
+        clone: &CloneRequest<'_>,
+        new: VolumeId,
+    ) -> Result<(), Status> {
         // The name is unique, because the snapshot of an interrupted call would lack the writes since then.
         let name = format!("{TEMPORARY_PREFIX}{new}");
         let source_uid = source.to_string();
         let temporary = Selector { volume: Some(&source_uid), snapshot: Some(&name) };
-        let trial = spec.to_request(new, SnapshotRef { volume: source, snapshot: TRIAL_SNAPSHOT });
+        let trial = clone.to_request(state, new, SnapshotRef { volume: source, snapshot: TRIAL_SNAPSHOT })?;
         let create = async {
             let state = self.take_snapshot_for(&name, &[source].into(), Some(&trial)).await?;
-            self.execute(spec.to_request(new, temporary.one(&state, self.0.scope())?.reference())).await
+            let snapshot = temporary.one(&state, self.0.scope())?.reference();
+            self.execute(clone.to_request(&state, new, snapshot)?).await
         };
         let result = create.await;
         if let Err(status) = self.delete_selected(temporary).await

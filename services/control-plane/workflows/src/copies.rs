@@ -1,6 +1,6 @@
 //! The settings of a new volume that gets the data of another: a clone, a restore or a standby (CONTROL C70).
 
-use ashlar_control::operator::NewVolume;
+use ashlar_control::operator::{NewVolume, Source};
 use ashlar_control::state::{
     ANY_HOST, Authority, CopyDestination, KUBERNETES_PROJECT, Protection, QualifiedName, State, Weakening,
 };
@@ -12,12 +12,12 @@ use crate::scope::Scope;
 use crate::volume_spec::validate_create;
 
 /// Returns the least protection that a new volume will have. The cluster's default may add encryption.
-pub(crate) fn protection_of(spec: &NewVolume) -> Protection {
+pub(crate) fn protection_of(state: &State, new: &NewVolume) -> Protection {
     Protection {
-        project: QualifiedName::parse(&spec.name).project.to_owned(),
-        is_encrypted: spec.is_encrypted == Some(true),
-        required_security: spec.required_security.clone(),
-        allows_any_host: spec.hosts.contains(ANY_HOST),
+        project: QualifiedName::parse(&new.name).project.to_owned(),
+        is_encrypted: new.is_encrypted == Some(true),
+        required_security: new.resolve_spec(state).required_security,
+        allows_any_host: new.hosts.contains(ANY_HOST),
     }
 }
 
@@ -34,8 +34,6 @@ pub(crate) fn weakening_status(copy: &str, weakening: &Weakening) -> Status {
 pub(crate) struct CopyRequest {
     pub(crate) volume: NewVolume,
     authority: Authority,
-    /// Whether the request says what hosts must prove. Any host can be admitted only if they need not prove anything.
-    sets_security: bool,
     /// Whether the caller has named or selected a project, or is limited to one.
     sets_project: bool,
 }
@@ -43,12 +41,20 @@ pub(crate) struct CopyRequest {
 impl CopyRequest {
     pub(crate) fn parse(
         scope: &Scope,
-        request: CreateVolumeRequest,
+        mut request: CreateVolumeRequest,
         authority: Authority,
     ) -> Result<Self, Status> {
-        let sets_security = request.required_security.is_some() || request.allow_any_host;
         let sets_project = scope.project().is_some() || request.display_name.contains('/');
-        Ok(Self { volume: validate_create(scope, request)?, authority, sets_security, sets_project })
+        if request.allow_any_host {
+            // Any host can be admitted only if they need not prove anything.
+            request.spec_mut().required_security.get_or_insert_default();
+        }
+        let mut volume = validate_create(scope, request)?;
+        if authority == Authority::None {
+            // A StorageClass always has this setting, so for a caller without authority it can only add requirements.
+            volume.spec.required_security.retain(|_, is_required| *is_required);
+        }
+        Ok(Self { volume, authority, sets_project })
     }
 
     /// Puts the copy in the project of its source, unless the request says otherwise. A foreign backup can be of a
@@ -60,20 +66,22 @@ impl CopyRequest {
         }
     }
 
-    /// Returns the settings of the copy, with the protection that it inherits. Only an explicit setting can lower that.
+    /// Returns the request for a copy of `source`, which has `protection`. Only an explicit setting can lower that.
     ///
     /// # Errors
     /// Fails if the request lowers it without the authority.
-    pub(crate) fn inherit(&self, source: &Protection) -> Result<NewVolume, Status> {
-        let mut volume = self.volume.clone();
-        if source.is_encrypted {
+    pub(crate) fn copy_of(
+        &self,
+        state: &State,
+        source: Source,
+        protection: &Protection,
+    ) -> Result<NewVolume, Status> {
+        let mut volume = NewVolume { source, ..self.volume.clone() };
+        if protection.is_encrypted {
             volume.is_encrypted.get_or_insert(true);
         }
-        // A StorageClass always has this setting, so for a caller without authority it can only add requirements.
-        if !self.sets_security || self.authority == Authority::None {
-            volume.required_security.extend(source.required_security.iter().copied());
-        }
-        let checked = source.check_copy(CopyDestination::Volume(&protection_of(&volume)), self.authority);
+        let copy = protection_of(state, &volume);
+        let checked = protection.check_copy(CopyDestination::Volume(&copy), self.authority);
         checked.map_err(|weakening| weakening_status(&format!("volume {}", volume.name), &weakening))?;
         Ok(volume)
     }
@@ -81,9 +89,11 @@ impl CopyRequest {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::Mechanism;
+    use ashlar_control::ids::SeriesId;
+    use ashlar_control::state::{Mechanism, Restore, VolumeSpec};
     use ashlar_proto::v1::RequiredSecurity;
     use tonic::Code;
+    use uuid::Uuid;
 
     use super::*;
 
@@ -96,11 +106,27 @@ mod tests {
         }
     }
 
+    fn restore() -> Restore {
+        let goal = serde_json::json!({
+            "number": 1, "name": "b", "chain_bytes": 0, "bytes": 4096, "created_ms": 0,
+            "head": { "chain": 1, "position": 0, "attempt": 1, "digest": "" }
+        });
+        let goal = serde_json::from_value(goal).expect("valid goal");
+        Restore::new("target".to_owned(), "db".to_owned(), SeriesId(Uuid::nil()), goal)
+    }
+
     fn copy(request: CreateVolumeRequest, authority: Authority) -> Result<Protection, Code> {
         let request = CreateVolumeRequest { display_name: "copy".to_owned(), ..request };
         let parsed = CopyRequest::parse(&Scope::Selected("shop".to_owned()), request, authority);
-        let volume = parsed.expect("the request is valid").inherit(&source());
-        volume.map(|volume| protection_of(&volume)).map_err(|status| status.code())
+        let state = State::new(Uuid::nil());
+        let inherited = VolumeSpec { required_security: source().required_security, ..VolumeSpec::default() };
+        let backup = Source::Backup {
+            restore: Box::new(restore()),
+            inherited: Box::new(inherited),
+            grants: [].into(),
+        };
+        let volume = parsed.expect("the request is valid").copy_of(&state, backup, &source());
+        volume.map(|volume| protection_of(&state, &volume)).map_err(|status| status.code())
     }
 
     #[test]
@@ -118,10 +144,8 @@ mod tests {
             assert_eq!(copy(request.clone(), Authority::None), Err(Code::PermissionDenied));
             assert_ne!(copy(request, Authority::Project).expect("an administrator may"), source());
         }
-        let lax = CreateVolumeRequest {
-            required_security: Some(RequiredSecurity::default()),
-            ..Default::default()
-        };
+        let mut lax = CreateVolumeRequest::default();
+        lax.spec_mut().required_security = Some(RequiredSecurity::default());
         assert_eq!(copy(lax.clone(), Authority::None), Ok(source()));
         assert!(copy(lax, Authority::Project).expect("an administrator may").required_security.is_empty());
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_cipher::{CipherError, DataKey, KeyId};
-use ashlar_control::command::EncryptionChange;
+use ashlar_control::command::{EncryptionChange, VolumeSource};
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
 use ashlar_control::{Command, State};
@@ -83,28 +83,27 @@ impl<C: Client> Workflows<'_, C> {
         &self,
         state: &State,
         request: &Request,
-        command: Command,
+        mut command: Command,
     ) -> Result<Command, Status> {
-        let Request::CreateVolume { volume, spec } = request else { return Ok(command) };
+        let Request::CreateVolume { new, .. } = request else { return Ok(command) };
+        let Command::CreateVolume(create) = &mut command else { return Ok(command) };
+        // A clone shares the key of its source.
+        let VolumeSource::Independent(source) = &mut create.source else { return Ok(command) };
         let encrypts_by_default = state.encryption.is_some_and(|settings| settings.is_default);
-        if !spec.is_encrypted.unwrap_or(encrypts_by_default) {
+        if !new.is_encrypted.unwrap_or(encrypts_by_default) {
             return Ok(command);
         }
         let settings = state.encryption.ok_or_else(|| {
             Reason::MasterKeyMissing.status(format!(
                 "volume {} is to be encrypted, but the cluster has no master key; run `ashlar key generate` and \
                  `ashlar key activate`, or pass --encrypted=false",
-                spec.name
+                new.name
             ))
         })?;
-        let generate = |master| DataKey::generate(master, spec.block_size.bytes(), self.0.entropy());
+        let generate = |master| DataKey::generate(master, create.spec.block_size.bytes(), self.0.entropy());
         let keyring = self.0.keyring();
-        let data_key = keyring.get(settings.current).and_then(generate).map_err(cipher_status)?;
-        let mut commands = if let Command::Batch { commands } = command { commands } else { vec![command] };
-        commands.push(Command::ChangeEncryption {
-            change: EncryptionChange::Encrypt { volume: *volume, data_key },
-        });
-        Ok(Command::Batch { commands })
+        source.data_key = Some(keyring.get(settings.current).and_then(generate).map_err(cipher_status)?);
+        Ok(command)
     }
 
     async fn keyrings(&self, state: &State) -> Vec<NodeKeyring> {

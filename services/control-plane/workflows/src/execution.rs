@@ -117,15 +117,12 @@ pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: S
     }
 }
 
-/// Inserts commands after the first of a plan, which creates the volume.
-pub(crate) fn extend(plan: Command, more: &[Command]) -> Command {
+/// Returns a command that atomically applies `first` and then `more`.
+pub(crate) fn extend(first: Command, more: &[Command]) -> Command {
     if more.is_empty() {
-        return plan;
+        return first;
     }
-    let mut commands = if let Command::Batch { commands } = plan { commands } else { vec![plan] };
-    let rest = commands.split_off(1);
-    commands.extend(more.iter().cloned().chain(rest));
-    Command::Batch { commands }
+    Command::Batch { commands: [first].into_iter().chain(more.iter().cloned()).collect() }
 }
 
 impl<C: Client> Workflows<'_, C> {
@@ -178,7 +175,7 @@ impl<C: Client> Workflows<'_, C> {
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
             let state = self.0.read().await?;
             let command = match self.plan(&state, &live_nodes, &request).await {
-                Ok(command) => self.add_data_key(&state, &request, extend(command, more))?,
+                Ok(command) => extend(self.add_data_key(&state, &request, command)?, more),
                 Err(error) if self.0.now().since(started) < retry_timeout(&error) => {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
@@ -237,7 +234,7 @@ impl<C: Client> Workflows<'_, C> {
     ) -> Result<(), Status> {
         let live_nodes = BTreeSet::new();
         let planned = match self.plan(state, &live_nodes, request).await {
-            Ok(command) => self.add_data_key(state, request, extend(command, more)),
+            Ok(command) => self.add_data_key(state, request, command).map(|command| extend(command, more)),
             Err(error) => Err(self.refusal(state, &live_nodes, request, error).await),
         };
         if let Err(refusal) = planned.and_then(|command| self.simulate_command(state, command)) {

@@ -9,8 +9,8 @@ use ashlar_agent::DataRequest;
 use ashlar_control::State;
 use ashlar_control::command::{BackupChange, SnapshotChange};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{NewVolume, Request};
-use ashlar_control::state::{Authority, CopyDestination, Population, Protection};
+use ashlar_control::operator::{NewVolume, Request, Source};
+use ashlar_control::state::{Authority, CopyDestination, Protection};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;
 use ashlar_volume::DataRange;
@@ -41,14 +41,13 @@ impl<C: DataClient> Workflows<'_, C> {
         request: CreateVolumeRequest,
         batches: impl Stream<Item = Result<Vec<DataRange>, Status>>,
     ) -> Result<VolumeId, Status> {
-        let spec =
-            NewVolume { population: Some(Population::Import), ..validate_create(self.0.scope(), request)? };
+        let new = NewVolume { source: Source::Import, ..validate_create(self.0.scope(), request)? };
         let volume = VolumeId(self.0.new_id());
-        let bytes = spec.bytes;
-        self.execute(Request::CreateVolume { volume, spec }).await?;
+        let bytes = new.bytes.unwrap_or(0);
+        self.execute(Request::CreateVolume { volume, new }).await?;
         let result = self.write_image(volume, bytes, batches).await;
         let is_incomplete =
-            |state: State| state.volumes.get(&volume).is_some_and(|created| created.history.is_populating());
+            |state: State| state.volumes.get(&volume).is_some_and(|created| created.contents.is_populating());
         if result.is_err()
             && self.0.read().await.is_ok_and(is_incomplete)
             && let Err(error) = self.execute(Request::DeleteVolume { volume }).await
@@ -95,7 +94,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let finish = async |state: &State| {
             let current = state.known_volume(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
             // Otherwise the response to an earlier attempt was lost.
-            if current.history.population.is_none() {
+            if !current.contents.awaits_population() {
                 return Ok(());
             }
             let change = BackupChange::FinishPopulation { volume: id, epoch: current.primary_epoch };

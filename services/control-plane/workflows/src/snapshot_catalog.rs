@@ -200,7 +200,7 @@ impl<'a> Selector<'a> {
 /// Converts snapshots to their API form, without their space.
 pub fn to_proto(state: &State, scope: &Scope, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
     let mut clones = BTreeMap::<Ancestor, Vec<String>>::new();
-    for (id, volume) in scope.volumes(state).filter(|(_, volume)| !volume.history.is_plain()) {
+    for (id, volume) in scope.volumes(state).filter(|(_, volume)| !volume.is_plain()) {
         for ancestor in volume.ancestors() {
             clones.entry(ancestor).or_default().push(volume.display_name(id));
         }
@@ -238,7 +238,7 @@ pub fn to_proto(state: &State, scope: &Scope, entries: &[Entry<'_>]) -> Vec<v1::
 
 /// Describes the source of a clone.
 pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
-    let source = volume.history.origin?;
+    let source = volume.source()?;
     let parent = state.known_volume(source.volume);
     let snapshot = parent.and_then(|parent| parent.history.find(source.snapshot));
     let snapshot = snapshot.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_temporary());
@@ -248,7 +248,7 @@ pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
         volume_uid: if parent.is_some() { source.volume.to_string() } else { String::new() },
         volume: parent.map(|parent| relative_name(&parent.name, volume.project())).unwrap_or_default(),
         dependent: volume.segments.iter().any(|segment| segment.parent().is_some()),
-        flattening: volume.history.flatten.is_some(),
+        flattening: volume.is_flattening(),
     })
 }
 

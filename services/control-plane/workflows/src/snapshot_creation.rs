@@ -87,7 +87,7 @@ fn next_step(state: &State, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<
         if volume.depth() >= ANCESTORS_MAX {
             let error = SnapshotError::TooManyAncestors(volume.name.clone());
             let reason =
-                if history.flatten.is_some() { Reason::VolumeFlattening } else { Reason::SnapshotLimit };
+                if volume.is_flattening() { Reason::VolumeFlattening } else { Reason::SnapshotLimit };
             return Ok(Step::Wait(reason.status(error.to_string())));
         }
         if volume.primary.is_none() {
@@ -141,7 +141,7 @@ impl<C: Client> Workflows<'_, C> {
             check_adopted(&state, entry.volume_id)?;
         }
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
-        if first.volume.history.restore().is_some_and(|restore| restore.previous.is_none()) {
+        if first.volume.contents.restore().is_some_and(|restore| restore.previous.is_none()) {
             return Err(Reason::VolumeIncomplete.status(format!(
                 "cannot delete snapshot {}: standby {} needs it for its promotion; promote or delete the volume",
                 first.snapshot.name, first.volume.name

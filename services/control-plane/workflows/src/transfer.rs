@@ -174,7 +174,7 @@ impl<C: DataClient> Workflows<'_, C> {
         request: impl Fn(PrimaryEpoch) -> DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let call = async |state: &State| {
-            let volume = state.known_volume(id).filter(|volume| volume.history.is_populating());
+            let volume = state.known_volume(id).filter(|volume| volume.contents.is_populating());
             let volume =
                 volume.ok_or_else(|| Reason::NoSuchResource.status("the volume was deleted or promoted"))?;
             self.0.transfer(state, id, request(volume.primary_epoch)).await

@@ -1,5 +1,6 @@
 //! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
 
+use ashlar_control::command::Deletion;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -31,13 +32,6 @@ const LISTED_MAX: usize = 8;
 
 /// The ID of the snapshot in a [`Trial::Snapshot`].
 pub(crate) const TRIAL_SNAPSHOT: SnapshotId = SnapshotId(Uuid::nil());
-
-/// Whether a deletion can be undone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Deletion {
-    ToTrash,
-    Permanent,
-}
 
 /// A refused request, in a form that can be tried on a forecast of the cluster.
 #[derive(Debug, Clone, Copy)]
@@ -145,10 +139,7 @@ impl<C: Client> Workflows<'_, C> {
                  clones",
             ));
         }
-        if deletion == Deletion::Permanent {
-            return self.execute(Request::DeleteVolume { volume }).await.map(|()| None);
-        }
-        self.change_trash(TrashChange::Delete { volume }).await?;
+        self.submit(Command::DeleteVolume { volume, deletion }).await?;
         let state = self.0.read().await?;
         Ok(state.trashed_volume(volume).map(|trashed| trashed.volume.display_name(volume)))
     }
@@ -275,7 +266,7 @@ impl<C: Client> Workflows<'_, C> {
                 let (high, low) = self.0.new_id().as_u64_pair();
                 let plan =
                     operator::plan(view, request, &mut IdGenerator::new(high ^ low)).map_err(plan_status)?;
-                let command = self.add_data_key(view.state, request, extend(plan, more))?;
+                let command = extend(self.add_data_key(view.state, request, plan)?, more);
                 self.simulate_command(&mut state, command)?;
             }
             Trial::Command(command) => self.simulate_command(&mut state, command.clone())?,

@@ -1,18 +1,18 @@
-//! Validates the settings of a volume in a request, and applies the defaults.
+//! Converts the settings of a volume between the API and the control plane, and validates the requests that have them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
 
-use ashlar_control::apply::REPLICAS_MAX;
-use ashlar_control::operator::{NewVolume, VolumeUpdate};
-use ashlar_control::scheduler::FailureDomain;
+use ashlar_control::command::VolumePatch;
+use ashlar_control::operator::{NewVolume, Source};
 use ashlar_control::state::{
-    self, ANY_HOST, BlockSize, Mechanism, Provisioning, QualifiedName, WriteCache, is_project_name,
+    self, ANY_HOST, BlockSize, FailureDomain, IoLimitsUpdate, Mechanism, QualifiedName, REPLICAS_MAX,
+    SpecPatch, WriteCache, is_project_name,
 };
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Locality, RequiredSecurity, Volume};
+use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Locality, RequiredSecurity, Volume, VolumeSpec};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use tonic::Status;
 
@@ -26,102 +26,140 @@ const LABELS_MAX: usize = 16;
 
 pub(crate) const LABEL_KEY_BYTES_MAX: usize = 63;
 
-/// Replica count used when the request specifies none.
-const DEFAULT_REPLICA_COUNT: u32 = 2;
+/// Converts settings for the API.
+pub fn describe_spec(spec: state::VolumeSpec) -> VolumeSpec {
+    VolumeSpec {
+        replica_count: spec.replica_count,
+        failure_domain: spec.domain.to_string(),
+        class: spec.class.unwrap_or_default(),
+        pinned_node: spec.node.unwrap_or_default(),
+        preferred_topology: spec.preferred_topology.into_iter().collect(),
+        locality: describe_locality(spec.locality).into(),
+        block_size: spec.block_size.bytes(),
+        write_through: Some(spec.write_cache == WriteCache::WriteThrough),
+        thick_snapshots: spec.has_thick_snapshots,
+        io_limits: describe_io_limits(spec.io_limits),
+        resync_limit: spec.resync_limit.map_or(0, NonZeroU64::get),
+        required_security: describe_security(&spec.required_security),
+        delete_protection: spec.is_protected,
+        labels: spec.labels.into_iter().collect(),
+    }
+}
 
-/// Validates a create request and applies defaults. The name is `NAME` or `PROJECT/NAME`.
+/// Validates the settings in a request. Those with the zero value of their type are not given.
+fn parse_spec(spec: VolumeSpec) -> Result<SpecPatch, Status> {
+    Ok(SpecPatch {
+        replica_count: parse_replica_count(spec.replica_count)?,
+        domain: parse_failure_domain(&spec.failure_domain),
+        class: parse_optional_name("class", &spec.class)?.map(Some),
+        node: parse_optional_name("pinned_node", &spec.pinned_node)?.map(Some),
+        preferred_topology: Some(parse_topology(spec.preferred_topology)?)
+            .filter(|labels| !labels.is_empty()),
+        locality: parse_locality(spec.locality)?,
+        block_size: parse_block_size(spec.block_size)?,
+        write_cache: spec.write_through.map(write_cache),
+        has_thick_snapshots: spec.thick_snapshots.then_some(true),
+        io_limits: spec.io_limits.map(parse_io_limits).transpose()?.unwrap_or_default(),
+        resync_limit: NonZeroU64::new(spec.resync_limit).map(Some),
+        required_security: spec.required_security.map(parse_security).unwrap_or_default(),
+        is_protected: spec.delete_protection.then_some(true),
+        labels: Some(parse_labels(spec.labels)?).filter(|labels| !labels.is_empty()),
+    })
+}
+
+/// Copies the setting at `path` from `given` to `patch`. An update mask selects zero values too, which clear a setting.
+fn select_setting(path: &str, given: &SpecPatch, patch: &mut SpecPatch) -> Result<(), Status> {
+    let given = given.clone();
+    let limits = given.io_limits.applied_to(state::IoLimits::default());
+    match path {
+        "replica_count" => patch.replica_count = Some(given.replica_count.unwrap_or(0)),
+        "failure_domain" if given.domain.is_none() => {
+            return Err(invalid("failure_domain: must not be empty".to_owned()));
+        }
+        "failure_domain" => patch.domain = given.domain,
+        "class" => patch.class = Some(given.class.flatten()),
+        "pinned_node" => patch.node = Some(given.node.flatten()),
+        "locality" => patch.locality = Some(given.locality.unwrap_or_default()),
+        "write_through" => patch.write_cache = Some(given.write_cache.unwrap_or(WriteCache::WriteBack)),
+        "thick_snapshots" => patch.has_thick_snapshots = Some(given.has_thick_snapshots.unwrap_or(false)),
+        "io_limits" => patch.io_limits = limits.into(),
+        "io_limits.iops" => patch.io_limits.iops = Some(limits.iops),
+        "io_limits.burst_ios" => patch.io_limits.burst_ios = Some(limits.burst_ios),
+        "io_limits.bytes_per_second" => patch.io_limits.bytes_per_s = Some(limits.bytes_per_s),
+        "io_limits.burst_bytes" => patch.io_limits.burst_bytes = Some(limits.burst_bytes),
+        "resync_limit" => patch.resync_limit = Some(given.resync_limit.flatten()),
+        "required_security.authentication" => select_mechanism(Mechanism::Authentication, &given, patch),
+        "required_security.tls" => select_mechanism(Mechanism::Tls, &given, patch),
+        "delete_protection" => patch.is_protected = Some(given.is_protected.unwrap_or(false)),
+        _ => return Err(invalid(format!("update_mask: {path} cannot be changed"))),
+    }
+    Ok(())
+}
+
+fn select_mechanism(mechanism: Mechanism, given: &SpecPatch, patch: &mut SpecPatch) {
+    let is_required = given.required_security.get(&mechanism) == Some(&true);
+    patch.required_security.insert(mechanism, is_required);
+}
+
+/// Returns a path of an update mask without the prefix of the settings, which is optional.
+pub fn mask_field(path: &str) -> &str {
+    path.strip_prefix("spec.").unwrap_or(path)
+}
+
+/// Validates a request for an empty volume. The name is `NAME` or `PROJECT/NAME`.
 pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<NewVolume, Status> {
     let qualified = scope.qualify(&request.display_name)?;
     let QualifiedName { project, name } = QualifiedName::parse(&qualified);
-    let name = parse_name(project, name)?;
-    if request.replica_count > REPLICAS_MAX {
-        return Err(invalid(format!(
-            "invalid replica_count {}: expected 1 to {REPLICAS_MAX}",
-            request.replica_count
-        )));
-    }
     Ok(NewVolume {
-        name,
-        labels: parse_labels(request.labels)?,
-        is_protected: request.delete_protection,
-        bytes: round_size(request.size_bytes),
+        name: parse_name(project, name)?,
+        bytes: (request.size_bytes > 0).then(|| round_size(request.size_bytes)),
+        spec: parse_spec(request.spec.unwrap_or_default())?,
+        hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
+        source: Source::Empty,
         segment_bytes: SEGMENT_BYTES,
         shards: SHARDS_PER_SEGMENT,
-        replica_count: if request.replica_count == 0 { DEFAULT_REPLICA_COUNT } else { request.replica_count },
-        domain: parse_failure_domain(&request.failure_domain),
-        class: parse_optional_name("class", &request.class)?,
-        node: parse_optional_name("pinned_node", &request.pinned_node)?,
-        block_size: parse_block_size(request.block_size)?,
-        preferred_topology: parse_topology(request.preferred_topology)?,
-        locality: parse_locality(request.locality)?,
-        io_limits: parse_io_limits(request.io_limits)?,
-        hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
-        required_security: parse_security(request.required_security.unwrap_or_default()),
-        has_thick_snapshots: request.thick_snapshots,
         is_encrypted: request.encrypted,
-        write_cache: request.write_through.map(write_cache),
-        population: None,
     })
 }
 
 /// Returns the changes that give the fields in `mask` the values of `desired`.
-pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumeUpdate, Status> {
+pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumePatch, Status> {
+    // Labels are validated once they are merged with those that stay.
+    let given = parse_spec(VolumeSpec { labels: HashMap::new(), ..desired.spec().clone() })?;
+    let mut labels = before.spec().labels.clone();
     let mut nqns = &before.host_nqns;
-    let mut any = before.allow_any_host;
-    let mut labels = before.labels.clone();
-    let mut changes = VolumeUpdate::default();
-    let limits = || parse_io_limits(desired.io_limits);
-    let required = desired.required_security.unwrap_or_default();
+    let mut allows_any_host = before.allow_any_host;
+    let mut patch = VolumePatch::default();
     for path in mask {
+        let field = mask_field(path);
         match path.as_str() {
-            "display_name" | "project" => changes.name = Some(parse_new_name(before, desired, mask)?),
+            "display_name" | "project" => patch.name = Some(parse_new_name(before, desired, mask)?),
             "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
-            "size_bytes" => changes.bytes = Some(round_size(desired.size_bytes)),
-            "replica_count" => changes.replica_count = Some(desired.replica_count),
-            "failure_domain" => {
-                let missing = || invalid("failure_domain: must not be empty".to_owned());
-                changes.domain = Some(parse_failure_domain(&desired.failure_domain).ok_or_else(missing)?);
-            }
-            "class" => changes.class = Some(parse_optional_name("class", &desired.class)?),
-            "pinned_node" => changes.node = Some(parse_optional_name("pinned_node", &desired.pinned_node)?),
-            "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
-            "locality" => changes.locality = Some(parse_locality(desired.locality)?),
-            "io_limits" => changes.io_limits = limits()?.into(),
-            "io_limits.iops" => changes.io_limits.iops = Some(limits()?.iops),
-            "io_limits.burst_ios" => changes.io_limits.burst_ios = Some(limits()?.burst_ios),
-            "io_limits.bytes_per_second" => changes.io_limits.bytes_per_s = Some(limits()?.bytes_per_s),
-            "io_limits.burst_bytes" => changes.io_limits.burst_bytes = Some(limits()?.burst_bytes),
-            "required_security.authentication" => {
-                changes.security.insert(Mechanism::Authentication, required.authentication);
-            }
-            "required_security.tls" => {
-                changes.security.insert(Mechanism::Tls, required.tls);
-            }
-            "thick_snapshots" if desired.thick_snapshots => changes.provisioning = Some(Provisioning::Thick),
-            "thick_snapshots" => changes.provisioning = Some(Provisioning::Thin),
-            "write_through" => changes.write_cache = Some(write_cache(desired.write_through)),
-            "delete_protection" => changes.is_protected = Some(desired.delete_protection),
+            "size_bytes" => patch.bytes = Some(round_size(desired.size_bytes)),
             "host_nqns" => nqns = &desired.host_nqns,
-            "allow_any_host" => any = desired.allow_any_host,
-            "labels" => labels.clone_from(&desired.labels),
-            other => {
-                let Some(key) = other.strip_prefix("labels.") else {
-                    return Err(invalid(format!("update_mask: {other} cannot be changed")));
-                };
-                match desired.labels.get(key) {
-                    Some(value) => labels.insert(key.to_owned(), value.clone()),
-                    None => labels.remove(key),
-                };
-            }
+            "allow_any_host" => allows_any_host = desired.allow_any_host,
+            _ if field == "labels" => labels.clone_from(&desired.spec().labels),
+            _ => match field.strip_prefix("labels.") {
+                Some(key) => select_label(key, &desired.spec().labels, &mut labels),
+                None => select_setting(field, &given, &mut patch.spec)?,
+            },
         }
     }
-    if labels != before.labels {
-        changes.labels = Some(parse_labels(labels)?);
+    if labels != before.spec().labels {
+        patch.spec.labels = Some(parse_labels(labels)?);
     }
-    if *nqns != before.host_nqns || any != before.allow_any_host {
-        changes.hosts = Some(parse_hosts(nqns, any)?);
+    if *nqns != before.host_nqns || allows_any_host != before.allow_any_host {
+        patch.hosts = Some(parse_hosts(nqns, allows_any_host)?);
     }
-    Ok(changes)
+    Ok(patch)
+}
+
+/// Sets one label as `desired` has it, or removes it.
+fn select_label(key: &str, desired: &HashMap<String, String>, labels: &mut HashMap<String, String>) {
+    match desired.get(key) {
+        Some(value) => labels.insert(key.to_owned(), value.clone()),
+        None => labels.remove(key),
+    };
 }
 
 /// Returns the stored name after a rename, a move to another project, or both.
@@ -134,16 +172,23 @@ fn parse_new_name(before: &Volume, desired: &Volume, mask: &[String]) -> Result<
     parse_name(project, &source_of("display_name").display_name)
 }
 
-fn parse_locality(value: i32) -> Result<state::Locality, Status> {
+fn parse_replica_count(count: u32) -> Result<Option<u32>, Status> {
+    if count > REPLICAS_MAX {
+        return Err(invalid(format!("invalid replica_count {count}: expected 1 to {REPLICAS_MAX}")));
+    }
+    Ok((count > 0).then_some(count))
+}
+
+fn parse_locality(value: i32) -> Result<Option<state::Locality>, Status> {
     match Locality::try_from(value) {
-        Ok(Locality::Unspecified | Locality::Follow) => Ok(state::Locality::Follow),
-        Ok(Locality::Off) => Ok(state::Locality::Off),
+        Ok(Locality::Unspecified) => Ok(None),
+        Ok(Locality::Follow) => Ok(Some(state::Locality::Follow)),
+        Ok(Locality::Off) => Ok(Some(state::Locality::Off)),
         Err(_) => Err(invalid(format!("invalid locality {value}"))),
     }
 }
 
-/// Converts a volume's setting for the API.
-pub fn describe_locality(locality: state::Locality) -> Locality {
+fn describe_locality(locality: state::Locality) -> Locality {
     match locality {
         state::Locality::Follow => Locality::Follow,
         state::Locality::Off => Locality::Off,
@@ -174,31 +219,37 @@ fn parse_optional_name(field: &str, text: &str) -> Result<Option<String>, Status
     Ok(Some(name.to_string()))
 }
 
-fn parse_io_limits(limits: Option<IoLimits>) -> Result<state::IoLimits, Status> {
-    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits.unwrap_or_default();
+fn parse_io_limits(limits: IoLimits) -> Result<IoLimitsUpdate, Status> {
+    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits;
     if (1..BANDWIDTH_LIMIT_MIN).contains(&bytes_per_second) {
         return Err(invalid(format!(
             "invalid io_limits.bytes_per_second {bytes_per_second}: expected 0 or at least {BANDWIDTH_LIMIT_MIN}"
         )));
     }
-    Ok(state::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes })
+    Ok(state::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes }.into())
 }
 
-fn parse_security(required: RequiredSecurity) -> BTreeSet<Mechanism> {
-    let RequiredSecurity { authentication, tls } = required;
-    let mut mechanisms = BTreeSet::new();
-    if authentication {
-        mechanisms.insert(Mechanism::Authentication);
-    }
-    if tls {
-        mechanisms.insert(Mechanism::Tls);
-    }
-    mechanisms
+fn parse_security(RequiredSecurity { authentication, tls }: RequiredSecurity) -> BTreeMap<Mechanism, bool> {
+    BTreeMap::from([(Mechanism::Authentication, authentication), (Mechanism::Tls, tls)])
 }
 
-fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
-    let size = if bytes == 0 { Some(BlockSize::default()) } else { BlockSize::from_bytes(bytes) };
-    size.ok_or_else(|| invalid(format!("invalid block_size {bytes}: expected 4096 or 512")))
+fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
+    let state::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
+    (!limits.is_default()).then_some(IoLimits { iops, burst_ios, bytes_per_second: bytes_per_s, burst_bytes })
+}
+
+fn describe_security(required: &BTreeSet<Mechanism>) -> Option<RequiredSecurity> {
+    (!required.is_empty()).then(|| RequiredSecurity {
+        authentication: required.contains(&Mechanism::Authentication),
+        tls: required.contains(&Mechanism::Tls),
+    })
+}
+
+pub(crate) fn parse_block_size(bytes: u32) -> Result<Option<BlockSize>, Status> {
+    match BlockSize::from_bytes(bytes) {
+        None if bytes != 0 => Err(invalid(format!("invalid block_size {bytes}: expected 4096 or 512"))),
+        size => Ok(size),
+    }
 }
 
 /// Validates preferred topology labels by the same rules as `cluster.topology`.

@@ -20,7 +20,7 @@ use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CreateClusterRequest, CreateJoinTokenRequest, CreateVolumeRequest, GetVolumeRequest, JoinClusterRequest,
-    Volume, VolumeHealth,
+    Volume, VolumeHealth, VolumeSpec,
 };
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::stages::{Direction, Size, Stage};
@@ -112,8 +112,11 @@ impl Server {
         let request = CreateVolumeRequest {
             display_name: "db".to_owned(),
             size_bytes: EXTENTS * u64::from(EXTENT_BLOCKS) * BLOCK_BYTES as u64,
-            replica_count: 2,
-            failure_domain: failure_domain.to_owned(),
+            spec: Some(VolumeSpec {
+                replica_count: 2,
+                failure_domain: failure_domain.to_owned(),
+                ..VolumeSpec::default()
+            }),
             allow_any_host: true,
             ..Default::default()
         };

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repository, SeriesName};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
+use ashlar_control::state::{Contents as VolumeContents, EXTENT_BYTES, SnapshotRef, Volume};
 use ashlar_sim::model::Model;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::{FutureExt as _, TryStreamExt as _};
@@ -38,19 +38,21 @@ impl Cluster {
         let history = &volume.history;
         let incarnation = self.incarnation();
         let in_place = model.in_place.remove(&id);
-        let contents = match &history.population {
+        let contents = match &volume.contents {
             // A revert has canceled the restore, or a recovered control plane has lost it before its first write.
-            None if in_place.is_some_and(|seen| seen != incarnation || history.reverting.is_some()) => {
+            VolumeContents::Complete | VolumeContents::Reverting(_)
+                if in_place.is_some_and(|seen| seen != incarnation || volume.contents.revert().is_some()) =>
+            {
                 model.populating.remove(&id);
                 return;
             }
             // The snapshot model follows the revert of a promotion.
-            Some(_) if history.reverting.is_some() => {
+            VolumeContents::Promoting { .. } => {
                 model.populating.remove(&id);
                 return;
             }
-            Some(Population::Import) => Contents::Image(model.imports[&volume.name].clone()),
-            Some(Population::Restore(restore)) => {
+            VolumeContents::Importing => Contents::Image(model.imports[&volume.name].clone()),
+            VolumeContents::Restoring(restore) => {
                 if restore.partial.is_some() {
                     self.simulation.cover("restores committed within a pass");
                 }
@@ -62,7 +64,7 @@ impl Cluster {
                     model.sources[&(restore.series.0, goal.expect("restore has a backup").number)],
                 )
             }
-            None => {
+            VolumeContents::Complete | VolumeContents::Reverting(_) => {
                 let Some(contents) = model.populating.remove(&id) else { return };
                 let is_import = matches!(contents, Contents::Image(_));
                 self.simulation.cover(if is_import { "imports" } else { "restores" });
@@ -70,7 +72,7 @@ impl Cluster {
                 return self.observe_unrestored(volume, head);
             }
         };
-        if history.before_restore().is_some() {
+        if volume.contents.before_restore().is_some() {
             self.simulation.cover("restores in place");
             model.in_place.insert(id, incarnation);
         } else if let Some(new) =
@@ -116,7 +118,7 @@ impl Cluster {
                 current.insert(name);
             }
         }
-        let restores = versioned.state.volumes.values().filter_map(|volume| volume.history.restore());
+        let restores = versioned.state.volumes.values().filter_map(|volume| volume.contents.restore());
         let goals = BTreeSet::from_iter(
             restores.filter_map(|restore| Some((restore.series.0, restore.goal.as_ref()?.number))),
         );

@@ -1,5 +1,7 @@
 //! Lets a process run backup jobs and the requests of the API, with the partitions that affect it.
 
+use ashlar_control::command::InitialContents;
+use ashlar_control::command::VolumeSource;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -81,10 +83,15 @@ impl Client for NodeClient {
 
     async fn propose(&self, mut command: Command) -> Result<Result<Outcome, Rejection>, Status> {
         // Simulated lanes are too small for the default number of shards.
-        if let Command::Batch { commands } = &mut command
-            && let Some(Command::CreateVolume { shards, .. }) = commands.first_mut()
+        let first = match &mut command {
+            Command::Batch { commands } => commands.first_mut(),
+            only => Some(only),
+        };
+        if let Some(Command::CreateVolume(create)) = first
+            && let VolumeSource::Independent(source) = &mut create.source
+            && source.contents != InitialContents::Empty
         {
-            *shards = 2;
+            source.shards = 2;
         }
         self.process.environment.propose(command).await.map_err(no_leader)
     }

@@ -115,7 +115,7 @@ impl Cluster {
 
     /// Zeroes what the restore of a volume has left out in its model, which has the contents of the backup.
     pub(super) fn observe_unrestored(&self, volume: &Volume, head: &mut Model) {
-        let Some(unrestored) = &volume.history.unrestored else { return };
+        let Some(unrestored) = &volume.integrity.unrestored else { return };
         self.simulation.cover("restores that have skipped damage");
         if self.backups.store.originals.borrow().is_empty() {
             self.simulation
@@ -250,5 +250,5 @@ impl Harness {
 }
 
 fn incomplete_volume(state: &State) -> Option<VolumeId> {
-    state.volumes.iter().find(|(_, volume)| volume.history.unrestored.is_some()).map(|(id, _)| *id)
+    state.volumes.iter().find(|(_, volume)| volume.integrity.unrestored.is_some()).map(|(id, _)| *id)
 }

@@ -1,5 +1,6 @@
 //! Restores into existing volumes (BACKUP B17).
 
+use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,14 +18,18 @@ use crate::rpc::{timeout, wait_until};
 impl Operator {
     /// Returns the snapshot that preceded the restore in place that a volume has.
     fn before_restore(&self, volume: VolumeId) -> Option<SnapshotRef> {
-        let snapshot = self.cluster.state().volumes.get(&volume)?.history.before_restore()?;
+        let snapshot = self.cluster.state().volumes.get(&volume)?.contents.before_restore()?;
         Some(SnapshotRef { volume, snapshot })
     }
 
     /// Detaches a volume, restores the backup with a UID into it, and attaches it again. Cancels the restore if it
     /// takes longer than `patience`. Returns whether it was started.
     pub(crate) async fn restore_in_place(&self, volume: VolumeId, backup: &str, patience: Duration) -> bool {
-        self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
+        self.propose(Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some(BTreeSet::new()), ..VolumePatch::default() },
+        ))
+        .await;
         let request = RestoreBackupInPlaceRequest {
             source: resource_name(backup),
             volume: format!("volumes/{volume}"),
@@ -37,7 +42,11 @@ impl Operator {
             self.cluster.simulation.cover("restores in place canceled");
             self.revert(previous).await;
         }
-        self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
+        self.propose(Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some([ANY_HOST.to_owned()].into()), ..VolumePatch::default() },
+        ))
+        .await;
         started.is_some()
     }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{Authority, EXTENT_BYTES, Population, SnapshotRef, State};
+use ashlar_control::state::{Authority, Contents, EXTENT_BYTES, SnapshotRef, State};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest,
-    SetBackupTargetRequest, VerifyBackupRequest,
+    SetBackupTargetRequest, VerifyBackupRequest, VolumeSpec,
 };
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
@@ -221,7 +221,8 @@ impl Operator {
         }
         let size_bytes = extents * EXTENT_BYTES;
         let replica_count = random.between(1, 2) as u32;
-        let request = CreateVolumeRequest { size_bytes, replica_count, ..new_volume(random) };
+        let spec = Some(VolumeSpec { replica_count, ..VolumeSpec::default() });
+        let request = CreateVolumeRequest { size_bytes, spec, ..new_volume(random) };
         self.cluster.backups.model.borrow_mut().imports.insert(request.display_name.clone(), image);
         self.spawn_on_node(format!("import {}", request.display_name), async |workflows| {
             workflows.import(request, stream::iter(batches)).await
@@ -256,11 +257,11 @@ impl Operator {
 
     /// Ends one standby, policy or unwanted backup. Returns a description of the first unfinished job, if any.
     async fn end_next_job(&self, state: &State, deletes_all: bool) -> Option<String> {
-        let mut populations =
-            state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.population.as_ref()?)));
-        if let Some((id, population)) = populations.next() {
-            self.end_population(id, population).await;
-            return Some(format!("volume {id} is incomplete: {population:?}"));
+        if let Some((&id, volume)) =
+            state.volumes.iter().find(|(_, volume)| volume.contents.awaits_population())
+        {
+            self.end_population(id, &volume.contents).await;
+            return Some(format!("volume {id} is incomplete: {:?}", volume.contents));
         }
         if let Some(policy) = self.end_next_policy(state).await {
             return Some(policy);
@@ -295,8 +296,8 @@ impl Operator {
     }
 
     /// Promotes a standby, and deletes a volume whose client is gone, or whose backup is gone or damaged.
-    async fn end_population(&self, volume: VolumeId, population: &Population) {
-        let Population::Restore(restore) = population else {
+    async fn end_population(&self, volume: VolumeId, contents: &Contents) {
+        let Some(restore) = contents.restore() else {
             self.delete_volume(volume).await;
             return;
         };

@@ -1,5 +1,6 @@
 //! The operator sets backup policies and the labels by which they select and group volumes (BACKUP B19).
 
+use ashlar_control::state::SpecPatch;
 use std::collections::BTreeMap;
 
 use ashlar_control::Command;
@@ -21,7 +22,11 @@ impl Operator {
         let group = BTreeMap::from([(GROUP_LABEL.to_owned(), "shop".to_owned())]);
         for (&volume, _) in self.cluster.state().volumes.iter().filter(|(_, volume)| !volume.is_hidden()) {
             let labels = if random.one_in(5) { BTreeMap::new() } else { group.clone() };
-            self.propose(Command::SetLabels { volume, labels }).await;
+            self.propose(Command::update_volume(
+                volume,
+                SpecPatch { labels: Some(labels), ..SpecPatch::default() },
+            ))
+            .await;
         }
         let mut policy = Policy {
             display_name: "shared".to_owned(),
@@ -57,7 +62,7 @@ impl Operator {
             return Some(format!("policy {key}"));
         }
         for (&volume, record) in &state.volumes {
-            for policy in record.history.policies.iter().map(|assignment| &assignment.policy) {
+            for policy in record.policies.iter().map(|assignment| &assignment.policy) {
                 if policy.target.is_none() {
                     continue;
                 }

@@ -12,9 +12,9 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::{NodeId, SeriesId, VolumeId};
-use ashlar_control::state::{Access, Authority, EXTENT_BYTES, Segment, State, Volume};
+use ashlar_control::state::{Authority, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_io::World;
-use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest};
+use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest, VolumeSpec};
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
@@ -42,8 +42,7 @@ const STANDBY_TIME: Duration = Duration::from_secs(3);
 
 /// Returns the volumes that hosts can write and that can be backed up.
 fn writable_volumes(state: &State) -> Vec<VolumeId> {
-    let is_writable =
-        |volume: &Volume| volume.history.access == Access::ReadWrite && volume.history.population.is_none();
+    let is_writable = |volume: &Volume| volume.is_writable() && !volume.contents.awaits_population();
     state.volumes.iter().filter(|(_, volume)| is_writable(volume)).map(|(id, _)| *id).collect()
 }
 
@@ -75,8 +74,8 @@ impl Operator {
 
     /// Starts to restore a backup to a volume with two replicas, which is a standby unless `poll_seconds` is 0.
     pub(crate) async fn restore(&self, backup: &BackupName, poll_seconds: u32) -> Option<VolumeId> {
-        let volume =
-            CreateVolumeRequest { replica_count: 2, ..new_volume(&mut self.cluster.simulation.random()) };
+        let spec = Some(VolumeSpec { replica_count: 2, ..VolumeSpec::default() });
+        let volume = CreateVolumeRequest { spec, ..new_volume(&mut self.cluster.simulation.random()) };
         let request = RestoreBackupRequest {
             source: resource_name(&backup.uid()),
             volume: Some(volume),
@@ -96,7 +95,7 @@ impl Operator {
     /// Promotes a standby, which must then have the newest backup of its series. Uses force only if that is refused.
     pub(super) async fn promote(&self, volume: VolumeId, series: SeriesId) {
         let cluster = &self.cluster;
-        if !cluster.state().volumes.get(&volume).is_some_and(|standby| standby.history.is_populating()) {
+        if !cluster.state().volumes.get(&volume).is_some_and(|standby| standby.contents.is_populating()) {
             return;
         }
         let before = self.existing_backups();
@@ -135,7 +134,7 @@ impl Operator {
         self.recover_volume(id, from).await;
         let alteration = self.cluster.state().volumes.get(&id).and_then(|volume| volume.integrity.alteration);
         if alteration != volume.integrity.alteration {
-            self.cluster.simulation.cover(match volume.history.restore() {
+            self.cluster.simulation.cover(match volume.contents.restore() {
                 Some(_) => "forced recoveries of standbys",
                 None if volume.ancestors().is_empty() => "forced recoveries beside backups",
                 None => "forced recoveries of clones",

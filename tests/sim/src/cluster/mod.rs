@@ -12,7 +12,7 @@ use ashlar_agent::{Agent, VersionedState};
 use ashlar_control::Command;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
 use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
-use ashlar_control::state::{ClusterChange, ControlMember, Population, Revision, State};
+use ashlar_control::state::{ClusterChange, Contents, ControlMember, Revision, State};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;
@@ -456,7 +456,7 @@ impl Cluster {
                 self.oracle.borrow().as_ref(),
             );
             // An import that fails deletes its volume.
-            history.may_be_deleted |= volume.history.population == Some(Population::Import);
+            history.may_be_deleted |= volume.contents == Contents::Importing;
             self.keys.observe(*id, volume);
             self.observe_population(*id, volume, &mut history.model);
             self.snapshots.borrow_mut().observe_record(*id, volume, &mut history.model);

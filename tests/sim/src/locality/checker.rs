@@ -40,7 +40,7 @@ fn redundancy(state: &State, volume: &Volume, segment: &Segment) -> usize {
     let mut domains = BTreeSet::new();
     for replica in segment.replicas.values().filter(|replica| replica.in_sync.is_some()) {
         let node = &state.nodes[&state.pools[&replica.pool].node];
-        domains.insert(match &volume.domain {
+        domains.insert(match &volume.spec.domain {
             FailureDomain::Device => state.pool_name(replica.pool),
             FailureDomain::Node => node.name.clone(),
             FailureDomain::Topology(key) => node.topology[key].clone(),
@@ -98,14 +98,14 @@ impl Checker {
         let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
         let now = self.cluster.world.now();
         let may_flatten = self.degraded_at.get().is_some_and(|time| now.since(time) <= FLATTEN_DELAY_MAX);
-        if before.history.flatten.is_none() && volume.history.flatten.is_some() && !may_flatten {
+        if !before.is_flattening() && volume.is_flattening() && !may_flatten {
             return Err("a clone is being flattened in a healthy cluster".to_owned());
         }
         for (old, new) in before.segments.iter().zip(&volume.segments) {
             // After several changes, a fault may be to blame for the loss.
             let is_one_change = old.membership_epoch.onward().nth(1) == Some(new.membership_epoch);
             let has_removed_in_sync = old.in_sync().any(|replica| !new.replicas.contains_key(&replica));
-            let required = redundancy(previous, before, old).min(volume.replica_count as usize);
+            let required = redundancy(previous, before, old).min(volume.spec.replica_count as usize);
             if is_one_change && has_removed_in_sync && redundancy(state, volume, new) < required {
                 return Err("the removal of a replica has reduced the redundancy".to_owned());
             }
@@ -131,7 +131,7 @@ impl Checker {
         }
         cluster.simulation.cover("replicas moved to their host");
         let id = started.segment.volume;
-        if state.volumes[&id].locality == Locality::Off {
+        if state.volumes[&id].spec.locality == Locality::Off {
             return Err("a replica follows its host although locality is off".to_owned());
         }
         // After an outage, the control plane may not know yet that the host has ended.

@@ -14,6 +14,7 @@ mod checker;
 mod pod;
 mod probes;
 
+use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -122,8 +123,13 @@ impl Run<'_> {
                 pod.move_to(pod.machine());
             }
             if !self.random.one_in(4) {
-                let locality = cluster.state().volumes[&pod.volume].locality;
-                operator.propose(Command::SetLocality { volume: pod.volume, locality }).await;
+                let locality = cluster.state().volumes[&pod.volume].spec.locality;
+                operator
+                    .propose(Command::update_volume(
+                        pod.volume,
+                        SpecPatch { locality: Some(locality), ..SpecPatch::default() },
+                    ))
+                    .await;
             }
         }
         self.probes.check_rest(&self.pods).await?;
@@ -163,9 +169,9 @@ impl Run<'_> {
             let domain =
                 if uses_zones { FailureDomain::Topology("zone".to_owned()) } else { FailureDomain::Node };
             let mut request = operator.create_request_in_any_mode(replicas, Some(domain), random);
-            let Request::CreateVolume { volume, spec } = &mut request else { unreachable!("not a creation") };
+            let Request::CreateVolume { volume, new } = &mut request else { unreachable!("not a creation") };
             if index > 0 && random.one_in(5) {
-                spec.locality = Locality::Off;
+                new.spec.locality = Some(Locality::Off);
             }
             volumes.push(*volume);
             if !operator.execute(&request).await {

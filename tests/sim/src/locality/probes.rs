@@ -53,7 +53,7 @@ fn missing_bytes(state: &State, id: VolumeId, node: NodeId) -> u64 {
 
 /// Returns whether a volume should follow its host: locality is on, and no operator has chosen a primary.
 fn follows(state: &State, id: VolumeId) -> bool {
-    state.volumes[&id].locality != Locality::Off
+    state.volumes[&id].spec.locality != Locality::Off
         && state.paths.get(&id).is_none_or(|paths| paths.requested_primary.is_none())
 }
 
@@ -195,12 +195,13 @@ impl<'a> Probes<'a> {
         let node = self.node(machine);
         let pool = state.pools.values().find(|pool| pool.node == node).ok_or("the node has no pool")?;
         let mut request = operator.create_request(1, None, &mut self.harness.random());
-        let Request::CreateVolume { volume, spec } = &mut request else { unreachable!("not a creation") };
+        let Request::CreateVolume { volume, new } = &mut request else { unreachable!("not a creation") };
         let volume = *volume;
-        spec.bytes =
+        let bytes =
             ((pool.capacity_bytes - pool.provisioned_bytes) / EXTENT_BYTES - free_extents) * EXTENT_BYTES;
+        new.bytes = Some(bytes);
         // Rebalancing gains nothing by moving a single segment of this size.
-        spec.segment_bytes = spec.bytes.next_multiple_of(spec.segment_bytes);
+        new.segment_bytes = bytes.next_multiple_of(new.segment_bytes);
         let set_others = |scheduling| {
             let others = state.nodes.keys().filter(|other| **other != node);
             let commands = others.map(|&node| Command::SetScheduling { node, scheduling }).collect();

@@ -56,7 +56,7 @@ pub(super) async fn restore_skips_a_damaged_chunk(h: &Harness) {
             .state()
             .volumes
             .get(&h.volume_id())
-            .is_some_and(|volume| volume.history.unrestored.is_some())
+            .is_some_and(|volume| volume.integrity.unrestored.is_some())
     })
     .await;
     h.ensure(series(h).damaged == [2].into(), "the restore has not marked its backup (B18)").await;

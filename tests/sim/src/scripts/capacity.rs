@@ -1,10 +1,11 @@
 //! Rebalancing between nodes, and overcommit (CONTROL C11, C22, C33).
 
+use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{Access, EXTENT_BYTES, EventKind, RebalanceUpdate, ReplicaChange, Segment};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
@@ -92,7 +93,7 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     let block = |extent| extent * u64::from(EXTENT_BLOCKS);
     let grow = |extents| Request::UpdateVolume {
         volume: h.volume_id(),
-        update: VolumeUpdate { bytes: Some(extents * EXTENT_BYTES), ..VolumeUpdate::default() },
+        patch: VolumePatch { bytes: Some(extents * EXTENT_BYTES), ..VolumePatch::default() },
     };
     h.ensure(!h.operator.execute(&grow(extents)).await, "a pool was overcommitted by default").await;
     for &pool in pools.keys() {

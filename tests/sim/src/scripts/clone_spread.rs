@@ -1,7 +1,9 @@
 //! Clones that leave the pools of their source (CONTROL C48).
 
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::command::VolumePatch;
+use ashlar_control::operator::Request;
 use ashlar_control::scheduler::pending_segments;
+use ashlar_control::state::SpecPatch;
 use ashlar_control::state::{Access, Segment};
 
 use crate::harness::Harness;
@@ -42,8 +44,8 @@ pub(super) async fn clone_outgrows_its_source(h: &Harness) {
     h.overwrite().await;
     let [.., spare] = h.roles::<3>().await;
     h.select(h.clone_snapshot(h.snapshot().await, Access::ReadWrite).await);
-    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await;
     h.overwrite().await;
     h.wait("the third replica", || h.is_in_sync(spare)).await;
     h.switch_over(spare).await;

@@ -18,9 +18,9 @@ use crate::{health, host};
 async fn create_encrypted(h: &Harness, replicas: u32) -> VolumeId {
     h.delete_volume().await;
     let mut request = h.operator.create_request(replicas, None, &mut h.random());
-    if let Request::CreateVolume { volume, spec } = &mut request {
+    if let Request::CreateVolume { volume, new } = &mut request {
         h.select(*volume);
-        spec.is_encrypted = Some(true);
+        new.is_encrypted = Some(true);
     }
     h.execute(request).await;
     h.volume_id()

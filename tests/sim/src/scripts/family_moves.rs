@@ -1,9 +1,11 @@
 //! Shard moves and drive failures on nodes that store clones (SNAPSHOTS F2–F7).
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::ShardStage;
@@ -132,7 +134,7 @@ pub(super) async fn family_move_crashes(h: &Harness) {
 /// During one move, a clone is created and another is deleted or flattened.
 pub(super) async fn family_moves_while_clones_change(h: &Harness) {
     let mut family = create_family(h).await;
-    let source = h.volume().history.origin.expect("the leaf is a clone");
+    let source = h.volume().source().expect("the leaf is a clone");
     let [old, new] =
         move_until(h, &family, Step { member: ROOT, side: DESTINATION, stage: ShardStage::Incoming }).await;
     // Holds up the copy, but usually not long enough for the drive to count as failed.
@@ -176,8 +178,8 @@ pub(super) async fn family_move_loses_a_drive(h: &Harness) {
 pub(super) async fn family_waits_for_its_drive(h: &Harness) {
     let family = create_family(h).await;
     set_paused(h, true).await;
-    let update = VolumeUpdate { replica_count: Some(1), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume: family[LEAF], update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume: family[LEAF], patch }).await;
     h.settle().await;
     let node =
         h.roles::<3>().await.into_iter().find(|node| h.is_in_sync(*node)).expect("one replica remains");

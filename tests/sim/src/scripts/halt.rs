@@ -1,6 +1,7 @@
 //! Members that halt on a violated invariant (CONTROL C4).
 
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::command::VolumePatch;
+use ashlar_control::operator::Request;
 use ashlar_io::Bug;
 use ashlar_volume::task::until;
 
@@ -16,8 +17,8 @@ pub(super) async fn io_continues_after_violated_invariant(h: &Harness) {
     let primary = h.primary().await;
     let before = h.volume();
 
-    let update = VolumeUpdate { bytes: Some(before.bytes + before.segment_bytes), ..VolumeUpdate::default() };
-    let resize = Request::UpdateVolume { volume: h.volume_id(), update };
+    let patch = VolumePatch { bytes: Some(before.bytes + before.segment_bytes), ..VolumePatch::default() };
+    let resize = Request::UpdateVolume { volume: h.volume_id(), patch };
     let is_acknowledged = until(h.sleep_ms(5_000), h.operator.execute(&resize)).await == Some(true);
     h.ensure(!is_acknowledged, "the resize was acknowledged (C4)").await;
     // The last member may never learn of the commit. It is left without a quorum.

@@ -1,5 +1,6 @@
 //! Volumes that follow a host on a storage node, and the reasons not to (CONTROL C72, C73).
 
+use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -86,7 +87,12 @@ pub(super) async fn operator_outranks_host(h: &Harness) {
     let [first, second] = h.roles().await;
     let pod = start_pod(h, first);
     check(h, probes.move_primary_away(&pod, second)).await;
-    h.operator.propose(Command::SetLocality { volume: pod.volume, locality: Locality::Follow }).await;
+    h.operator
+        .propose(Command::update_volume(
+            pod.volume,
+            SpecPatch { locality: Some(Locality::Follow), ..SpecPatch::default() },
+        ))
+        .await;
     check(h, probes.check_follows(&pod)).await;
 }
 

@@ -1,10 +1,11 @@
 //! Shard moves between the drives of a pool (PROTOCOL V1, V4, V5).
 
+use ashlar_control::command::VolumePatch;
 use std::rc::Rc;
 
 use ashlar_agent::Agent;
 use ashlar_control::ids::{DeviceId, VolumeId};
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
 use ashlar_io::SegmentIndex;
 use ashlar_sim::disk::DeviceSettings;
@@ -267,8 +268,8 @@ pub(super) async fn grow_over_mixed_drives(h: &Harness) {
 pub(super) async fn grow_to_capacity(h: &Harness) {
     let epoch = h.volume().primary_epoch;
     let bytes = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min();
-    let update = VolumeUpdate { bytes, ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    let patch = VolumePatch { bytes, ..VolumePatch::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await;
     h.wait("the resize", || h.volume().primary_epoch > epoch).await;
 }
 

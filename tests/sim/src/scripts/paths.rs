@@ -1,5 +1,6 @@
 //! Host connectivity, and primaries without replicas (CONTROL C17, C18).
 
+use ashlar_control::command::VolumePatch;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -149,7 +150,12 @@ pub(super) async fn host_outlives_replicas(h: &Harness) {
     ensure_progress(h).await;
     h.start(first);
     h.wait("the switchover from the drained node", || h.serving() == Some(first)).await;
-    h.operator.propose(Command::SetHosts { volume: h.volume_id(), hosts: [].into() }).await;
+    h.operator
+        .propose(Command::update_volume(
+            h.volume_id(),
+            VolumePatch { hosts: Some([].into()), ..VolumePatch::default() },
+        ))
+        .await;
     h.wait("the revocation to end the exports", || !exports(h, first) && !exports(h, second)).await;
 }
 

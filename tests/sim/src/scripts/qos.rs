@@ -1,11 +1,13 @@
 //! Isolation between host queues, volumes and background work (PROTOCOL Q1, Q3), measured in simulated time.
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::state::SpecPatch;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{DeviceSettings, Latency};
@@ -105,13 +107,13 @@ async fn fill(h: &Harness, volume: VolumeId) {
 /// Creates and fills a volume with one segment.
 async fn create_volume(h: &Harness, replicas: u32, extents: u32) -> VolumeId {
     let mut request = h.operator.create_request(replicas, None, &mut h.random());
-    let Request::CreateVolume { volume, spec } = &mut request else { unreachable!() };
+    let Request::CreateVolume { volume, new } = &mut request else { unreachable!() };
     let volume = *volume;
     let bytes = u64::from(extents) * EXTENT_BYTES;
-    spec.name = "neighbor".to_owned();
-    spec.bytes = bytes;
-    spec.segment_bytes = bytes;
-    spec.shards = extents;
+    new.name = "neighbor".to_owned();
+    new.bytes = Some(bytes);
+    new.segment_bytes = bytes;
+    new.shards = extents;
     h.execute(request).await;
     h.settle().await;
     fill(h, volume).await;
@@ -185,8 +187,8 @@ pub(super) async fn io_limits(h: &Harness) {
     let [_, secondary] = h.roles().await;
     fill(h, volume).await;
     let set = async |limits: IoLimits| {
-        let update = VolumeUpdate { io_limits: limits.into(), ..VolumeUpdate::default() };
-        h.execute(Request::UpdateVolume { volume, update }).await;
+        let patch = VolumePatch::from(SpecPatch { io_limits: limits.into(), ..SpecPatch::default() });
+        h.execute(Request::UpdateVolume { volume, patch }).await;
         h.sleep_ms(500).await;
     };
     let expect = async |loads: &[Latencies], expected: f64| {
@@ -237,8 +239,8 @@ async fn rebuild_beside(h: &Harness, load: Load, bandwidth: Option<Bandwidth>) -
     let latencies = start(h, busy, load);
     h.sleep_ms(1000).await;
     let alone = percentile(&latencies, 50);
-    let update = VolumeUpdate { replica_count: Some(2), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume, update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(2), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume, patch }).await;
     let segment = || h.cluster.state().volumes[&volume].segments[0].clone();
     h.wait("the new replica", || segment().replicas.len() == 2).await;
     latencies.take();

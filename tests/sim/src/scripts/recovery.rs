@@ -3,8 +3,10 @@
 use ashlar_agent::VersionedState;
 use ashlar_control::Command;
 use ashlar_control::backup::Backup;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::command::VolumePatch;
+use ashlar_control::operator::Request;
 use ashlar_control::state::Revision;
+use ashlar_control::state::SpecPatch;
 use futures_util::future::join;
 
 use super::moves::set_paused;
@@ -86,8 +88,8 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
     let volume = h.volume_id();
     let [primary, stale] = h.roles().await;
     h.make_stale(stale).await;
-    let update = VolumeUpdate { replica_count: Some(1), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume, update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume, patch }).await;
     h.wait("the removal of the replica", || h.volume().segments[0].replicas.len() == 1).await;
     // The primary persists the record asynchronously.
     h.sleep_ms(1_000).await;
@@ -123,8 +125,8 @@ pub(super) async fn restore_during_replica_creation(h: &Harness) {
     let machine = h.cluster.machine(new);
     // The node learns of the replica from the leader, and its disk stalls before the primary's request arrives.
     h.cluster.network.partition(primary, new);
-    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume, update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume, patch }).await;
     h.wait("the new replica", || h.volume().segments[0].replicas.len() == 3).await;
     h.sleep_ms(500).await;
     machine.state_disk.set(StateDisk::Stalled);
@@ -244,7 +246,12 @@ pub(super) async fn new_name_survives_a_restore(h: &Harness) {
     let backup = h.cluster.versioned_state();
     let name = "renamed".to_owned();
     h.write(h.primary().await, 0).await;
-    h.operator.propose(Command::RenameVolume { volume: h.volume_id(), name: name.clone() }).await;
+    h.operator
+        .propose(Command::update_volume(
+            h.volume_id(),
+            VolumePatch { name: Some(name.clone()), ..VolumePatch::default() },
+        ))
+        .await;
     // Nodes store their records in the background.
     h.sleep_ms(2_000).await;
     for node in 0..3 {

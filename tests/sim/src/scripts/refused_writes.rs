@@ -1,10 +1,12 @@
 //! Drives with blocks that cannot be written, and drives that take no writes at all (PROTOCOL S34, S35).
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 
 use ashlar_control::Command;
 use ashlar_control::health::Kind;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::Access;
 use ashlar_sim::disk::Refusal;
 use ashlar_store::EXTENT_BLOCKS;
@@ -165,8 +167,8 @@ pub(super) async fn read_only_drive_gets_second_replica(h: &Harness) {
     let [node] = h.roles().await;
     let drive = h.drive(node, 0);
     wear_out(h, node, &drive).await;
-    let update = VolumeUpdate { replica_count: Some(2), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(2), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await;
     h.wait("the new replica", || (0..3).any(|other| other != node && h.is_in_sync(other))).await;
     h.read(h.primary().await, OTHER_BLOCK).await;
     fill(h).await;

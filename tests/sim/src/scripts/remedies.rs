@@ -74,7 +74,7 @@ pub(super) async fn standby_is_rewritten_after_recovery(h: &Harness) {
     h.overwrite().await;
     let backup = back_up(h, h.volume_id()).await;
     h.select(h.retry("create a standby", async || h.operator.restore(&backup, 1).await).await);
-    let is_idle = || h.volume().history.restore().is_some_and(|standby| standby.goal.is_none());
+    let is_idle = || h.volume().contents.restore().is_some_and(|standby| standby.goal.is_none());
     h.wait("the first backup", is_idle).await;
     let [last, stale] = h.roles().await.map(|node| h.cluster.machine(node));
     ensure_ok(h, h.force_recoveries(&stale, &last).await).await;
@@ -92,7 +92,7 @@ pub(super) async fn backup_outlasts_its_restore(h: &Harness) {
     h.select(h.retry("start a restore", async || h.operator.restore(&backup, 0).await).await);
     h.operator.delete_backup(&backup).await;
     h.heal();
-    h.wait("the restore", || h.volume().history.population.is_none()).await;
+    h.wait("the restore", || !h.volume().contents.awaits_population()).await;
     h.retry("delete the backup", async || h.operator.delete_backup(&backup).await.then_some(())).await;
     finish(h).await;
 }

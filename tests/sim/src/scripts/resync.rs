@@ -1,5 +1,6 @@
 //! Failures while a replica returns (design §7).
 
+use ashlar_control::state::SpecPatch;
 use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
@@ -87,7 +88,12 @@ pub(super) async fn source_dies_after_addition(h: &Harness) {
     // The last block of the extent is copied after a second.
     let block = u64::from(EXTENT_BLOCKS) - 1;
     let bytes_per_s = NonZeroU64::new(EXTENT_BYTES);
-    h.operator.propose(Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s }).await;
+    h.operator
+        .propose(Command::update_volume(
+            h.volume_id(),
+            SpecPatch { resync_limit: Some(bytes_per_s), ..SpecPatch::default() },
+        ))
+        .await;
     h.write(source, block).await;
     h.heal();
     h.wait("the addition", || h.is_in_sync(node)).await;

@@ -1,5 +1,6 @@
 //! Reverts (SNAPSHOTS H10, CONTROL C36).
 
+use ashlar_control::command::VolumePatch;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -10,7 +11,10 @@ use crate::harness::Harness;
 
 impl Harness {
     async fn start_revert(&self, source: SnapshotRef) {
-        let detach = Command::SetHosts { volume: source.volume, hosts: [].into() };
+        let detach = Command::update_volume(
+            source.volume,
+            VolumePatch { hosts: Some([].into()), ..VolumePatch::default() },
+        );
         let revert = Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } };
         let start = async || {
             self.operator.propose(detach.clone()).await && self.operator.propose(revert.clone()).await
@@ -19,7 +23,7 @@ impl Harness {
     }
 
     async fn wait_for_revert(&self) {
-        self.wait("the revert", || self.volume().history.reverting.is_none()).await;
+        self.wait("the revert", || self.volume().contents.revert().is_none()).await;
     }
 }
 

@@ -23,9 +23,7 @@ enum Restored {
 /// Writes to the volume and to its writable clones.
 async fn write_durably(h: &Harness) {
     let selected = h.volume_id();
-    for (&volume, _) in
-        h.cluster.state().volumes.iter().filter(|(_, record)| record.history.access == Access::ReadWrite)
-    {
+    for (&volume, _) in h.cluster.state().volumes.iter().filter(|(_, record)| record.is_writable()) {
         h.select(volume);
         let primary = h.primary().await;
         for block in BLOCKS {

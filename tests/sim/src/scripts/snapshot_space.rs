@@ -1,12 +1,12 @@
 //! The space that snapshots use, and its limit.
 
+use ashlar_control::state::SpecPatch;
 use std::num::NonZeroU64;
 
 use ashlar_agent::{AgentError, ViewSpace};
 use ashlar_control::Command;
-use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{EXTENT_BYTES, Provisioning};
+use ashlar_control::state::EXTENT_BYTES;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
@@ -37,8 +37,11 @@ pub(super) async fn space_measurements_are_limited(h: &Harness) {
 }
 
 async fn make_thin(h: &Harness) {
-    let change = SnapshotChange::SetProvisioning { volume: h.volume_id(), provisioning: Provisioning::Thin };
-    h.ensure(h.operator.change(change).await, "failed to make the snapshots thin").await;
+    let change = Command::update_volume(
+        h.volume_id(),
+        SpecPatch { has_thick_snapshots: Some(false), ..SpecPatch::default() },
+    );
+    h.ensure(h.operator.propose(change).await, "failed to make the snapshots thin").await;
 }
 
 /// Makes the snapshots of the volume thin, and returns a new volume that takes nearly all the rest of its pools.
@@ -87,7 +90,12 @@ pub(super) async fn snapshots_grow_during_a_drain(h: &Harness) {
     let [primary, node] = h.roles().await;
     h.overwrite().await;
     h.snapshot().await;
-    let limit = |bytes_per_s| Command::SetResyncLimit { volume: h.volume_id(), bytes_per_s };
+    let limit = |bytes_per_s| {
+        Command::update_volume(
+            h.volume_id(),
+            SpecPatch { resync_limit: Some(bytes_per_s), ..SpecPatch::default() },
+        )
+    };
     h.operator.propose(limit(NonZeroU64::new(1024))).await;
     let drive = h.drive(node, 0);
     start_removal(h, node, &drive).await;

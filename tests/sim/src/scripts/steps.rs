@@ -1,12 +1,14 @@
 //! The steps from which scripts are built. Nodes are identified by their machine's index. A step that fails ends the
 //! run.
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume, WriteCache};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
@@ -82,11 +84,11 @@ impl Harness {
     /// Creates and selects the volume that `setup` describes.
     pub(super) async fn create_volume(&self, setup: Setup) -> VolumeId {
         let mut request = self.operator.create_request(setup.replicas, None, &mut self.random());
-        if let Request::CreateVolume { volume, spec } = &mut request {
+        if let Request::CreateVolume { volume, new } = &mut request {
             self.select(*volume);
-            spec.bytes = setup.extents * EXTENT_BYTES;
-            spec.shards = setup.shards;
-            spec.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
+            new.bytes = Some(setup.extents * EXTENT_BYTES);
+            new.shards = setup.shards;
+            new.segment_bytes = u64::from(setup.shards) * setup.shard_extents * EXTENT_BYTES;
         }
         self.execute(request).await;
         self.volume_id()
@@ -257,9 +259,18 @@ impl Harness {
     pub(super) async fn enable_write_through(&self) {
         let volume = self.volume_id();
         let commands = vec![
-            Command::SetHosts { volume, hosts: [].into() },
-            Command::SetWriteCache { volume, mode: WriteCache::WriteThrough },
-            Command::SetHosts { volume, hosts: self.volume().hosts },
+            Command::update_volume(volume, VolumePatch { hosts: Some([].into()), ..VolumePatch::default() }),
+            Command::update_volume(
+                volume,
+                SpecPatch { write_cache: Some(WriteCache::WriteThrough), ..SpecPatch::default() },
+            ),
+            Command::update_volume(
+                volume,
+                VolumePatch {
+                    hosts: Some(self.volume().grants.hosts().cloned().collect()),
+                    ..VolumePatch::default()
+                },
+            ),
         ];
         let is_applied = self.operator.propose(Command::Batch { commands }).await;
         self.ensure(is_applied, "failed to change the write cache mode").await;
@@ -270,7 +281,7 @@ impl Harness {
     /// Grows the volume by one segment.
     pub(super) async fn grow(&self) {
         let Volume { bytes, segment_bytes, .. } = self.volume();
-        let update = VolumeUpdate { bytes: Some(bytes + segment_bytes), ..VolumeUpdate::default() };
-        self.execute(Request::UpdateVolume { volume: self.volume_id(), update }).await;
+        let patch = VolumePatch { bytes: Some(bytes + segment_bytes), ..VolumePatch::default() };
+        self.execute(Request::UpdateVolume { volume: self.volume_id(), patch }).await;
     }
 }

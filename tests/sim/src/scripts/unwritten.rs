@@ -1,9 +1,11 @@
 //! Segments that open on their first write, and the cost of those that have not changed (PROTOCOL R21, R39).
 
+use ashlar_control::command::VolumePatch;
+use ashlar_control::state::SpecPatch;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::Pool;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::fault_matrix::Zone;
@@ -81,8 +83,8 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     enlarge_pools(h).await;
     let opening = cost(h, async {
         let epoch = h.volume().primary_epoch;
-        let update = VolumeUpdate { bytes: Some(200 * h.volume().segment_bytes), ..VolumeUpdate::default() };
-        h.execute(Request::UpdateVolume { volume, update }).await;
+        let patch = VolumePatch { bytes: Some(200 * h.volume().segment_bytes), ..VolumePatch::default() };
+        h.execute(Request::UpdateVolume { volume, patch }).await;
         h.wait("the reopening", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
     })
     .await;
@@ -91,7 +93,12 @@ pub(super) async fn cost_is_independent_of_size(h: &Harness) {
     h.read(h.primary().await, first_block(h, 1)).await;
     let rebuild = async {
         for replica_count in [2, 3] {
-            h.operator.propose(Command::SetReplicaCount { volume, replica_count }).await;
+            h.operator
+                .propose(Command::update_volume(
+                    volume,
+                    SpecPatch { replica_count: Some(replica_count), ..SpecPatch::default() },
+                ))
+                .await;
             let is_done = || {
                 h.volume().segments.iter().all(|segment| segment.in_sync().count() == replica_count as usize)
             };
@@ -136,8 +143,8 @@ pub(super) async fn unchanged_segments_cost_no_writes(h: &Harness) {
     let [_, small_writes, small_commands] = cost(h, fail_both_roles()).await;
     enlarge_pools(h).await;
     let epoch = h.volume().primary_epoch;
-    let update = VolumeUpdate { bytes: Some(SEGMENTS * h.volume().segment_bytes), ..VolumeUpdate::default() };
-    h.execute(Request::UpdateVolume { volume: h.volume_id(), update }).await;
+    let patch = VolumePatch { bytes: Some(SEGMENTS * h.volume().segment_bytes), ..VolumePatch::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await;
     h.wait("the reopening", || h.volume().primary_epoch > epoch && h.serving().is_some()).await;
     for segment in 1..SEGMENTS {
         // The drives are too small to keep an extent of each segment.

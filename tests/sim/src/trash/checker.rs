@@ -119,7 +119,10 @@ impl Checker {
             }
         }
         let lacks_replica = state.volumes.values().any(|volume| {
-            volume.segments.iter().any(|segment| segment.in_sync().count() < volume.replica_count as usize)
+            volume
+                .segments
+                .iter()
+                .any(|segment| segment.in_sync().count() < volume.spec.replica_count as usize)
         });
         if lacks_replica
             || !state.slow_pools().is_empty()

@@ -12,6 +12,8 @@
 mod checker;
 mod probes;
 
+use ashlar_control::command::Deletion;
+use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,14 +21,13 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::command::{ClusterUpdate, TrashUpdate};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{Access, EXTENT_BYTES, FailureDomain, RebalanceUpdate, Volume};
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
 use ashlar_workflows::Workflows;
-use ashlar_workflows::trash::Deletion;
 
 use self::checker::Checker;
 use crate::fault_classes::{FaultClass, FaultSelection};
@@ -91,7 +92,8 @@ impl Operator {
     /// Deletes a volume while hosts write to it.
     async fn move_to_trash(&self, volume: VolumeId) -> bool {
         let cluster = &self.cluster;
-        let is_protected = cluster.state().volumes.get(&volume).is_some_and(|record| record.is_protected);
+        let is_protected =
+            cluster.state().volumes.get(&volume).is_some_and(|record| record.spec.is_protected);
         cluster.history(volume).may_be_deleted |= !is_protected;
         host::submit(cluster, 8, &mut cluster.simulation.random());
         self.outcome(Workflows(self).delete_volume(volume, Deletion::ToTrash).await).is_some()
@@ -142,11 +144,11 @@ impl Run {
         random: &mut Random,
     ) -> (VolumeId, Request) {
         let mut request = self.harness.operator.create_request(replicas, Some(FailureDomain::Node), random);
-        let Request::CreateVolume { volume, spec } = &mut request else { unreachable!("not a creation") };
-        name.clone_into(&mut spec.name);
-        spec.bytes = extents * EXTENT_BYTES;
-        spec.segment_bytes = SEGMENT_EXTENTS * EXTENT_BYTES;
-        spec.is_protected = name == PROTECTED_NAME;
+        let Request::CreateVolume { volume, new } = &mut request else { unreachable!("not a creation") };
+        name.clone_into(&mut new.name);
+        new.bytes = Some(extents * EXTENT_BYTES);
+        new.segment_bytes = SEGMENT_EXTENTS * EXTENT_BYTES;
+        new.spec.is_protected = Some(name == PROTECTED_NAME);
         (*volume, request)
     }
 
@@ -279,9 +281,9 @@ impl Run {
             }
             6 => {
                 let bytes = state.volumes[&volume].bytes + random.between(1, 8) * EXTENT_BYTES;
-                let update = VolumeUpdate { bytes: Some(bytes), ..VolumeUpdate::default() };
+                let patch = VolumePatch { bytes: Some(bytes), ..VolumePatch::default() };
                 operator.spawn(format!("resize {volume}"), async move |operator| {
-                    checker.excuse(operator.execute(&Request::UpdateVolume { volume, update })).await;
+                    checker.excuse(operator.execute(&Request::UpdateVolume { volume, patch })).await;
                 });
             }
             7 if self.has_snapshots => operator.spawn(format!("snapshot {volume}"), async move |operator| {
@@ -335,8 +337,8 @@ impl Run {
         let remove = async {
             loop {
                 let state = cluster.state();
-                let sharing = state.volumes.iter().filter(|(_, volume)| volume.history.uses_shared_space());
-                let doomed = sharing.filter(|(_, volume)| volume.has_head() && !volume.is_protected);
+                let sharing = state.volumes.iter().filter(|(_, volume)| volume.uses_shared_space());
+                let doomed = sharing.filter(|(_, volume)| volume.has_head() && !volume.spec.is_protected);
                 let doomed = BTreeSet::from_iter(doomed.map(|(id, _)| *id));
                 let snapshots = listed(&state);
                 if doomed.is_empty() && snapshots.is_empty() {

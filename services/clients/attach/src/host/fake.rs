@@ -303,7 +303,10 @@ impl Host for FakeHost {
 
     async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
         let ConnectParams { volume, host_nqn, host_id: _, io_queues, keys, uses_tls } = params.clone();
-        assert_eq!(uses_tls, self.state().volume.required_security.is_some_and(|required| required.tls));
+        assert_eq!(
+            uses_tls,
+            self.state().volume.spec().required_security.is_some_and(|required| required.tls)
+        );
         let is_keyed = self.state().volume.keyed_host_nqns.contains(&host_nqn);
         if keys != is_keyed.then(|| keys_of(&host_nqn)) {
             return Err(io::Error::other("key was rejected"));

@@ -64,7 +64,7 @@ impl Cluster for FakeCluster {
         if !already_existed {
             self.change(|volume| {
                 volume.host_nqns = vec![Uuid::new_v4().to_string()];
-                if request.authenticate || volume.required_security.is_some() {
+                if request.authenticate || volume.spec().required_security.is_some() {
                     volume.keyed_host_nqns.clone_from(&volume.host_nqns);
                 }
             })?;
@@ -351,7 +351,7 @@ async fn authenticates_if_the_kernel_can() {
     fixture.attach().await.expect("attach without keys");
     assert!(fixture.fake.state().volume.keyed_host_nqns.is_empty());
     fixture.detach().await.expect("detach volume");
-    fixture.fake.state().volume.required_security =
+    fixture.fake.state().volume.spec_mut().required_security =
         Some(RequiredSecurity { authentication: true, tls: false });
     assert!(fixture.attach().await.expect_err("no support").message().contains("CONFIG_NVME_HOST_AUTH"));
     fixture.assert_detached();

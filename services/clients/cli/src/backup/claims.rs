@@ -7,18 +7,18 @@ use serde_json::{Value, json};
 const DRIVER: &str = "csi.ashlar.io";
 
 pub(crate) fn claim_of(volume: &Volume) -> Option<VolumeClaim> {
-    volume_claim(|key| volume.labels.get(key).cloned())
+    volume_claim(|key| volume.spec().labels.get(key).cloned())
 }
 
 /// Returns whether the modes of the claim must be guessed, because the volume has no label for them.
 pub(super) fn has_unknown_modes(volume: &Volume) -> bool {
-    !volume.labels.contains_key(PVC_VOLUME_MODE_LABEL)
+    !volume.spec().labels.contains_key(PVC_VOLUME_MODE_LABEL)
 }
 
 /// Returns a PersistentVolume and its claim. Each names the other, so that neither can bind to a third object.
 /// An empty `class` keeps Kubernetes from adding the default one to the claim, which would then not match.
 pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [Value; 2] {
-    let label = |key: &str| volume.labels.get(key).map(String::as_str);
+    let label = |key: &str| volume.spec().labels.get(key).map(String::as_str);
     // A guess must never let a node format what was a raw block volume.
     let guess = if volume.filesystem.is_empty() { "Block" } else { "Filesystem" };
     let volume_mode = label(PVC_VOLUME_MODE_LABEL).unwrap_or(guess);
@@ -44,8 +44,10 @@ pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [V
             "volumeMode": volume_mode,
         },
     });
-    if !volume.pinned_node.is_empty() {
-        let node = json!({ "key": ashlar_proto::NODE_TOPOLOGY_KEY, "operator": "In", "values": [volume.pinned_node] });
+    let pinned_node = &volume.spec().pinned_node;
+    if !pinned_node.is_empty() {
+        let node =
+            json!({ "key": ashlar_proto::NODE_TOPOLOGY_KEY, "operator": "In", "values": [pinned_node] });
         persistent_volume["spec"]["nodeAffinity"] =
             json!({ "required": { "nodeSelectorTerms": [{ "matchExpressions": [node] }] } });
     }
@@ -66,6 +68,7 @@ pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [V
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::VolumeSpec;
     use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 
     use super::*;
@@ -73,11 +76,12 @@ mod tests {
     fn manifests_of(filesystem: &str, more_labels: &[(&str, &str)]) -> [Value; 2] {
         let labels = [(PVC_NAME_LABEL, "data"), (PVC_NAMESPACE_LABEL, "shop")].into_iter();
         let labels = labels.chain(more_labels.iter().copied());
+        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let volume = Volume {
             uid: "1234".to_owned(),
             size_bytes: 1 << 30,
             filesystem: filesystem.to_owned(),
-            labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            spec: Some(VolumeSpec { labels, ..VolumeSpec::default() }),
             ..Volume::default()
         };
         manifests(&volume, &claim_of(&volume).expect("the volume has a claim"), "")

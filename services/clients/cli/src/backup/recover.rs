@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::claims;
 use super::names::TargetArg;
 use super::recovery_plan::{self, has_effect, render_notes, volume_name};
-use crate::volume::create::parse_key_value;
+use crate::volume::spec::parse_key_value;
 use crate::wait::WaitArgs;
 
 const ACTION: &str = "recovering volumes";

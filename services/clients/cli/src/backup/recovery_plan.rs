@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_client::describe;
 use ashlar_client::display::format_time;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
@@ -36,32 +37,13 @@ pub(super) fn has_effect(entry: &VolumeRecovery) -> bool {
     entry.action() != RecoveryAction::Keep || entry.adopts_series || !entry.policies.is_empty()
 }
 
-fn pairs<'a>(map: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
-    let sorted = BTreeMap::from_iter(map);
-    Vec::from_iter(sorted.iter().map(|(key, value)| format!("{key}={value}"))).join(" ")
-}
-
-fn describe_settings(volume: &CreateVolumeRequest, resync_limit: u64) -> String {
-    let limits = volume.io_limits.unwrap_or_default();
-    let security = volume.required_security.unwrap_or_default();
-    let mut parts = vec![format_bytes(volume.size_bytes), format!("replicas {}", volume.replica_count)];
-    let optional = [
-        (!volume.failure_domain.is_empty(), format!("failure domain {}", volume.failure_domain)),
-        (!volume.class.is_empty(), format!("class {}", volume.class)),
-        (!volume.preferred_topology.is_empty(), format!("prefers {}", pairs(&volume.preferred_topology))),
-        (volume.block_size == 512, "512-byte blocks".to_owned()),
-        (volume.write_through == Some(true), "write-through".to_owned()),
-        (volume.thick_snapshots, "thick snapshots".to_owned()),
-        (volume.encrypted == Some(true), "encrypted".to_owned()),
-        (security.authentication, "requires authentication".to_owned()),
-        (security.tls, "requires TLS".to_owned()),
-        (limits.iops > 0, format!("{} IOPS", limits.iops)),
-        (limits.burst_ios > 0, format!("burst of {} I/Os", limits.burst_ios)),
-        (limits.bytes_per_second > 0, format!("{}/s", format_bytes(limits.bytes_per_second))),
-        (limits.burst_bytes > 0, format!("burst of {}", format_bytes(limits.burst_bytes))),
-        (resync_limit > 0, format!("resync at {}/s", format_bytes(resync_limit))),
-    ];
-    parts.extend(optional.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text));
+fn describe_settings(volume: &CreateVolumeRequest) -> String {
+    let mut parts = vec![format_bytes(volume.size_bytes)];
+    if volume.encrypted() {
+        parts.push("encrypted".to_owned());
+    }
+    let settings = describe::spec::settings(volume.spec());
+    parts.extend(settings.into_iter().filter(|setting| setting.is_notable).map(|setting| setting.text));
     parts.join(", ")
 }
 
@@ -85,10 +67,7 @@ fn describe_entry(entry: &VolumeRecovery) -> String {
         && entry.action() == RecoveryAction::Create
     {
         add("id", if entry.volume_uid.is_empty() { "new" } else { &entry.volume_uid });
-        add("settings", &describe_settings(volume, entry.resync_limit));
-        if !volume.labels.is_empty() {
-            add("labels", &pairs(&volume.labels));
-        }
+        add("settings", &describe_settings(volume));
     }
     for grant in &entry.grants {
         add("grant", &describe_grant(grant));

@@ -15,26 +15,12 @@ use clap::Args;
 
 use super::names::TargetArg;
 use super::{damage, in_place};
-use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
+use crate::volume::create::{NewVolumeArgs, print_created};
 use crate::wait::WaitArgs;
 
 /// The IDs of the options, and groups of options, that apply only to a new volume.
-const NEW_VOLUME_OPTIONS: [&str; 14] = [
-    "LimitArgs",
-    "PlacementArgs",
-    "allow_any_host",
-    "encrypted",
-    "hosts",
-    "labels",
-    "locality",
-    "pin",
-    "preferred_topology",
-    "require",
-    "size",
-    "snapshot_provisioning",
-    "standby",
-    "write_cache",
-];
+const NEW_VOLUME_OPTIONS: [&str; 7] =
+    ["SpecArgs", "allow_any_host", "encrypted", "hosts", "preferred_topology", "size", "standby"];
 
 /// Options of `ashlar backup restore`.
 #[derive(Debug, Clone, Args)]
@@ -48,8 +34,6 @@ pub(crate) struct RestoreArgs {
     /// Volume size, at least that of the backup [default: that of the backup]
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
-    #[command(flatten)]
-    placement: PlacementArgs,
     /// Replace the contents of the existing volume NAME, after taking a snapshot. No host may have access to it
     #[arg(long, conflicts_with_all = NEW_VOLUME_OPTIONS)]
     in_place: bool,
@@ -97,11 +81,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
     }
     let node = args.wait.per_request();
     let action = format!("restoring backup {} as volume {name}", args.backup);
-    let volume = Some(CreateVolumeRequest {
-        size_bytes: args.size.unwrap_or(0),
-        replica_count: args.placement.replicas.unwrap_or(0),
-        ..args.placement.apply(args.new.request()?)
-    });
+    let volume = Some(CreateVolumeRequest { size_bytes: args.size.unwrap_or(0), ..args.new.request()? });
     let poll_seconds = if args.standby { args.poll.max(1) } else { 0 };
     let request = RestoreBackupRequest {
         source: args.target.backup_name(&args.backup),

@@ -1,6 +1,6 @@
 //! Finds a volume's geometry, snapshots and ancestors in the backups of the node state on its devices.
 //!
-//! Only the fields that the offline commands need are decoded, so backups of any version are accepted.
+//! Only the fields that the offline commands need are decoded, so that these do not depend on the control plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,10 +49,26 @@ struct Volume {
     bytes: u64,
     segment_bytes: u64,
     shards: u32,
-    block_size: Option<String>,
+    spec: Spec,
     encryption: Option<Encryption>,
+    presence: Presence,
     history: History,
     segments: Vec<Segment>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "snake_case")]
+enum Presence {
+    #[default]
+    Visible,
+    Trashed(IgnoredAny),
+    Purged,
+    SnapshotCopy(IgnoredAny),
+}
+
+#[derive(Deserialize, Default)]
+struct Spec {
+    block_size: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -63,9 +79,6 @@ struct Encryption {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct History {
-    access: String,
-    /// Present while the volume is in the trash.
-    trash: Option<serde::de::IgnoredAny>,
     snapshots: BTreeMap<u32, Snapshot>,
 }
 
@@ -153,9 +166,9 @@ impl Backups {
 
     /// Returns the key and the logical block size of a volume, if it is encrypted.
     pub(super) fn data_key(&self, id: VolumeId) -> Option<(Wrapped, u32)> {
-        let Volume { encryption, block_size, .. } = self.volumes().remove(&id)?;
+        let Volume { encryption, spec, .. } = self.volumes().remove(&id)?;
         let data_key = encryption?.data_key;
-        let block_size = block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32);
+        let block_size = spec.block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32);
         Some((data_key, block_size))
     }
 
@@ -183,12 +196,13 @@ impl Backups {
             if selection.snapshot.is_some() {
                 (has_id || has_name) && snapshot_of(volume).is_some()
             } else {
-                has_id || (has_name && volume.history.access != "hidden")
+                has_id || (has_name && matches!(volume.presence, Presence::Visible | Presence::Trashed(_)))
             }
         }));
         // A name selects a volume in the trash only if no other has it (CONTROL C62).
-        if selection.snapshot.is_none() && found.iter().any(|(_, volume)| volume.history.trash.is_none()) {
-            found.retain(|(_, volume)| volume.history.trash.is_none());
+        let is_trashed = |volume: &Volume| matches!(volume.presence, Presence::Trashed(_));
+        if selection.snapshot.is_none() && found.iter().any(|(_, volume)| !is_trashed(volume)) {
+            found.retain(|(_, volume)| !is_trashed(volume));
         }
         let unrecorded = Volume { segment_bytes: SEGMENT_BYTES, shards: SHARDS, ..Volume::default() };
         // Without a record, a volume can be selected only by its ID, and has no known snapshots.
@@ -277,18 +291,20 @@ mod tests {
         let [old, new] = [1, 2].map(Uuid::from_u128).map(VolumeId);
         let pool = PoolId(Uuid::from_u128(3));
         let device = Uuid::from_u128(4);
-        let record = |history, ancestors| {
+        let record = |presence, history, ancestors| {
             let replicas = json!({ pool.to_string(): { "pool": pool, "in_sync": {} } });
             let segments = json!([{ "replicas": replicas, "history": { "ancestors": ancestors } }]);
-            let spec = json!({ "name": "db", "bytes": 8192, "history": history, "segments": segments });
+            let spec = json!({
+                "name": "db", "bytes": 8192, "presence": presence, "history": history, "segments": segments
+            });
             json!({ "as_of": [1, 1], "spec": spec.to_string() })
         };
-        let hidden = json!({ "access": "hidden", "snapshots": { "7": { "name": "s", "bytes": 4096 } } });
+        let history = json!({ "snapshots": { "7": { "name": "s", "bytes": 4096 } } });
         let state = json!({
             "replicas": { new.to_string(): [[{ "pool": pool, "devices": [device] }]] },
             "volume_records": {
-                old.to_string(): record(hidden, json!([])),
-                new.to_string(): record(json!({}), json!([{ "volume": old, "layer": 7 }])),
+                old.to_string(): record("purged", history, json!([])),
+                new.to_string(): record("visible", json!({}), json!([{ "volume": old, "layer": 7 }])),
             },
         });
         let state = serde_json::from_value(state).expect("decode state");

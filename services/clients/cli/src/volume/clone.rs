@@ -19,7 +19,8 @@ use crate::wait::WaitArgs;
 /// Options of `ashlar volume clone`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CloneArgs {
-    /// Snapshot to clone, or a volume for its current contents
+    /// Snapshot to clone, or a volume for its current contents. With more replicas than it has, or another failure
+    /// domain or class, all data is copied
     #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     source: String,
     /// Name of the clone, unique in the cluster
@@ -27,15 +28,6 @@ pub(crate) struct CloneArgs {
     /// Volume size, at least that of the source [default: that of the source]
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
-    /// Number of replicas; with more than the source has, all data is copied [default: that of the source]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
-    replicas: Option<u32>,
-    /// Failure domain for replica placement; with another one, all data is copied [default: that of the source]
-    #[arg(long, value_name = "DOMAIN")]
-    failure_domain: Option<String>,
-    /// Only use pools of this class; with another one, all data is copied [default: that of the source]
-    #[arg(long)]
-    class: Option<String>,
     /// Make the clone permanently write protected, so that it needs almost no capacity
     #[arg(long, conflicts_with = "size")]
     read_only: bool,
@@ -83,13 +75,7 @@ pub(super) fn clone(args: &CloneArgs) -> Outcome {
     } else {
         format!("volumes/{}", args.source)
     };
-    let volume = Some(CreateVolumeRequest {
-        size_bytes: args.size.unwrap_or(0),
-        replica_count: args.replicas.unwrap_or(0),
-        failure_domain: args.failure_domain.clone().unwrap_or_default(),
-        class: args.class.clone().unwrap_or_default(),
-        ..args.new.request(name)?
-    });
+    let volume = Some(CreateVolumeRequest { size_bytes: args.size.unwrap_or(0), ..args.new.request(name)? });
     let request = CloneVolumeRequest { source, volume, read_only: args.read_only };
     let response = args.wait.call_after_flatten(&action, async |channel| {
         Ok(VolumeServiceClient::new(channel).clone_volume(request.clone()).await?.into_inner())

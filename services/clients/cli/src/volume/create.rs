@@ -7,15 +7,13 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::{fetch_keys, fetch_with_paths};
-use ashlar_client::units::{InvalidValue, format_bytes, parse_volume_size};
+use ashlar_client::units::{format_bytes, parse_volume_size};
 use ashlar_nvme::connect_command;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, HostKeys, Volume};
 use clap::Args;
 
-use super::limits::LimitArgs;
-use super::locality::{self, Locality};
-use super::security::{self, Mechanism};
+use super::spec::{SpecArgs, parse_key_value};
 
 /// Introduces the `nvme connect` commands of a new volume.
 const ATTACH_COMMENT: &str = "# To attach the volume, run as root on the host:";
@@ -26,8 +24,6 @@ pub(crate) struct CreateArgs {
     /// Volume size, such as 10G. Device space is allocated on first write
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: u64,
-    #[command(flatten)]
-    placement: PlacementArgs,
     /// Logical block size: 4096, or 512 for applications that require it
     #[arg(long, value_name = "BYTES", default_value_t = 4096)]
     block_size: u32,
@@ -38,33 +34,6 @@ pub(crate) struct CreateArgs {
     dry_run: bool,
     #[command(flatten)]
     node: ApiArgs,
-}
-
-/// Options that place the replicas of an independent volume.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct PlacementArgs {
-    /// Number of replicas [default: 2, or 1 with --pin; in a restore, that of the backup]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
-    pub(crate) replicas: Option<u32>,
-    /// Failure domain for replica placement: node, device or a topology key [default: node, or device in a one-node
-    /// cluster]
-    #[arg(long, value_name = "DOMAIN")]
-    failure_domain: Option<String>,
-    /// Only use pools of this class
-    #[arg(long)]
-    class: Option<String>,
-}
-
-impl PlacementArgs {
-    pub(crate) fn apply(&self, request: CreateVolumeRequest) -> CreateVolumeRequest {
-        let default_count = if request.pinned_node.is_empty() { 2 } else { 1 };
-        CreateVolumeRequest {
-            replica_count: self.replicas.unwrap_or(default_count),
-            failure_domain: self.failure_domain.clone().unwrap_or_default(),
-            class: self.class.clone().unwrap_or_default(),
-            ..request
-        }
-    }
 }
 
 /// The name and the options of a new volume.
@@ -80,86 +49,47 @@ impl NewVolumeArgs {
     pub(crate) fn request(&self) -> Outcome<CreateVolumeRequest> {
         self.options.request(&self.name)
     }
+
+    /// Returns the request for a volume that has no source to inherit a replica count from.
+    pub(super) fn request_without_source(&self) -> Outcome<CreateVolumeRequest> {
+        let mut request = self.request()?;
+        let spec = request.spec_mut();
+        if spec.replica_count == 0 {
+            spec.replica_count = if spec.pinned_node.is_empty() { 2 } else { 1 };
+        }
+        Ok(request)
+    }
 }
 
 /// Options of all commands that create a volume.
 #[derive(Debug, Clone, Args)]
 pub(super) struct NewVolumeOptions {
+    #[command(flatten)]
+    spec: SpecArgs,
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
-    /// Whether the volume follows a host that runs on a storage node [default: follow]
-    #[arg(long, value_name = "MODE")]
-    locality: Option<Locality>,
-    /// Keep all replicas on this node, for an application that replicates itself
-    #[arg(long, value_name = "NODE")]
-    pin: Option<String>,
-    /// Label, by which policies select volumes. Repeatable
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
-    labels: Vec<(String, String)>,
-    #[command(flatten)]
-    limits: LimitArgs,
     /// NQN of a host to allow. Repeatable
     #[arg(long = "host", value_name = "NQN")]
     hosts: Vec<String>,
     /// Allow any host to connect
-    #[arg(long, conflicts_with = "hosts")]
+    #[arg(long, conflicts_with_all = ["hosts", "require"])]
     allow_any_host: bool,
-    /// Security mechanisms that every host must use; see `ashlar host create` [default: none, or those of the source]
-    #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
-    require: Vec<Mechanism>,
     /// Encrypt the data at rest; see `ashlar key` [default: the cluster's setting, or that of the source]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     encrypted: Option<bool>,
-    /// Space to provision while the volume has snapshots
-    #[arg(long, value_name = "MODE", default_value = "thin")]
-    snapshot_provisioning: Provisioning,
-    /// Whether hosts must flush their writes [default: write-through if no pool of the volume has a volatile cache]
-    #[arg(long, value_name = "MODE")]
-    write_cache: Option<WriteCache>,
-    /// Refuse to delete the volume, revert it or restore a backup into it, until `ashlar volume set --unprotect`
-    #[arg(long)]
-    protect: bool,
-}
-
-/// Value of `--write-cache`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum WriteCache {
-    /// Writes are durable after a flush. Best for drives with a volatile cache
-    WriteBack,
-    /// Every write is durable, and hosts send no flushes. Best for drives with power-loss protection
-    WriteThrough,
-}
-
-/// Value of `--snapshot-provisioning`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Provisioning {
-    /// Only what is allocated, but at least the volume's size. Writes fail if the pool fills up
-    Thin,
-    /// The volume's size in addition to what its snapshots hold
-    Thick,
 }
 
 impl NewVolumeOptions {
     pub(super) fn request(&self, name: &str) -> Outcome<CreateVolumeRequest> {
+        let (mut spec, _) = self.spec.to_spec()?;
+        spec.preferred_topology = self.preferred_topology.iter().cloned().collect();
         Ok(CreateVolumeRequest {
             display_name: name.to_owned(),
+            spec: Some(spec),
             host_nqns: self.hosts.clone(),
             allow_any_host: self.allow_any_host,
-            // A copy inherits the requirements of its source, unless they are given.
-            required_security: match self.require.as_slice() {
-                [] => None,
-                mechanisms => Some(security::required(mechanisms)?.unwrap_or_default()),
-            },
-            thick_snapshots: self.snapshot_provisioning == Provisioning::Thick,
             encrypted: self.encrypted,
-            delete_protection: self.protect,
-            write_through: self.write_cache.map(|mode| mode == WriteCache::WriteThrough),
-            locality: locality::to_proto(self.locality),
-            pinned_node: self.pin.clone().unwrap_or_default(),
-            io_limits: Some(self.limits.limits()),
-            labels: self.labels.iter().cloned().collect(),
-            preferred_topology: self.preferred_topology.iter().cloned().collect(),
             ..CreateVolumeRequest::default()
         })
     }
@@ -178,19 +108,12 @@ pub(crate) struct ConnectArgs {
     node: ApiArgs,
 }
 
-pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), InvalidValue> {
-    let (key, value) = text.split_once('=').ok_or_else(|| InvalidValue::new("label", text, "KEY=VALUE"))?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
 /// Runs `ashlar volume create`.
 pub(super) fn create(args: &CreateArgs) -> Outcome {
     let action = format!("creating volume {}", args.new.name);
-    let request = CreateVolumeRequest {
-        size_bytes: args.size,
-        block_size: args.block_size,
-        ..args.placement.apply(args.new.request()?)
-    };
+    let mut request = args.new.request_without_source()?;
+    request.size_bytes = args.size;
+    request.spec_mut().block_size = args.block_size;
     let created = args.node.call(&action, async |channel| {
         let mut client = VolumeServiceClient::new(channel);
         if args.dry_run {
@@ -211,7 +134,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
 fn placement(volume: &Volume) -> String {
     let pools = Vec::from_iter(volume.replicas.iter().map(|replica| replica.pool.as_str()));
     let encrypted = if volume.encrypted { ", encrypted" } else { "" };
-    let write_cache = describe::volume::write_cache(volume);
+    let write_cache = describe::spec::write_cache(volume.spec());
     format!("{}{encrypted}, {write_cache}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
 }
 
@@ -250,7 +173,7 @@ pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
             .hint("run `ashlar volume grant`; a viewer credential cannot use --host"));
     }
     let mut keys = HostKeys::default();
-    if volume.keyed_host_nqns.contains(host) || volume.required_security.is_some() {
+    if volume.keyed_host_nqns.contains(host) || volume.spec().required_security.is_some() {
         keys = args.node.call(&action, async |channel| fetch_keys(channel, host).await)?;
     }
     check_keys(&action, &volume, &keys)?;
@@ -259,7 +182,9 @@ pub(super) fn connect(args: &ConnectArgs, format: Format) -> Outcome {
 
 /// Fails if the volume would refuse a host with these keys. Any key is enough for TLS.
 fn check_keys(action: &str, volume: &Volume, keys: &HostKeys) -> Outcome {
-    if volume.required_security.is_some_and(|required| required.authentication) && keys.host_key.is_empty() {
+    if volume.spec().required_security.is_some_and(|required| required.authentication)
+        && keys.host_key.is_empty()
+    {
         let cause = "the volume requires authentication, but the host has no DH-HMAC-CHAP key";
         return Err(Failure::new(Exit::Precondition, action, cause).hint(
             "run `ashlar host rotate NQN --generate host,controller`, then `ashlar host rotate NQN --finish`",
@@ -281,7 +206,7 @@ fn connect_commands(volume: &Volume) -> String {
         "# `ashlar volume connect {} --host NQN` prints the commands for a host that has keys.\n",
         argument(volume)
     );
-    match (volume.required_security, volume.keyed_host_nqns.len()) {
+    match (volume.spec().required_security, volume.keyed_host_nqns.len()) {
         (None, 0) => path_commands(volume, ""),
         (None, keyed) if keyed < volume.host_nqns.len() => path_commands(volume, "") + &advice,
         _ => advice,
@@ -308,7 +233,7 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
             "nvme check-tls-key --insert --identity=0{host} --subsysnqn={subsystem} --keydata={key}\n"
         );
         options += " --tls";
-    } else if volume.required_security.is_some_and(|required| required.tls) {
+    } else if volume.spec().required_security.is_some_and(|required| required.tls) {
         options += " --concat";
     }
     preparation + &path_commands(volume, &options)
@@ -317,7 +242,7 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
 #[cfg(test)]
 mod tests {
     use ashlar_nvme::NVME_CONNECT_OPTIONS;
-    use ashlar_proto::v1::RequiredSecurity;
+    use ashlar_proto::v1::{RequiredSecurity, VolumeSpec};
 
     use super::*;
 
@@ -343,7 +268,8 @@ mod tests {
             let required_security = Some(RequiredSecurity { authentication, tls: true });
             let keys =
                 HostKeys { host_key: host_key.to_owned(), tls_key: "tls".to_owned(), ..HostKeys::default() };
-            check_keys("connecting", &Volume { required_security, ..Volume::default() }, &keys).is_ok()
+            let spec = Some(VolumeSpec { required_security, ..VolumeSpec::default() });
+            check_keys("connecting", &Volume { spec, ..Volume::default() }, &keys).is_ok()
         };
         assert!(!is_accepted(true, ""));
         assert!(is_accepted(true, "secret") && is_accepted(false, ""));
@@ -352,9 +278,9 @@ mod tests {
     #[test]
     fn summary_of_a_new_volume_names_its_write_cache_mode() {
         assert!(placement(&Volume::default()).contains(", write-back, "));
-        assert!(
-            placement(&Volume { write_through: true, ..Volume::default() }).contains(", write-through, ")
-        );
+        let mut volume = Volume::default();
+        volume.spec_mut().write_through = Some(true);
+        assert!(placement(&volume).contains(", write-through, "));
     }
 
     #[test]

@@ -42,8 +42,8 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &
     let lines = [
         ("ID", volume.uid.clone()),
         ("NQN", volume.subsystem_nqn.clone()),
-        ("block size", format!("{} bytes", volume.block_size)),
-        ("write cache", describe::volume::write_cache(volume).to_owned()),
+        ("block size", format!("{} bytes", volume.spec().block_size)),
+        ("write cache", describe::spec::write_cache(volume.spec()).to_owned()),
         ("used", volume.used_bytes.map_or_else(unknown, used)),
         ("latency", latency.to_owned()),
         ("snapshots", snapshots.unwrap_or_else(unknown)),

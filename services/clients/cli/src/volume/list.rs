@@ -54,7 +54,7 @@ fn render(volumes: &[Volume], naming: &Naming) -> String {
                 Some(activity) => format!("{} ({activity})", health_name(volume.health())),
                 None => health_name(volume.health()).to_owned(),
             },
-            volume.replica_count.to_string(),
+            volume.spec().replica_count.to_string(),
             volume.primary_node.clone(),
         ];
         if has_encryption {
@@ -74,6 +74,7 @@ fn render(volumes: &[Volume], naming: &Naming) -> String {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::VolumeHealth;
+    use ashlar_proto::v1::VolumeSpec;
     use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 
     use super::*;
@@ -104,7 +105,7 @@ mod tests {
             health: VolumeHealth::Degraded.into(),
             subsystem_nqn: "nqn".to_owned(),
             primary_node: node.to_owned(),
-            replica_count: 2,
+            spec: Some(VolumeSpec { replica_count: 2, ..VolumeSpec::default() }),
             used_bytes: (name == "db").then_some(12 << 20),
             ..Volume::default()
         };
@@ -119,7 +120,9 @@ mod tests {
     fn claim_column_appears_only_if_a_volume_has_a_claim() {
         let labels = [(PVC_NAMESPACE_LABEL, "shop"), (PVC_NAME_LABEL, "data")];
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        assert!(render(&[Volume::default(), Volume { labels, ..Volume::default() }]).contains("shop/data"));
+        let claimed =
+            Volume { spec: Some(VolumeSpec { labels, ..VolumeSpec::default() }), ..Volume::default() };
+        assert!(render(&[Volume::default(), claimed]).contains("shop/data"));
         assert!(!render(&[Volume::default()]).to_lowercase().contains("claim"));
     }
 }

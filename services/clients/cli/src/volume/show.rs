@@ -17,6 +17,10 @@ use crate::backup::damage;
 use crate::health::render_conditions;
 use crate::watch::WatchArgs;
 
+/// The settings that need no note, because the tables or the details show them.
+const SHOWN_ELSEWHERE: [&str; 6] =
+    ["replica_count", "failure_domain", "pinned_node", "locality", "block_size", "write_through"];
+
 /// Options of `ashlar volume show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
@@ -87,7 +91,7 @@ fn tables(all: &[Volume], details: &str) -> String {
             blocks.corrupted.to_string(),
             blocks.repaired.to_string(),
             blocks.lost.to_string(),
-            volume.failure_domain.clone(),
+            volume.spec().failure_domain.clone(),
         ]);
         // Scrub status is not available for every volume.
         if volume.scrub.is_some() {
@@ -126,27 +130,13 @@ fn notes(all: &[Volume]) -> String {
     for volume in all.iter().filter(|volume| volume.encrypted) {
         text += &format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id);
     }
-    for volume in all.iter().filter(|volume| volume.delete_protection) {
-        text += &format!("{}: protected from deletion\n", volume.display_name);
-    }
-    for volume in all.iter().filter(|volume| volume.thick_snapshots) {
-        text += &format!("{}: snapshots are thick\n", volume.display_name);
-    }
     text.extend(all.iter().filter_map(integrity::describe_scrub));
     for volume in all {
-        if let Some(mechanisms) = describe::volume::required_security(volume.required_security) {
-            text += &format!("{}: requires {mechanisms}\n", volume.display_name);
+        for setting in describe::spec::settings(volume.spec()) {
+            if setting.is_notable && !SHOWN_ELSEWHERE.contains(&setting.field) {
+                text += &format!("{}: {}\n", volume.display_name, setting.text);
+            }
         }
-    }
-    for volume in all {
-        if let Some(limit) = describe::volume::io_limits(volume.io_limits) {
-            text += &format!("{}: I/O limit is {limit}\n", volume.display_name);
-        }
-    }
-    for volume in all.iter().filter(|volume| !volume.labels.is_empty()) {
-        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
-        labels.sort();
-        text += &format!("{}: labels are {}\n", volume.display_name, labels.join(", "));
     }
     text
 }

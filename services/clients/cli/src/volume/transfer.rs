@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-use super::create::{NewVolumeArgs, PlacementArgs, print_created};
+use super::create::{NewVolumeArgs, print_created};
 use crate::image::{Sink, SinkArgs, Source, SourceArgs};
 use crate::snapshot;
 
@@ -41,8 +41,6 @@ pub(crate) struct ImportArgs {
     /// Logical block size: 512 or 4096 [default: the one that the image needs]
     #[arg(long, value_name = "BYTES")]
     block_size: Option<u32>,
-    #[command(flatten)]
-    placement: PlacementArgs,
     #[command(flatten)]
     endpoint: EndpointArgs,
 }
@@ -99,7 +97,7 @@ fn send_image(
 pub(super) fn import(args: &ImportArgs) -> Outcome {
     let action = format!("importing {} as volume {}", args.source.display(), args.new.name);
     let failed = |error| Failure::file(&action, &error);
-    let request = args.placement.apply(args.new.request()?);
+    let mut request = args.new.request_without_source()?;
     let source = Source::open(&args.source, args.size).map_err(failed)?;
     let size_bytes = args.size.unwrap_or(source.bytes);
     let block_size = source.block_size(args.block_size).map_err(failed)?;
@@ -109,6 +107,8 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
             format!("--size is smaller than the image's {} bytes", source.bytes),
         ));
     }
+    request.size_bytes = size_bytes;
+    request.spec_mut().block_size = block_size;
     let image_bytes = source.bytes;
     let format = match source.compression {
         Compression::None => source.format.to_string(),
@@ -118,7 +118,7 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
     let (report, mut reported) = oneshot::channel();
     // Not joined, because it may wait for a pipe after the call has failed.
     thread::spawn(move || {
-        let result = send_image(source, CreateVolumeRequest { size_bytes, block_size, ..request }, &messages);
+        let result = send_image(source, request, &messages);
         let _ = report.send(result);
     });
     let imported = args.endpoint.call(NO_TIMEOUT, &action, async |channel| {

@@ -7,17 +7,14 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output;
 use ashlar_client::requests::{fetch_volume, update_volume};
-use ashlar_client::units::{format_bytes, parse_size, parse_volume_size};
+use ashlar_client::units::{format_bytes, parse_volume_size};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, Volume,
 };
 use clap::Args;
 
-use super::create::{Provisioning, WriteCache, parse_key_value};
-use super::limits::LimitArgs;
-use super::locality::{self, Locality};
-use super::security::{self, Mechanism};
+use super::spec::ChangeArgs;
 
 /// Options of `ashlar volume rename`.
 #[derive(Debug, Clone, Args)]
@@ -51,63 +48,12 @@ pub(crate) struct SetArgs {
     #[arg(value_name = "VOLUME")]
     name: String,
     #[command(flatten)]
-    settings: VolumeSettings,
-    #[command(flatten)]
-    limits: LimitArgs,
+    settings: ChangeArgs,
     /// Confirm `--write-cache write-through`, which cannot be undone
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     node: ApiArgs,
-}
-
-/// Settings for `ashlar volume set`. At least one is required.
-#[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = true, args = ["iops_limit", "iops_burst", "bandwidth_limit", "bandwidth_burst"])]
-struct VolumeSettings {
-    /// Number of replicas
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=3))]
-    replicas: Option<u32>,
-    /// Failure domain to spread the replicas over: node, device or a topology key
-    #[arg(long, value_name = "DOMAIN")]
-    failure_domain: Option<String>,
-    /// Pool class to move the replicas to, or `any`
-    #[arg(long)]
-    class: Option<String>,
-    /// Move all replicas to this node, and keep them there
-    #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pin: Option<String>,
-    /// Let a pinned volume use any node
-    #[arg(long, conflicts_with = "pin")]
-    unpin: bool,
-    /// Maximum resync rate per second. With 0, resync is throttled only by host I/O
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    resync_limit: Option<u64>,
-    /// Security mechanisms that every host must use. Disconnects the hosts that do not
-    #[arg(long, value_name = "MECHANISMS", value_delimiter = ',')]
-    require: Vec<Mechanism>,
-    /// Space to provision while the volume has snapshots
-    #[arg(long, value_name = "MODE")]
-    snapshot_provisioning: Option<Provisioning>,
-    /// Whether hosts must flush their writes. First disconnect all hosts and revoke their access. A write-through
-    /// volume cannot become write-back
-    #[arg(long, value_name = "MODE")]
-    write_cache: Option<WriteCache>,
-    /// Whether the volume follows a host that runs on a storage node. Also ends the effect of `ashlar volume move`
-    #[arg(long, value_name = "MODE")]
-    locality: Option<Locality>,
-    /// Refuse to delete the volume, revert it or restore a backup into it, also on behalf of Kubernetes
-    #[arg(long)]
-    protect: bool,
-    /// Remove that protection
-    #[arg(long, conflicts_with = "protect")]
-    unprotect: bool,
-    /// Add or change a label, by which policies select volumes. Repeatable
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
-    labels: Vec<(String, String)>,
-    /// Remove a label. Repeatable
-    #[arg(long = "remove-label", value_name = "KEY")]
-    removed_labels: Vec<String>,
 }
 
 /// Options of `ashlar volume grant`.
@@ -209,110 +155,31 @@ pub(super) fn resize(args: &ResizeArgs) -> Outcome {
     output::print_updated(&volume, &summary)
 }
 
-/// Value of `--class` that matches any pool.
-const ANY_CLASS: &str = "any";
+/// The settings whose change moves replicas in the background.
+const PLACEMENT_FIELDS: [&str; 3] = ["replica_count", "failure_domain", "class"];
 
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { name, settings, limits, yes, node } = args;
-    let VolumeSettings {
-        replicas,
-        failure_domain,
-        class,
-        pin,
-        unpin,
-        resync_limit,
-        require,
-        snapshot_provisioning,
-        write_cache,
-        locality,
-        protect,
-        unprotect,
-        labels,
-        removed_labels,
-    } = settings;
+    let SetArgs { name, settings, yes, node } = args;
     let action = format!("updating volume {name}");
-    if *write_cache == Some(WriteCache::WriteThrough) && !yes {
+    let (spec, mask) = settings.to_spec()?;
+    if spec.write_through() && !yes {
         return Err(Failure::usage(action, "a write-through volume can never become write-back again")
             .hint("check with `ashlar device list` that its drives have no volatile cache, and use --yes to confirm"));
     }
-    let desired = Volume {
-        name: format!("volumes/{name}"),
-        replica_count: replicas.unwrap_or_default(),
-        failure_domain: failure_domain.clone().unwrap_or_default(),
-        class: class.clone().filter(|class| class != ANY_CLASS).unwrap_or_default(),
-        pinned_node: pin.clone().unwrap_or_default(),
-        resync_limit: resync_limit.unwrap_or_default(),
-        io_limits: Some(limits.limits()),
-        required_security: security::required(require)?,
-        thick_snapshots: *snapshot_provisioning == Some(Provisioning::Thick),
-        write_through: *write_cache == Some(WriteCache::WriteThrough),
-        locality: locality::to_proto(*locality),
-        delete_protection: *protect,
-        labels: labels.iter().cloned().collect(),
-        ..Volume::default()
-    };
-    let fields = [
-        replicas.map(|_| "replica_count"),
-        failure_domain.as_ref().map(|_| "failure_domain"),
-        class.as_ref().map(|_| "class"),
-        (pin.is_some() || *unpin).then_some("pinned_node"),
-        resync_limit.map(|_| "resync_limit"),
-        snapshot_provisioning.map(|_| "thick_snapshots"),
-        write_cache.map(|_| "write_through"),
-        locality.map(|_| "locality"),
-        (*protect || *unprotect).then_some("delete_protection"),
-    ];
-    let label_keys = labels.iter().map(|(key, _)| key).chain(removed_labels);
-    let label_fields = Vec::from_iter(label_keys.map(|key| format!("labels.{key}")));
-    let mut fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
-    fields.extend(label_fields.iter().map(String::as_str));
-    if !require.is_empty() {
-        fields.extend(security::FIELDS);
+    let moves_replicas =
+        PLACEMENT_FIELDS.iter().any(|field| mask.touches(field)) || !spec.pinned_node.is_empty();
+    let desired = Volume { name: format!("volumes/{name}"), spec: Some(spec), ..Volume::default() };
+    let paths = mask.paths();
+    let volume = update(node, &action, desired, &Vec::from_iter(paths.iter().map(String::as_str)))?;
+
+    let mut shown = describe::spec::settings(volume.spec());
+    shown.retain(|setting| setting.is_notable || mask.touches(setting.field));
+    let shown = Vec::from_iter(shown.into_iter().map(|setting| setting.text));
+    let mut summary = format!("volume {name} updated: {}", shown.join(", "));
+    if moves_replicas {
+        summary += &format!("; run `ashlar replica list {name}` to see progress");
     }
-    let volume = update(node, &action, desired, &fields)?;
-    let progress = if replicas.is_some() || failure_domain.is_some() || class.is_some() || pin.is_some() {
-        format!("; run `ashlar replica list {name}` to see progress")
-    } else {
-        String::new()
-    };
-    let replicas = if volume.replica_count == 1 {
-        "1 replica".to_owned()
-    } else {
-        format!("{} replicas", volume.replica_count)
-    };
-    let class = if volume.class.is_empty() { ANY_CLASS } else { &volume.class };
-    let mut limit = match volume.resync_limit {
-        0 => "no resync limit".to_owned(),
-        limit => format!("resync limit {}/s", format_bytes(limit)),
-    };
-    if let Some(io_limit) = describe::volume::io_limits(volume.io_limits) {
-        limit += &format!(", I/O limit {io_limit}");
-    }
-    if let Some(mechanisms) = describe::volume::required_security(volume.required_security) {
-        limit += &format!(", requires {mechanisms}");
-    }
-    if snapshot_provisioning.is_some() {
-        limit += if volume.thick_snapshots { ", thick snapshots" } else { ", thin snapshots" };
-    }
-    if write_cache.is_some() {
-        limit += &format!(", {}", describe::volume::write_cache(&volume));
-    }
-    if locality.is_some() || pin.is_some() || *unpin {
-        limit += &format!(", {}", describe::volume::locality_setting(&volume));
-    }
-    if *protect || *unprotect {
-        limit += if volume.delete_protection { ", protected from deletion" } else { ", not protected" };
-    }
-    if !label_fields.is_empty() {
-        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
-        labels.sort();
-        limit += &format!(", labels [{}]", labels.join(", "));
-    }
-    let summary = format!(
-        "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",
-        volume.failure_domain
-    );
     output::print_updated(&volume, &summary)
 }
 

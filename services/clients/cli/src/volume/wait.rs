@@ -60,7 +60,7 @@ fn in_sync(volume: &Volume) -> usize {
 }
 
 fn describe(volume: &Volume) -> String {
-    let total = volume.replicas.len().max(volume.replica_count as usize);
+    let total = volume.replicas.len().max(volume.spec().replica_count as usize);
     let detail = match volume.reason.as_str() {
         "" if is_incomplete(volume) => "its import or restore has not finished".to_owned(),
         "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {

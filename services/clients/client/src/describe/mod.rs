@@ -9,4 +9,5 @@ pub mod latency;
 pub mod node;
 pub mod operation;
 pub mod policy;
+pub mod spec;
 pub mod volume;

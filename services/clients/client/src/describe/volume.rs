@@ -1,17 +1,17 @@
-//! The settings and states of a volume, its replicas and its snapshots.
+//! The states of a volume, its replicas and its snapshots.
 
 use ashlar_proto::v1::{
-    GetIoStatisticsResponse, IoLimits, IoRates, Locality, LocalityState, PopulationType, Replica,
-    RequiredSecurity, Snapshot, SnapshotState, TrashSettings, Volume,
+    GetIoStatisticsResponse, IoRates, LocalityState, PopulationType, Replica, Snapshot, SnapshotState,
+    TrashSettings, Volume,
 };
 use ashlar_proto::volume_claim;
 
+use super::spec;
 use crate::display::format_interval;
-use crate::units::format_bytes;
 
 /// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
 pub fn claim(volume: &Volume) -> Option<String> {
-    let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
+    let claim = volume_claim(|key| volume.spec().labels.get(key).cloned())?;
     Some(format!("{}/{}", claim.namespace, claim.name))
 }
 
@@ -36,65 +36,23 @@ pub fn current_rates(volume: &Volume, statistics: &GetIoStatisticsResponse) -> O
     statistics.volumes.get(&volume.uid).copied().or_else(|| is_measured.then(IoRates::default))
 }
 
-pub fn write_cache(volume: &Volume) -> &'static str {
-    if volume.write_through { "write-through" } else { "write-back" }
-}
-
-/// Describes the limits and bursts that are set, if any.
-pub fn io_limits(limits: Option<IoLimits>) -> Option<String> {
-    let IoLimits { iops, burst_ios, bytes_per_second, burst_bytes } = limits?;
-    let describe = |rate, burst, name, unit, format: fn(u64) -> String| match (rate, burst) {
-        (0, 0) => None,
-        (0, _) => Some(format!("none on {name} (burst {} has no effect)", format(burst))),
-        (_, 0) => Some(format!("{}{unit}", format(rate))),
-        _ => Some(format!("{}{unit} (burst {})", format(rate), format(burst))),
-    };
-    let iops = describe(iops, burst_ios, "IOPS", " IOPS", |count| count.to_string());
-    let bandwidth = describe(bytes_per_second, burst_bytes, "bandwidth", "/s", format_bytes);
-    match (iops, bandwidth) {
-        (Some(iops), Some(bandwidth)) => Some(format!("{iops} and {bandwidth}")),
-        (iops, bandwidth) => iops.or(bandwidth),
-    }
-}
-
-/// Names the required mechanisms, if there are any.
-pub fn required_security(required: Option<RequiredSecurity>) -> Option<&'static str> {
-    match required? {
-        RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
-        RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
-        RequiredSecurity { authentication: false, tls: true } => Some("TLS"),
-        RequiredSecurity { authentication: false, tls: false } => None,
-    }
-}
-
-/// Describes the locality setting, as the predicate of a sentence about the volume.
-pub fn locality_setting(volume: &Volume) -> String {
-    if !volume.pinned_node.is_empty() {
-        return format!("is pinned to node {}", volume.pinned_node);
-    }
-    match volume.locality() {
-        Locality::Unspecified | Locality::Follow => "follows its host".to_owned(),
-        Locality::Off => "does not follow its host".to_owned(),
-    }
-}
-
 /// Says whether I/O is local, and if not, why.
 pub fn locality(volume: &Volume) -> String {
     let status = volume.locality_status.clone().unwrap_or_default();
     let verdict = match status.state() {
         LocalityState::Unspecified => return "unknown".to_owned(),
         LocalityState::NoHost => {
-            return format!("no host is connected; the volume {}", locality_setting(volume));
+            return format!("no host is connected; the volume {}", spec::locality(volume.spec()));
         }
-        LocalityState::Local if !volume.pinned_node.is_empty() => {
+        LocalityState::Local if !volume.spec().pinned_node.is_empty() => {
             return format!("I/O is local to node {}, to which the volume is pinned", status.host_node);
         }
         LocalityState::Local => return format!("I/O is local to node {}", status.host_node),
         LocalityState::Pending => "I/O is not local yet",
         LocalityState::Blocked | LocalityState::Remote => "I/O is not local",
     };
-    if status.host_node.is_empty() && !volume.pinned_node.is_empty() {
-        format!("{verdict}: {}; the volume {}", status.reason, locality_setting(volume))
+    if status.host_node.is_empty() && !volume.spec().pinned_node.is_empty() {
+        format!("{verdict}: {}; the volume {}", status.reason, spec::locality(volume.spec()))
     } else if status.host_node.is_empty() {
         format!("{verdict}: {}", status.reason)
     } else {
@@ -156,16 +114,6 @@ pub fn trash_settings(settings: TrashSettings) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn burst_without_a_limit_is_shown_as_ineffective() {
-        assert_eq!(io_limits(Some(IoLimits::default())), None);
-        let limits = IoLimits { burst_ios: 500, bytes_per_second: 1 << 20, ..IoLimits::default() };
-        assert_eq!(
-            io_limits(Some(limits)).as_deref(),
-            Some("none on IOPS (burst 500 has no effect) and 1 MiB/s")
-        );
-    }
 
     #[test]
     fn in_sync_replica_on_failed_storage_is_shown_as_unavailable() {

@@ -142,7 +142,7 @@ impl Action for Restore {
         let name = self.projects.new_name(values)?;
         let mut volume = CreateVolumeRequest { display_name: name.clone(), ..CreateVolumeRequest::default() };
         if let Ok(count) = values.get("replicas").parse() {
-            volume.replica_count = count;
+            volume.spec_mut().replica_count = count;
         }
         let request = RestoreBackupRequest {
             source: self.backup.name.clone(),

@@ -10,7 +10,7 @@ use ashlar_proto::v1::trash_service_client::TrashServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, DeleteVolumeRequest, TrashSettings, TrashedVolume, UndeleteVolumeRequest, Volume,
-    VolumeHealth,
+    VolumeHealth, VolumeSpec,
 };
 use tokio::time::{sleep, timeout};
 use tonic::Response;
@@ -93,11 +93,14 @@ impl Action for Create {
         let request = CreateVolumeRequest {
             display_name: name.clone(),
             size_bytes: values.size_bytes("size")?,
-            replica_count: values
-                .get("replicas")
-                .parse()
-                .map_err(|error| Problem::invalid("replicas", error))?,
-            class: values.get("class").to_owned(),
+            spec: Some(VolumeSpec {
+                replica_count: values
+                    .get("replicas")
+                    .parse()
+                    .map_err(|error| Problem::invalid("replicas", error))?,
+                class: values.get("class").to_owned(),
+                ..VolumeSpec::default()
+            }),
             ..CreateVolumeRequest::default()
         };
         let created = cx
@@ -226,7 +229,7 @@ fn deletion_consequences(volume: &Volume, name: &str, trash: TrashSettings) -> V
             format_interval(trash.retention_seconds)
         )
     }];
-    if volume.delete_protection {
+    if volume.spec().delete_protection {
         consequences.push(format!(
             "The deletion will be refused until you run `ashlar volume set {name} --unprotect`."
         ));
@@ -237,7 +240,7 @@ fn deletion_consequences(volume: &Volume, name: &str, trash: TrashSettings) -> V
     } else if !volume.host_nqns.is_empty() {
         consequences.push(format!("These hosts lose their access: {}.", list_hosts(&volume.host_nqns)));
     }
-    if let Some(claim) = volume.labels.get("pvc-name") {
+    if let Some(claim) = volume.spec().labels.get("pvc-name") {
         consequences.push(format!("The Kubernetes claim `{claim}` loses its volume."));
     }
     consequences

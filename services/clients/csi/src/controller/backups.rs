@@ -106,7 +106,7 @@ impl Controller {
             None => self.cluster.restore(request).await?,
         };
         let backup_uid = id.rsplit('/').next();
-        let restored_from = volume.labels.get(RESTORED_FROM_LABEL).map(String::as_str);
+        let restored_from = volume.spec().labels.get(RESTORED_FROM_LABEL).map(String::as_str);
         if restored_from != backup_uid {
             return Err(Status::already_exists(format!(
                 "volume {name} already exists with a different source"

@@ -40,7 +40,7 @@ impl<'a> ContentSource<'a> {
 /// Returns whether a volume's contents came from another volume, as opposed to a revert.
 pub(super) fn is_clone(volume: &Volume) -> bool {
     volume.origin.as_ref().is_some_and(|origin| origin.volume_uid != volume.uid)
-        || volume.labels.contains_key(RESTORED_FROM_LABEL)
+        || volume.spec().labels.contains_key(RESTORED_FROM_LABEL)
 }
 
 impl Controller {

@@ -1,6 +1,6 @@
 //! `ListVolumes`, `ControllerGetVolume` and `GetCapacity`.
 
-use ashlar_proto::v1::{self, Volume};
+use ashlar_proto::v1::{self, Volume, VolumeSpec};
 use tonic::{Code, Status};
 
 use super::Controller;
@@ -60,13 +60,11 @@ impl Controller {
         let is_supported = with_mode.all(|capability| access::sharing(capability).is_ok());
         let capacity = if is_supported {
             let pinned_node = match request.accessible_topology.as_ref().and_then(crate::topology::node) {
-                Some(node) if settings.is_strictly_local() => node.to_owned(),
+                Some(node) if settings.is_strictly_local => node.to_owned(),
                 _ => String::new(),
             };
-            let VolumeParameters { replicas: replica_count, failure_domain, class, .. } = settings;
-            self.cluster
-                .capacity(v1::GetCapacityRequest { replica_count, failure_domain, class, pinned_node })
-                .await?
+            let spec = Some(VolumeSpec { pinned_node, ..settings.spec });
+            self.cluster.capacity(v1::GetCapacityRequest { spec }).await?
         } else {
             v1::GetCapacityResponse::default()
         };

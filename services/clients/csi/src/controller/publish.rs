@@ -135,7 +135,7 @@ impl Controller {
             host_nqn: host_nqn.clone(),
             exclusive,
             read_only: requested.is_read_only,
-            generate_keys: volume.required_security.is_some(),
+            generate_keys: volume.spec().required_security.is_some(),
             unbound: true,
         });
         let updated = match granted.await {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use ashlar_proto::v1::{self, Volume};
+use ashlar_proto::v1::{self, Volume, VolumeSpec};
 use ashlar_proto::{PVC_NAME_LABEL, SPREAD_GROUP_LABEL};
 use tonic::Status;
 
@@ -16,7 +16,7 @@ use crate::capacity::{self, Bounds, bounds, signed};
 use crate::cluster::optional;
 use crate::condition::condition;
 use crate::fields::required;
-use crate::parameters::{self, LocalityMode, VolumeParameters};
+use crate::parameters::{self, VolumeParameters};
 use crate::topology;
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::{
@@ -83,33 +83,28 @@ impl Controller {
         if labels.contains_key(PVC_NAME_LABEL) {
             labels.extend(access::claim_labels(&request.volume_capabilities));
         }
-        let pinned_node = if settings.is_strictly_local() {
+        let pinned_node = if settings.is_strictly_local {
             topology::selected_node(request.accessibility_requirements.as_ref())?
         } else {
             String::new()
         };
-        let is_spread =
-            settings.replicas == 1 && labels.contains_key(SPREAD_GROUP_LABEL) && pinned_node.is_empty();
+        let is_spread = settings.spec.replica_count == 1
+            && labels.contains_key(SPREAD_GROUP_LABEL)
+            && pinned_node.is_empty();
         let spread_turn = if is_spread { Some(self.spread_lock.lock().await) } else { None };
+        let spec = VolumeSpec {
+            pinned_node: pinned_node.clone(),
+            preferred_topology: topology::preferred(request.accessibility_requirements),
+            labels,
+            ..settings.spec.clone()
+        };
         let create_request = v1::CreateVolumeRequest {
             display_name: display_name.clone(),
             size_bytes,
-            replica_count: settings.replicas,
-            failure_domain: settings.failure_domain.clone(),
+            spec: Some(spec),
             host_nqns: Vec::new(),
             allow_any_host: false,
-            class: settings.class.clone(),
-            block_size: settings.block_size,
-            required_security: Some(settings.security),
             encrypted: settings.encrypted,
-            write_through: settings.write_through,
-            locality: settings.locality.map_or(v1::Locality::Unspecified, LocalityMode::to_proto).into(),
-            pinned_node: pinned_node.clone(),
-            thick_snapshots: settings.thick_snapshots,
-            delete_protection: false,
-            io_limits: Some(settings.io_limits),
-            labels,
-            preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let (volume, is_compatible) = if let Some(source) = source {
             let clone = self.create_clone(source, create_request, request.capacity_range, min_bytes).await?;
@@ -123,14 +118,16 @@ impl Controller {
             (existing, is_compatible)
         };
         drop(spread_turn);
-        let is_compatible = is_compatible && volume.pinned_node == pinned_node;
+        let is_compatible = is_compatible && volume.spec().pinned_node == pinned_node;
         let Bounds { min, max } = bounds(request.capacity_range)?;
         let sizes = min.unwrap_or(0).max(min_bytes)..=max.unwrap_or(u64::MAX);
         if !is_compatible || !sizes.contains(&volume.size_bytes) {
             return Err(Status::already_exists(format!(
                 "volume {display_name} already exists with a different size, source or parameters: {} bytes, {} \
                  replicas, failure domain {}",
-                volume.size_bytes, volume.replica_count, volume.failure_domain
+                volume.size_bytes,
+                volume.spec().replica_count,
+                volume.spec().failure_domain
             )));
         }
         // The volume exists either way, and its condition reports any lasting problem.
@@ -201,21 +198,17 @@ impl Controller {
         let id = required("volume_id", &request.volume_id)?;
         let _guard = self.locks.try_acquire(id)?;
         let current = VolumeParameters::of(&self.cluster.volume(id).await?);
-        let desired = current.clone().modified(&request.mutable_parameters)?;
+        let desired = current.clone().modified(&request.mutable_parameters)?.spec;
         let mut fields = Vec::new();
         // An unchanged replica count is omitted, because the cluster rejects it while a replica cannot be placed.
-        if desired.replicas != current.replicas {
-            fields.push("replica_count");
+        if desired.replica_count != current.spec.replica_count {
+            fields.push("spec.replica_count");
         }
-        if desired.io_limits != current.io_limits {
-            fields.push("io_limits");
+        if desired.io_limits.unwrap_or_default() != current.spec.io_limits.unwrap_or_default() {
+            fields.push("spec.io_limits");
         }
         if !fields.is_empty() {
-            let replica_count = desired.replicas;
-            let io_limits = Some(desired.io_limits);
-            self.cluster
-                .update(id, Volume { replica_count, io_limits, ..Volume::default() }, &fields)
-                .await?;
+            self.cluster.update(id, Volume { spec: Some(desired), ..Volume::default() }, &fields).await?;
         }
         Ok(())
     }

@@ -116,7 +116,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let is_wanted = if volume.keyed_host_nqns.iter().any(|keyed| keyed == host_nqn) {
             binding_of(volume, host_nqn).is_some_and(|binding| binding.keys_lost)
         } else {
-            self.isolation.uses(Measure::Authentication) || volume.required_security.is_some()
+            self.isolation.uses(Measure::Authentication) || volume.spec().required_security.is_some()
         };
         Ok(is_wanted && controllers.is_empty() && paths::can_authenticate(&self.host)?)
     }

@@ -23,14 +23,14 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let id = &volume.uid;
         let host_nqn = attachment.host_nqn();
         if !volume.keyed_host_nqns.contains(&host_nqn) {
-            return match volume.required_security {
+            return match volume.spec().required_security {
                 None => Ok(None),
                 Some(_) => Err(Status::failed_precondition(format!(
                     "volume {id} requires authentication or TLS, but was attached without keys; detach and attach it"
                 ))),
             };
         }
-        if volume.required_security.is_none() && !paths::can_authenticate(&self.host)? {
+        if volume.spec().required_security.is_none() && !paths::can_authenticate(&self.host)? {
             return Err(Status::failed_precondition(format!(
                 "volume {id} was attached with keys, but the kernel of node {} no longer supports DH-HMAC-CHAP; \
                  detach and attach it, for example by stopping and starting its pods",

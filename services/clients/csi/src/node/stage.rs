@@ -46,7 +46,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let attachment = Attachment::from_context(&request.publish_context)?;
         let connection = ConnectionParameters::from_context(&request.volume_context)?;
         let volume = self.cluster.attached_volume(id, &attachment.host_nqn()).await?;
-        if volume.replica_count > 1
+        if volume.spec().replica_count > 1
             && !self.host.has_multipath()
             && self.multipath_policy == MultipathPolicy::Required
         {
@@ -54,7 +54,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 "volume {id} has {} replicas, but this host cannot fail over because native NVMe \
                  multipath is disabled; boot with nvme_core.multipath=Y (requires CONFIG_NVME_MULTIPATH), \
                  or start the plugin with --allow-single-path",
-                volume.replica_count
+                volume.spec().replica_count
             )));
         }
         let volume = self.isolate(id, &attachment, volume).await?;

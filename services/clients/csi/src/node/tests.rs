@@ -316,7 +316,7 @@ async fn reconciler_disables_loss_timeout_on_external_paths() {
 async fn replicated_volume_requires_multipath_unless_overridden() {
     let fake = FakeHost::new(ID);
     fake.state().multipath_disabled = true;
-    fake.state().volume.replica_count = 2;
+    fake.state().volume.spec_mut().replica_count = 2;
     let error =
         call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("staging without multipath should fail");
     assert_eq!(error.code(), Code::FailedPrecondition);
@@ -334,7 +334,7 @@ async fn replicated_volume_requires_multipath_unless_overridden() {
         assert_eq!(fake.state().controllers.len(), 1);
     }
     call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage volume");
-    fake.state().volume.replica_count = 1;
+    fake.state().volume.spec_mut().replica_count = 1;
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage single-replica volume");
 }
 
@@ -670,7 +670,8 @@ async fn failed_mount_does_not_reveal_its_flags() {
 async fn every_path_of_a_keyed_attachment_authenticates() {
     let fake = FakeHost::new(ID);
     fake.state().volume.keyed_host_nqns.push(HOST_NQN.to_owned());
-    fake.state().volume.required_security = Some(RequiredSecurity { authentication: true, tls: true });
+    fake.state().volume.spec_mut().required_security =
+        Some(RequiredSecurity { authentication: true, tls: true });
     for (option, remedy) in [("dhchap_secret", "CONFIG_NVME_HOST_AUTH"), ("concat", "CONFIG_NVME_TCP_TLS")] {
         fake.state().missing_option = Some(option);
         let refusal = call(&fake, "NodeStageVolume", ID, EXT4).await.expect_err("the kernel has no support");

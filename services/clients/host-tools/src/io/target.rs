@@ -79,7 +79,7 @@ impl TargetArgs {
                     let action = format!("getting the keys of host {host}");
                     let fetch = async |channel| fetch_keys(channel, &host).await;
                     let keys = self.endpoint.call(connection.timeout, &action, fetch)?;
-                    use_keys(&mut config, &keys, volume.required_security.unwrap_or_default())
+                    use_keys(&mut config, &keys, volume.spec().required_security.unwrap_or_default())
                         .map_err(|error| Failure::new(Exit::Failed, action, error))?;
                 }
                 (volume.addresses, volume.subsystem_nqn)

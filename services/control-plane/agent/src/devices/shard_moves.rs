@@ -19,16 +19,16 @@ use crate::replicas::local::excluded_devices;
 fn layered_space(volume: &Volume, index: SegmentIndex) -> Option<LayeredSpace> {
     let history = &volume.history;
     let segment = volume.segments.get(index.position())?;
-    let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
-    let head = match history.access {
-        Access::Hidden if is_copying => HeadSpace::Thin,
-        Access::ReadOnly | Access::Hidden => HeadSpace::None,
-        Access::ReadWrite if history.is_plain() => return None,
-        Access::ReadWrite if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
-        Access::ReadWrite if history.has_thin_snapshots() => HeadSpace::Thin,
-        Access::ReadWrite => HeadSpace::Packed,
+    let is_copying = volume.flatten_stage() == Some(CopyStage::Copying) && segment.parent().is_some();
+    let head = match volume.access() {
+        None if is_copying => HeadSpace::Thin,
+        Some(Access::ReadOnly) | None => HeadSpace::None,
+        Some(Access::ReadWrite) if volume.is_plain() => return None,
+        Some(Access::ReadWrite) if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
+        Some(Access::ReadWrite) if volume.has_thin_snapshots() => HeadSpace::Thin,
+        Some(Access::ReadWrite) => HeadSpace::Packed,
     };
-    let held_bytes = if history.is_thin() { 0 } else { segment.history.usage.held_bytes };
+    let held_bytes = if volume.spec.has_thick_snapshots { segment.history.usage.held_bytes } else { 0 };
     Some(LayeredSpace { head, held_extents: held_bytes.div_ceil(EXTENT_BYTES) })
 }
 

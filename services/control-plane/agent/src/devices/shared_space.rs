@@ -63,7 +63,7 @@ pub(crate) async fn limit_shared_space<E: Environment>(
     let mut policies = BTreeMap::<PoolId, SharingPolicy>::new();
     for id in local.replicas.keys() {
         let Some(volume) = state.known_volume(*id) else { continue };
-        if !volume.history.uses_shared_space() {
+        if !volume.uses_shared_space() {
             continue;
         }
         for (pool, bytes) in volume.space_by_pool().into_iter().filter(|(pool, _)| pools.contains(pool)) {

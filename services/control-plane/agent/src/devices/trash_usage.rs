@@ -78,11 +78,10 @@ impl TrashUsage {
                     (*pool, bytes.copied().unwrap_or(0))
                 };
                 let bytes = BTreeMap::from_iter(trashed.volume.pools().intersection(pools).map(measure));
-                let history = &trashed.volume.history;
                 let mut relieved_pools = BTreeSet::new();
                 for (pool, bytes) in &bytes {
-                    let ends_guarantee = sharing.contains(pool) && !history.uses_shared_space();
-                    if history.snapshots.is_empty() && (*bytes > 0 || ends_guarantee) {
+                    let ends_guarantee = sharing.contains(pool) && !trashed.volume.uses_shared_space();
+                    if trashed.volume.history.snapshots.is_empty() && (*bytes > 0 || ends_guarantee) {
                         relieved_pools.insert(*pool);
                     }
                 }

@@ -24,7 +24,7 @@ use crate::state::volume_table::VolumeTable;
 /// Returns the distinct secrets that another key than `current` has wrapped.
 fn outdated_secrets(state: &State, current: KeyId) -> BTreeMap<&Wrapped, Purpose> {
     let volumes = state.volumes.values().filter_map(|volume| {
-        Some((&volume.encryption.as_ref()?.data_key, Purpose::DataKey(volume.block_size.bytes())))
+        Some((&volume.encryption.as_ref()?.data_key, Purpose::DataKey(volume.spec.block_size.bytes())))
     });
     let targets = state.backups.targets.values();
     let targets =

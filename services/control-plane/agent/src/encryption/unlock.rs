@@ -53,7 +53,7 @@ impl<E: Environment> Unlocker<E> {
         volume: &Volume,
         encryption: &VolumeEncryption,
     ) -> Result<LockState, AgentError> {
-        let key = DataKey::unwrap(&self.keys.keyring(), &encryption.data_key, volume.block_size.bytes());
+        let key = DataKey::unwrap(&self.keys.keyring(), &encryption.data_key, volume.spec.block_size.bytes());
         let cause = key.as_ref().err().map(ToString::to_string);
         if self.reporter.lock_cause(id) != cause {
             if let Some(cause) = &cause {

@@ -19,7 +19,7 @@ use crate::state::open_history::OpenHistory;
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
 fn flatten_stage(history: &OpenHistory) -> Option<CopyStage> {
-    history.applied()?.history.flatten
+    history.applied()?.flatten_stage()
 }
 
 /// Copies what a clone inherits, and then drops its ancestors.

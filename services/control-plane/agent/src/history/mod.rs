@@ -41,7 +41,7 @@ pub(crate) async fn run<E: Environment>(
     failures: &FailureLog,
 ) {
     let history = session.history();
-    let has_history = history.wait_until(|history| !history.committed().history.is_plain());
+    let has_history = history.wait_until(|history| !history.committed().is_plain());
     if history.until_closed(has_history).await.is_none() {
         return;
     }

@@ -54,7 +54,7 @@ impl LastRun {
 
 /// Returns the applied record, unless a snapshot is pending, during which reports are rejected.
 fn without_cut(history: &OpenHistory) -> Option<Rc<Volume>> {
-    history.applied().filter(|volume| volume.history.cut.is_none() && !volume.history.is_plain())
+    history.applied().filter(|volume| volume.history.cut.is_none() && !volume.is_plain())
 }
 
 /// Runs after each change that may free space, and periodically.
@@ -184,7 +184,7 @@ impl SegmentFootprint {
 pub(super) async fn measure<E: Environment>(
     session: &Session<'_, E>,
 ) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
-    let is_thin = session.history().committed().history.is_thin();
+    let is_thin = !session.history().committed().spec.has_thick_snapshots;
     let cores = session.on_cores(async move |shards| {
         let held = shards.footprint().await?;
         let allocated = if is_thin { shards.allocation().await? } else { BTreeMap::new() };

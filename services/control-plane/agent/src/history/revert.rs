@@ -9,7 +9,7 @@ use crate::session::{Activity, Session};
 use crate::state::open_history::OpenHistory;
 
 fn revert_stage(history: &OpenHistory) -> Option<CopyStage> {
-    Some(history.applied()?.history.reverting?.stage)
+    Some(history.applied()?.contents.revert()?.stage)
 }
 
 /// Copies the blocks of a snapshot back into the head.

@@ -39,7 +39,7 @@ impl<E: Environment> Activity for Revisions<'_, E> {
     async fn perform(&self, volume: Rc<Volume>) -> Result<(), AgentError> {
         let previous = self.session.history().applied();
         // A restore can undo the request for a first snapshot.
-        if !volume.history.is_plain()
+        if !volume.is_plain()
             && previous
                 .as_ref()
                 .is_none_or(|previous| committed_history(previous) != committed_history(&volume))

@@ -65,7 +65,7 @@ pub(crate) async fn transfer<E: Environment>(
         // The record of a later epoch may already admit hosts.
         let newest = volumes.get(volume).and_then(|slot| slot.desired());
         let is_populating =
-            newest.is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating());
+            newest.is_some_and(|newest| newest.primary_epoch == epoch && newest.contents.is_populating());
         if epoch != history.epoch() || !is_populating {
             return Err(AgentError::NotPrimary);
         }

@@ -56,7 +56,7 @@ impl Deadlines {
         let mut changes = Vec::new();
         for ((id, host), recorded) in paths {
             let Some(volume) = state.volumes.get(&id) else { continue };
-            let observed = if !volume.allows(host) {
+            let observed = if !volume.grants.allows(host) {
                 None
             } else if let Some(sources) = connected.get(&id).and_then(|hosts| hosts.get(host)) {
                 Some((PathState::Connected, origins.node_with(sources)))
@@ -166,8 +166,9 @@ mod tests {
         let mut state = State::new(Uuid::nil());
         let id = VolumeId(Uuid::nil());
         let node = NodeId(Uuid::nil());
-        let volume = r#"{"name": "db", "bytes": 1, "segment_bytes": 1, "shards": 1, "replica_count": 1,
-            "domain": "node", "hosts": ["a"], "primary_epoch": 1, "primary": null, "segments": []}"#;
+        let volume = r#"{"name": "db", "bytes": 1, "segment_bytes": 1, "shards": 1, "spec": {},
+            "grants": {"a": {"active": {}}}, "primary_epoch": 1, "primary": null,
+            "segments": []}"#;
         state.volumes.insert(id, serde_json::from_str(volume).expect("parse volume"));
         let path = HostPath { state: PathState::Disconnected, since_ms: 0, origin: None };
         state.paths.get_or_default(id).hosts.insert("a".to_owned(), [(node, path)].into());

@@ -98,7 +98,7 @@ fn merge_symptoms(
 /// Sums the resyncs of all cores, except in volumes that have all their replicas and are only being moved.
 fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
     let is_degraded = |volume: &Volume| {
-        volume.segments.iter().any(|segment| segment.in_sync().count() < volume.replica_count as usize)
+        volume.segments.iter().any(|segment| segment.in_sync().count() < volume.spec.replica_count as usize)
     };
     let resyncs = cores.iter().flatten().filter_map(|(id, symptoms)| {
         let replicas = &symptoms.as_ref()?.replicas;

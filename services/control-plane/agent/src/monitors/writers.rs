@@ -38,7 +38,7 @@ fn current_boots(volume: &Volume, controllers: &Controllers) -> BTreeMap<String,
     let connected = controllers.iter().rev().map(|(controller, nqn)| (nqn, &controller.host));
     let mut boots = BTreeMap::new();
     for (nqn, host) in connected.chain(&volume.unflushed.boots) {
-        if is_attachment(nqn) && volume.allows(nqn) && boots.len() < LOSS_HOSTS_MAX {
+        if is_attachment(nqn) && volume.grants.allows(nqn) && boots.len() < LOSS_HOSTS_MAX {
             boots.entry(nqn.clone()).or_insert(*host);
         }
     }
@@ -91,7 +91,7 @@ impl<E: Environment> WriterMonitor<E> {
     async fn record(&self, state: &State, id: VolumeId, controllers: &Controllers) -> Result<(), AgentError> {
         let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
         let Some(primary) = volume.primary else { return Ok(()) };
-        if volume.write_cache == WriteCache::WriteThrough || state.is_down(primary.node) {
+        if volume.spec.write_cache == WriteCache::WriteThrough || state.is_down(primary.node) {
             return Ok(());
         }
         if let Some(epoch) = self.volumes.open_epoch(id) {

@@ -157,7 +157,7 @@ impl MissingDevices {
         let mut convergence = Convergence::Converged;
         self.handled.retain(|device| missing.devices.contains_key(device));
         for (device, (pool, node)) in &missing.devices {
-            if self.handled.contains(device) || !primary.spec().pools().contains(pool) {
+            if self.handled.contains(device) || !primary.record().pools().contains(pool) {
                 continue;
             }
             let Some(RemoteReplicas { opened, .. }) =
@@ -166,7 +166,7 @@ impl MissingDevices {
                 convergence = Convergence::Pending;
                 continue;
             };
-            let mut evictions = incomplete_replicas(primary.spec(), *pool, &opened.shards);
+            let mut evictions = incomplete_replicas(primary.record(), *pool, &opened.shards);
             evictions.retain(|eviction| !unwritten.contains(eviction.segment));
             primary.evict(Vec::new(), evictions).await?;
             self.handled.insert(*device);
@@ -177,7 +177,7 @@ impl MissingDevices {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::{BlockSize, FailureDomain, List, Replica};
+    use ashlar_control::state::{List, Replica};
     use ashlar_control::{Command, Entry, apply, ids};
     use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch};
 
@@ -219,25 +219,14 @@ mod tests {
             bytes: 2,
             segment_bytes: 1,
             shards: 3,
-            replica_count: 2,
-            domain: FailureDomain::Node,
-            class: None,
-            node: None,
-            block_size: BlockSize::default(),
-            write_cache: Default::default(),
+            spec: Default::default(),
             encryption: None,
-            preferred_topology: BTreeMap::new(),
-            resync_limit: None,
-            locality: Default::default(),
-            io_limits: Default::default(),
-            hosts: BTreeSet::new(),
-            read_only_hosts: BTreeSet::new(),
-            revoking_hosts: BTreeSet::new(),
-            keyed_hosts: BTreeMap::new(),
-            host_bindings: BTreeMap::new(),
-            required_security: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            is_protected: false,
+            grants: Default::default(),
+            presence: Default::default(),
+            contents: Default::default(),
+            origin: None,
+            policies: Vec::new(),
+            backup_targets: BTreeSet::new(),
             format: None,
             primary_epoch: PrimaryEpoch(1),
             primary: None,

@@ -64,7 +64,7 @@ pub(crate) struct OpenVolume<E: Environment> {
     epoch: PrimaryEpoch,
     route: ShardRoute,
     /// The description that was last applied. Its size and its primary epoch never change.
-    spec: Rc<Volume>,
+    record: Rc<Volume>,
     proposer: ProposerHandle,
 }
 
@@ -79,7 +79,7 @@ impl<E: Environment> OpenVolume<E> {
     ) -> Self {
         let epoch = volume.primary_epoch;
         let proposer = ProposerHandle::start(node, blocked_links, id, epoch, route.clone());
-        Self { node: Rc::clone(node), id, epoch, route, spec: Rc::clone(volume), proposer }
+        Self { node: Rc::clone(node), id, epoch, route, record: Rc::clone(volume), proposer }
     }
 
     pub(crate) fn id(&self) -> VolumeId {
@@ -99,8 +99,8 @@ impl<E: Environment> OpenVolume<E> {
         &self.route
     }
 
-    pub(crate) fn spec(&self) -> &Volume {
-        &self.spec
+    pub(crate) fn record(&self) -> &Volume {
+        &self.record
     }
 
     /// Returns the queue of requests to change an in-sync set.
@@ -128,11 +128,11 @@ impl<E: Environment> OpenVolume<E> {
         for result in join_all(calls).await {
             fenced.extend(result??);
         }
-        let mut reached = fully_fenced(fenced.into_iter(), self.spec.shards);
+        let mut reached = fully_fenced(fenced.into_iter(), self.record.shards);
         if self.node.bug(Bug::RejoinSilently) {
             for ((segment, replica), instance) in &mut reached {
                 let recorded = self
-                    .spec
+                    .record
                     .segments
                     .get(*segment as usize)
                     .and_then(|segment| segment.replicas.get(replica));
@@ -163,8 +163,8 @@ impl<E: Environment> OpenVolume<E> {
     /// Applies a new description of the same size: evicts removed replicas and updates the limits.
     pub(crate) async fn apply(&mut self, volume: &Rc<Volume>) -> Result<(), AgentError> {
         debug_assert_eq!(volume.primary_epoch, self.epoch, "a new epoch closes the volume");
-        debug_assert_eq!(volume.bytes, self.spec.bytes, "a resize reopens the volume");
-        let before = std::mem::replace(&mut self.spec, Rc::clone(volume));
+        debug_assert_eq!(volume.bytes, self.record.bytes, "a resize reopens the volume");
+        let before = std::mem::replace(&mut self.record, Rc::clone(volume));
         let mut evictions = Vec::new();
         let mut sets = Vec::new();
         for (segment, (before, after)) in
@@ -178,10 +178,10 @@ impl<E: Environment> OpenVolume<E> {
             }
         }
         self.evict(sets, evictions).await?;
-        if before.io_limits != volume.io_limits {
+        if before.spec.io_limits != volume.spec.io_limits {
             self.apply_io_limits().await?;
         }
-        if before.resync_limit != volume.resync_limit {
+        if before.spec.resync_limit != volume.spec.resync_limit {
             self.apply_resync_limit().await?;
         }
         Ok(())
@@ -209,7 +209,7 @@ impl<E: Environment> OpenVolume<E> {
 
     /// Applies the volume's limits on host I/O.
     pub(crate) async fn apply_io_limits(&self) -> Result<(), AgentError> {
-        let limits = self.spec.io_limits;
+        let limits = self.record.spec.io_limits;
         let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
         let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
         Ok(self.node.engine().gates().configure_qos(self.id, commands, bytes).await?)
@@ -218,7 +218,7 @@ impl<E: Environment> OpenVolume<E> {
     /// Applies the volume's resync rate limit, which all cores share.
     pub(crate) async fn apply_resync_limit(&self) -> Result<(), AgentError> {
         let id = self.id;
-        let limit = self.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
+        let limit = self.record.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
         let applied = self.node.engine().on_all_cores(move |core| async move {
             if let Some(volume) = core.volume(id) {
                 volume.set_resync_limit(limit);

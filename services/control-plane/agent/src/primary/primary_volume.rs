@@ -59,7 +59,7 @@ impl<E: Environment> PrimaryVolume<E> {
 
     /// Returns the size with which the volume was opened.
     pub(crate) fn bytes(&self) -> u64 {
-        self.open.spec().bytes
+        self.open.record().bytes
     }
 
     /// See [`OpenVolume::is_active`].
@@ -78,7 +78,7 @@ impl<E: Environment> PrimaryVolume<E> {
     ) -> Result<Convergence, AgentError> {
         self.update_read_policy(volume, state).await?;
         let Self { node, locator, open, unwritten, missing_devices, slow_replicas, read_policy: _ } = self;
-        if open.spec().bytes != volume.bytes {
+        if open.record().bytes != volume.bytes {
             if !node.bug(Bug::AgentIgnoresResize) {
                 open.request_reopen().await?;
             }

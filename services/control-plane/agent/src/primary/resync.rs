@@ -60,13 +60,13 @@ async fn find_idle<E: Environment>(
 ) -> Result<Vec<IdleReplica>, AgentError> {
     let mut out_of_sync = Vec::new();
     let mut idle = Vec::new();
-    for (index, segment) in unwritten.others(primary.spec()) {
+    for (index, segment) in unwritten.others(primary.record()) {
         for (&id, Replica { pool, in_sync, .. }) in &segment.replicas {
             if in_sync.is_some() || avoided.contains(&id) {
                 continue;
             }
             let set = in_sync_set_of(segment);
-            let snapshots = primary.spec().newest_snapshot_on(segment, id).map(store_layer);
+            let snapshots = primary.record().newest_snapshot_on(segment, id).map(store_layer);
             out_of_sync.push(OutOfSyncReplica { segment: index, replica: id, set, snapshots });
             idle.push(IdleReplica { segment: index, id, pool: *pool });
         }
@@ -98,10 +98,10 @@ pub(crate) async fn start_resyncs<E: Environment>(
     let pools = idle.iter().map(|replica| replica.pool).collect();
     let scope = OpenScope::Segments(idle.iter().map(|replica| replica.segment).collect());
     let mut locations = locator.locate_in_pools(id, &pools, &scope).await?;
-    unwritten.complete_written(id, primary.spec(), &mut locations).await?;
+    unwritten.complete_written(id, primary.record(), &mut locations).await?;
     let mut route = primary.route().clone();
     if node.bug(Bug::ReassignOwnersInEpoch) {
-        let written = unwritten.others(primary.spec());
+        let written = unwritten.others(primary.record());
         let plans = assign_shards(id, route.layout, written, &locations, node.platform().core_count());
         set_owners(&mut route, &plans);
     }
@@ -152,7 +152,7 @@ async fn report_rollback<E: Environment>(
     if newer_pools.is_empty() {
         return Ok(());
     }
-    tracing::error!(volume = %primary.spec().name, "stopping volume: its in-sync replicas were rolled back");
+    tracing::error!(volume = %primary.record().name, "stopping volume: its in-sync replicas were rolled back");
     let proposer = Proposer { volume: primary.id(), primary: node.as_primary(), epoch: primary.epoch() };
     let change = IntegrityChange::ReportRollback { proposer, newer_pools };
     node.commit(Command::ChangeIntegrity { change }).await

@@ -123,7 +123,7 @@ impl SlowReplicas {
         slow: &SlowPools,
         mut limits: LatencyLimits,
     ) -> Result<(), AgentError> {
-        let replicas = slow.replicas(primary.spec());
+        let replicas = slow.replicas(primary.record());
         if self.effects.is_empty() {
             if replicas.is_empty() {
                 return Ok(());
@@ -193,7 +193,7 @@ pub(super) async fn drop_replicas<E: Environment>(
     slow: &SlowPools,
     avoided: &BTreeSet<ReplicaId>,
 ) -> Result<(), AgentError> {
-    let volume = primary.spec();
+    let volume = primary.record();
     if avoided.is_empty() {
         return Ok(());
     }

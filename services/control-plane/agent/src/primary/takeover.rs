@@ -181,8 +181,8 @@ impl<E: Environment> Takeover<E> {
         let mut reached = primary.fence(plans).await?;
         let versioned = self.node.env().read().await?;
         primary.record_in(&versioned.state)?;
-        self.distribute_initial_history(&versioned, primary.id(), primary.spec(), &mut reached).await?;
-        if !primary.spec().is_hidden() {
+        self.distribute_initial_history(&versioned, primary.id(), primary.record(), &mut reached).await?;
+        if !primary.record().is_hidden() {
             self.reservations.load(primary.id(), epoch, &versioned).await?;
         }
         let state = &versioned.state;
@@ -198,7 +198,7 @@ impl<E: Environment> Takeover<E> {
         self.commit_members(removals).await?;
         unwritten.commit_sets(primary, state, locations).await?;
         let first_writes = unwritten.sender();
-        let (history, ancestry) = initial_history(primary.spec());
+        let (history, ancestry) = initial_history(primary.record());
         let (mut restarted, mut sets) = self.read_members(primary, unwritten, &reached).await?;
         let initial = Arc::clone(&sets);
         let requests = primary.membership_requests().clone();
@@ -249,7 +249,7 @@ impl<E: Environment> Takeover<E> {
         volume: &Volume,
         reached: &mut ReachedReplicas,
     ) -> Result<(), AgentError> {
-        if volume.history.is_plain() {
+        if volume.is_plain() {
             return Ok(());
         }
         let node_of = |(index, replica): &(u32, _)| {

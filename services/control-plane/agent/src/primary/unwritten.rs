@@ -297,11 +297,11 @@ impl<E: Environment> UnwrittenSegments<E> {
             return Ok(Convergence::Converged);
         }
         let scope = OpenScope::Segments(self.segments.keys().copied().collect());
-        let locations = self.locate_fenced(primary.id(), primary.spec(), &scope).await?;
+        let locations = self.locate_fenced(primary.id(), primary.record(), &scope).await?;
         // A returning replica may have a write that was never acknowledged, so it needs a regular resync.
         let used = self.segments.iter().filter(|(index, segment)| has_shards(&locations, **index, segment));
         self.wanted.extend(used.map(|(index, _)| *index));
-        if !self.plan_sets(&self.reached(state, primary.spec(), &locations)).is_empty() {
+        if !self.plan_sets(&self.reached(state, primary.record(), &locations)).is_empty() {
             let no_quorum = || ControlError::Unavailable("no quorum to update the in-sync sets".to_owned());
             let current =
                 self.node.timeout(QUORUM_TIMEOUT, self.node.env().read()).await.ok_or_else(no_quorum)??;

@@ -43,7 +43,7 @@ impl OpenHistory {
     /// Starts with the record with which the volume has just been taken over.
     pub(crate) fn new(volume: &Rc<Volume>) -> Self {
         // The takeover has persisted and applied the history, except for a pending snapshot.
-        let is_applied = !volume.history.is_plain() && volume.history.cut.is_none();
+        let is_applied = !volume.is_plain() && volume.history.cut.is_none();
         Self {
             epoch: volume.primary_epoch,
             committed: RefCell::new(Rc::clone(volume)),

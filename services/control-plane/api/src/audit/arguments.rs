@@ -344,11 +344,12 @@ mod tests {
         // The JSON mapping of protobuf cannot represent the first path.
         let paths = vec!["labels.Env".to_owned(), "delete_protection".to_owned()];
         let labels = HashMap::from([("Env".to_owned(), "test".to_owned())]);
+        let spec = Some(ashlar_proto::v1::VolumeSpec { labels, ..Default::default() });
         let request = UpdateVolumeRequest {
-            volume: Some(Volume { name: "volumes/db".to_owned(), labels, ..Volume::default() }),
+            volume: Some(Volume { name: "volumes/db".to_owned(), spec, ..Volume::default() }),
             update_mask: Some(prost_types::FieldMask { paths: paths.clone() }),
         };
-        let volume = json!({ "name": "volumes/db", "labels": ["Env=test"] });
+        let volume = json!({ "name": "volumes/db", "spec": { "labels": ["Env=test"] } });
         let expected = json!({ "volume": volume, "update_mask": { "paths": paths } });
         assert_eq!(record("VolumeService/UpdateVolume", &request), expected);
     }

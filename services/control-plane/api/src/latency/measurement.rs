@@ -67,7 +67,7 @@ impl Measurement {
         Self {
             uid: id.to_string(),
             name: volume.display_name(id),
-            has_limits: volume.io_limits.iops > 0 || volume.io_limits.bytes_per_s > 0,
+            has_limits: volume.spec.io_limits.iops > 0 || volume.spec.io_limits.bytes_per_s > 0,
             primary_node: volume.primary.map(|primary| state.node_name(primary.node)).unwrap_or_default(),
             interval,
             pools,

@@ -258,8 +258,8 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         }
     }
     // The record of a standby may not know of the last backup that it began to apply (BACKUP B15).
-    let is_standby = volume.history.restore().is_some_and(|restore| restore.poll_s.is_some());
-    if is_standby && volume.history.is_populating() {
+    let is_standby = volume.contents.restore().is_some_and(|restore| restore.poll_s.is_some());
+    if is_standby && volume.contents.is_populating() {
         population::forget_progress(&mut volume);
     }
     state.volumes.insert(id, volume);

@@ -37,12 +37,12 @@ fn mark(state: &mut State, id: VolumeId) {
 /// Keeps new clones from inheriting from a copy that may no longer equal its snapshot (CONTROL C48).
 fn release_copies(state: &mut State, altered: VolumeId) {
     let copies = state.clones().filter(|(id, copy)| {
-        copy.history.snapshot_copy.is_some()
-            && (*id == altered || copy.history.origin.is_some_and(|origin| origin.volume == altered))
+        copy.is_snapshot_copy()
+            && (*id == altered || copy.source().is_some_and(|origin| origin.volume == altered))
     });
     for id in Vec::from_iter(copies.map(|(id, _)| id)) {
         if let Some(copy) = state.volumes.get_mut(&id) {
-            copy.history.snapshot_copy = None;
+            copy.release_copy();
         }
         snapshots::collect(state, [id]);
     }

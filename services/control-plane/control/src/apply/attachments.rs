@@ -2,13 +2,11 @@
 //!
 //! An attachment ends like any other grant, with a revocation.
 
-use std::collections::BTreeSet;
-
 use ashlar_io::Bug;
 
 use super::{Rejection, host_keys, hosts, records};
-use crate::command::NewAttachment;
-use crate::state::{ANY_HOST, HostAttachment, QualifiedName, Sharing, State, Volume, is_attachment};
+use crate::command::{GrantHost, NewAttachment};
+use crate::state::{Grants, HostAttachment, QualifiedName, Sharing, State, Volume, is_attachment};
 
 /// Time in which a host's credential regains one attachment. A host in a loop would otherwise displace all events.
 const ALLOWANCE_INTERVAL_MS: u64 = 60_000;
@@ -21,7 +19,7 @@ pub(super) fn attach(state: &mut State, new: &NewAttachment) -> Result<(), Rejec
     let sharing = Sharing::of(&new.nqn);
     if let Some(existing) = volume.attachment_of(&new.host_nqn) {
         let nqn = existing.to_string();
-        if Sharing::of(&nqn) == sharing && volume.read_only_hosts.contains(&nqn) == new.read_only {
+        if Sharing::of(&nqn) == sharing && volume.grants.is_read_only(&nqn) == new.read_only {
             return Ok(());
         }
         return Err(Rejection::InUse(format!(
@@ -39,15 +37,14 @@ pub(super) fn attach(state: &mut State, new: &NewAttachment) -> Result<(), Rejec
     if !new.keys.is_empty() {
         host_keys::create(state, QualifiedName::new(&project, &new.nqn), &new.keys, true)?;
     }
-    let grant = if new.read_only { hosts::grant_read_only } else { hosts::grant };
-    grant(state, new.volume, &new.nqn, false)
+    hosts::grant(state, &GrantHost { is_read_only: new.read_only, ..GrantHost::new(new.volume, &new.nqn) })
 }
 
 /// A grant counts even while its host is not connected, because the host may be restarting. The messages have no NQNs,
 /// which can be enough to gain access.
 fn check_other_hosts(volume: &Volume, host_nqn: &str, sharing: Sharing) -> Result<(), Rejection> {
     let name = &volume.name;
-    if !volume.revoking_hosts.is_empty() {
+    if volume.grants.revoking_hosts().next().is_some() {
         return Err(Rejection::InUse(format!(
             "a host is still being detached from volume {name}; try again"
         )));
@@ -55,7 +52,7 @@ fn check_other_hosts(volume: &Volume, host_nqn: &str, sharing: Sharing) -> Resul
     let conflicts = |other: &&String| {
         *other != host_nqn && (sharing == Sharing::Exclusive || Sharing::of(other) == Sharing::Exclusive)
     };
-    let Some(other) = volume.hosts.iter().find(conflicts) else { return Ok(()) };
+    let Some(other) = volume.grants.hosts().find(conflicts) else { return Ok(()) };
     Err(Rejection::InUse(match HostAttachment::parse(other) {
         Some(HostAttachment { name: host, .. }) => format!(
             "volume {name} is attached to host {host}; detach it there, or attach it with `--shared` on both hosts. \
@@ -95,12 +92,12 @@ fn charge_credential(state: &mut State, name: &str, new: &NewAttachment) -> Resu
     Ok(())
 }
 
-/// Checks that `hosts`, the volume's next list, adds no host that conflicts with an attachment in it.
-pub(super) fn check_new_grants(volume: &Volume, hosts: &BTreeSet<String>) -> Result<(), Rejection> {
+/// Checks that a volume's next `grants` add no host that conflicts with an attachment among them.
+pub(super) fn check_new_grants(volume: &Volume, grants: &Grants) -> Result<(), Rejection> {
     let name = &volume.name;
-    for nqn in hosts.intersection(&volume.hosts) {
+    for nqn in grants.hosts().filter(|nqn| volume.grants.lists(nqn)) {
         let Some(attachment) = HostAttachment::parse(nqn) else { continue };
-        let mut added = hosts.difference(&volume.hosts);
+        let mut added = grants.hosts().filter(|nqn| !volume.grants.lists(nqn));
         if Sharing::of(nqn) == Sharing::Exclusive && added.any(|new| !attachment.belongs_to(new)) {
             let host = &attachment.name;
             return Err(Rejection::InUse(format!(
@@ -110,7 +107,7 @@ pub(super) fn check_new_grants(volume: &Volume, hosts: &BTreeSet<String>) -> Res
         }
     }
     // A volume that allows any host checks no keys, and cannot fence a host.
-    if hosts.contains(ANY_HOST) && hosts.iter().any(|nqn| HostAttachment::parse(nqn).is_some()) {
+    if grants.allows_any_host() && grants.hosts().any(|nqn| HostAttachment::parse(nqn).is_some()) {
         return Err(Rejection::InUse(format!("volume {name} cannot both allow any host and be attached")));
     }
     Ok(())
@@ -124,7 +121,7 @@ mod tests {
     use crate::fixture::{apply_ok, cluster, id};
     use crate::ids::VolumeId;
     use crate::state::Sharing::{Exclusive, Shared};
-    use crate::state::{Credential, CredentialRole, HostScope, KeyType, Secret};
+    use crate::state::{ANY_HOST, Credential, CredentialRole, HostScope, KeyType, Secret};
     use crate::{Command, Entry, apply};
 
     fn volume(number: u128) -> VolumeId {
@@ -179,7 +176,7 @@ mod tests {
     }
 
     fn grant(state: &mut State, host: String) -> Result<(), Rejection> {
-        submit(state, Command::GrantHost { volume: volume(1), host, exclusive: false })
+        submit(state, Command::GrantHost(GrantHost::new(volume(1), host)))
     }
 
     /// Returns the command that completes the revocation.

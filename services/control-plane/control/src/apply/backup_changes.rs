@@ -34,8 +34,6 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
         BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
         BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),
         BackupChange::Adopt { key, series } => backup_recovery::adopt(state, key, series),
-        BackupChange::RecoverGrants { volume, grants } => backup_recovery::grant(state, *volume, grants),
-        BackupChange::Populate { volume, population } => population::start(state, *volume, population),
         BackupChange::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
         BackupChange::UpdateRestore { volume, epoch, old, new } => {
             population::update(state, *volume, *epoch, old, new)

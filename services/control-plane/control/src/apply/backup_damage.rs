@@ -53,7 +53,7 @@ pub(super) fn record_verified(state: &mut State, series: &Series, numbers: &[u64
 }
 
 pub(super) fn acknowledge_unrestored(state: &mut State, volume: VolumeId) -> Result<(), Rejection> {
-    records::find(state, volume)?.history.unrestored = None;
+    records::find(state, volume)?.integrity.unrestored = None;
     Ok(())
 }
 

@@ -37,10 +37,10 @@ pub(super) fn update(before: &State, state: &mut State) {
 fn refresh(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id) else { return };
     let targets = BTreeSet::from_iter(state.backups.series_of(id).map(|(key, _)| key.target.clone()));
-    if volume.history.backup_targets != targets
+    if volume.backup_targets != targets
         && let Some(volume) = state.volumes.get_mut(&id)
     {
-        volume.history.backup_targets = targets;
+        volume.backup_targets = targets;
     }
 }
 
@@ -76,6 +76,6 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
 /// Returns a policy of a volume whose target does not exist.
 fn stopped_policy(state: &State, volume: &Volume) -> Option<Arc<Policy>> {
     let is_lost = |target: &String| !state.backups.targets.contains_key(target);
-    let mut all = volume.history.policies.iter().map(|assignment| &assignment.policy);
+    let mut all = volume.policies.iter().map(|assignment| &assignment.policy);
     all.find(|policy| policy.target.as_ref().is_some_and(is_lost)).cloned()
 }

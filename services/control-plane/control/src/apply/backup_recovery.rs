@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::records::invalid;
-use super::{Rejection, backups, host_keys, host_registry, hosts, records, snapshots};
+use super::{Rejection, backups, host_keys, host_registry, records, snapshots};
 use crate::command::AdoptedSeries;
 use crate::ids::{SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    Grant, Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, Series, SeriesKey,
+    Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, SavedGrant, Series, SeriesKey,
     SnapshotRef, State, VolumeBackup,
 };
 
@@ -29,14 +29,9 @@ pub(super) fn describe(state: &State, key: &SeriesKey, series: &mut Series) {
 pub(super) fn grant(
     state: &mut State,
     id: VolumeId,
-    grants: &BTreeMap<String, Grant>,
+    grants: &BTreeMap<String, SavedGrant>,
 ) -> Result<(), Rejection> {
-    let volume = records::visible(state, id)?;
-    if volume.primary_epoch > PrimaryEpoch::ZERO {
-        return invalid(format!("volume {} is not new", volume.name));
-    }
-    hosts::check_count(grants.len())?;
-    let project = volume.project().to_owned();
+    let project = records::visible(state, id)?.project().to_owned();
     for (nqn, grant) in grants {
         if let Err(reason) = state.check_recovered_grant(&project, nqn, *grant) {
             return invalid(format!("a grant of volume {} is refused: {reason}", state.volume_name(id)));
@@ -54,13 +49,8 @@ pub(super) fn grant(
         if state.host(nqn).is_some_and(|host| host.keys == Keys::Lost) {
             host_keys::share_if_foreign(state, nqn, &project);
         }
-        let volume = records::find(state, id)?;
-        volume.hosts.insert(nqn.clone());
-        if grant.is_read_only {
-            volume.read_only_hosts.insert(nqn.clone());
-        }
+        records::find(state, id)?.grants.add(nqn).is_read_only = grant.is_read_only;
     }
-    hosts::update_volume(state, id);
     Ok(())
 }
 
@@ -148,7 +138,7 @@ pub(super) fn set_base(
     let Some(snapshot) = snapshot else { return Ok(()) };
     let snapshot = SnapshotRef { volume: key.volume, snapshot };
     let (_, _, taken) = snapshots::find_ready(state, snapshot)?;
-    let Some(restore) = volume.history.restore() else { return Ok(()) };
+    let Some(restore) = volume.contents.restore() else { return Ok(()) };
     // A chain can be extended only at its end.
     let Some((newest, backup)) = state.backups.of(series.id).next_back() else { return Ok(()) };
     let is_sound = newest == number

@@ -27,7 +27,7 @@ pub(super) fn find_target<'a>(state: &'a State, name: &str) -> Result<&'a Backup
 fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
     let mut volumes = state.known_volumes().map(|(_, volume)| volume);
     let volume =
-        volumes.find(|volume| volume.history.restore().is_some_and(|restore| restore.target == target))?;
+        volumes.find(|volume| volume.contents.restore().is_some_and(|restore| restore.target == target))?;
     Some(&volume.name)
 }
 
@@ -180,10 +180,10 @@ pub(super) fn start(
             verified_ms: None,
         },
         is_claimed: false,
-        block_size: volume.block_size,
+        block_size: volume.spec.block_size,
         is_encrypted: volume.encryption.is_some(),
         replica_count: volume.requested_placement().replica_count,
-        labels: volume.labels.clone(),
+        labels: volume.spec.labels.clone(),
         filesystem: source
             .format
             .as_ref()

@@ -3,62 +3,59 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
+use ashlar_io::{Bug, MembershipEpoch};
 
 use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
-use crate::command::{CloneLayout, Placement, Proposer};
+use super::{Rejection, SnapshotError, family, family_limits, hosts, snapshot_space as space, snapshots};
+use crate::command::{CloneSource, CopyLayout, CreateVolume, Placement, Proposer};
 use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
-    AbortCause, Access, BLOCK_BYTES, CopyStage, History, List, Provisioning, Replica, SEGMENTS_MAX, Segment,
-    SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, State, Volume, VolumeChange,
-    WriteCache, round_up_to_extents,
+    AbortCause, Access, BLOCK_BYTES, Contents, CopyKind, CopyStage, List, Origin, PlacementSettings,
+    Presence, Replica, SEGMENTS_MAX, Segment, SegmentHistory, Snapshot, SnapshotRef, SnapshotState, State,
+    Volume, VolumeChange, VolumeSpec, round_up_to_extents,
 };
 
 /// Returns the volume and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
 fn find_copy(state: &State, source: SnapshotRef, id: VolumeId) -> Result<(&Volume, Layer), Rejection> {
-    let copy = state.copies_of(source).find(|(other, copy)| *other == id && copy.history.flatten.is_none());
+    let copy = state.copies_of(source).find(|(other, copy)| *other == id && !copy.is_flattening());
     // The leader may have released the copy since the command was planned.
     copy.map(|(_, copy)| (copy, Layer::default())).ok_or(Rejection::StaleEpoch { epoch: 0 })
 }
 
-/// What determines a new clone.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct CloneSpec<'a> {
-    pub(crate) source: SnapshotRef,
-    /// The copy of the snapshot to inherit from, or `None` for the original.
-    pub(crate) copy: Option<VolumeId>,
-    pub(crate) name: &'a str,
-    pub(crate) access: Access,
-    /// Defaults to the size of the snapshot.
-    pub(crate) bytes: Option<u64>,
-    /// Defaults to that of the snapshot's volume.
-    pub(crate) replica_count: Option<u32>,
-}
-
-/// Returns a clone, with default settings. Its segments have ancestors, but no replicas.
-pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Rejection> {
-    let CloneSpec { source, copy, name, access, bytes, replica_count } = spec;
+/// Returns a clone whose segments have ancestors, but no replicas. It has the placement settings of its parent instead
+/// of those in `spec`, because it starts out in the parent's pools, but no more replicas than `spec` asks for.
+pub(crate) fn draft(
+    state: &State,
+    CloneSource { snapshot: source, copy, access }: CloneSource,
+    name: &str,
+    bytes: u64,
+    spec: &VolumeSpec,
+) -> Result<Volume, Rejection> {
     let (original, layer, snapshot) = snapshots::find_ready(state, source)?;
-    let bytes = bytes.unwrap_or(snapshot.bytes);
-    let replica_count = replica_count.unwrap_or(original.replica_count);
+    let replica_count = spec.replica_count.min(original.spec.replica_count);
     let (parent, layer) = match copy {
         Some(copy) => find_copy(state, source, copy)?,
         None => (original, layer),
     };
-    if parent.history.flatten.is_some() {
+    if parent.is_flattening() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
-    records::check_replica_count(replica_count)?;
-    if replica_count > parent.replica_count {
+    if replica_count > parent.spec.replica_count {
         let volume = parent.name.clone();
         let clone = name.to_owned();
-        return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
+        return Err(SnapshotError::SharedPlacement { volume, clone, access: Some(access) }.into());
     }
     check_size(name, access, bytes, snapshot, parent.segment_bytes)?;
-    let provisioning = Some(Provisioning::Thin);
+    if spec.block_size != parent.spec.block_size {
+        return Err(Rejection::Invalid(format!(
+            "invalid block_size {}: a clone of volume {} must use {}",
+            spec.block_size.bytes(),
+            original.name,
+            parent.spec.block_size.bytes()
+        )));
+    }
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
         let ancestors = parent.ancestors_for_clone(copy.unwrap_or(source.volume), layer, index as usize);
@@ -69,39 +66,13 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
             history,
         });
     }
+    let spec = spec.clone().with_placement(PlacementSettings { replica_count, ..parent.placement() });
     Ok(Volume {
-        name: name.to_owned(),
-        labels: BTreeMap::new(),
-        is_protected: false,
-        bytes,
-        segment_bytes: parent.segment_bytes,
-        shards: parent.shards,
-        replica_count,
-        domain: parent.domain.clone(),
-        class: parent.class.clone(),
-        node: parent.node.clone(),
-        block_size: parent.block_size,
-        write_cache: Default::default(),
         encryption: parent.encryption.clone(),
-        preferred_topology: BTreeMap::new(),
-        resync_limit: None,
-        locality: Default::default(),
-        io_limits: Default::default(),
-        hosts: BTreeSet::new(),
-        read_only_hosts: BTreeSet::new(),
-        revoking_hosts: BTreeSet::new(),
-        keyed_hosts: BTreeMap::new(),
-        host_bindings: BTreeMap::new(),
-        required_security: BTreeSet::new(),
-        primary_epoch: PrimaryEpoch::ZERO,
-        primary: None,
-        blocked_nodes: BTreeSet::new(),
         format: snapshot.format.clone(),
-        reservations: Default::default(),
-        integrity: Default::default(),
-        unflushed: Default::default(),
-        history: History { access, origin: Some(source), provisioning, ..History::default() },
+        origin: Some(Origin { snapshot: source, access, flatten: None }),
         segments,
+        ..Volume::new(name.to_owned(), bytes, parent.segment_bytes, parent.shards, spec)
     })
 }
 
@@ -116,7 +87,6 @@ fn check_size(
     let max = match access {
         Access::ReadWrite => SEGMENTS_MAX.saturating_mul(segment_bytes),
         Access::ReadOnly => snapshot.bytes,
-        Access::Hidden => return Err(Rejection::Invalid("a new clone cannot be hidden".to_owned())),
     };
     if bytes < snapshot.bytes {
         return Err(Rejection::Invalid(format!(
@@ -142,22 +112,26 @@ fn can_inherit(parent: &Segment, placements: &[Placement]) -> bool {
 
 /// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync wherever
 /// their parent is.
-fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result<(), Rejection> {
-    let id = layout.volume;
+fn insert(
+    state: &mut State,
+    id: VolumeId,
+    mut volume: Volume,
+    segments: &[Vec<Placement>],
+) -> Result<(), Rejection> {
     if state.known_volume(id).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
-    if layout.segments.len() != volume.segments.len() {
+    if segments.len() != volume.segments.len() {
         let expected = volume.segments.len();
-        let got = layout.segments.len();
+        let got = segments.len();
         return Err(Rejection::Invalid(format!("expected {expected} segments, got {got}")));
     }
     let mut demand = CapacityDemand::default();
     let mut ids = BTreeSet::new();
-    for (index, placements) in (0_u32..).zip(&layout.segments) {
+    for (index, placements) in (0_u32..).zip(segments) {
         let bytes = volume.segment_space(index.into());
         let Some(segment) = volume.segments.get_mut(index as usize) else { continue };
-        if !(1..=layout.replica_count as usize).contains(&placements.len()) {
+        if !(1..=volume.spec.replica_count as usize).contains(&placements.len()) {
             return Err(Rejection::Invalid(format!("segment {index} has {} replicas", placements.len())));
         }
         let parent = segment.parent().and_then(|volume| state.segment(SegmentId { volume, index }));
@@ -191,25 +165,15 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
 
 pub(super) fn create(
     state: &mut State,
-    layout: &CloneLayout,
-    name: &str,
-    access: Access,
-    preferred_topology: &BTreeMap<String, String>,
-    write_cache: WriteCache,
+    request: &CreateVolume,
+    source: CloneSource,
 ) -> Result<(), Rejection> {
-    records::check_name(state, name)?;
-    let spec = CloneSpec {
-        source: layout.source,
-        copy: layout.copy,
-        name,
-        access,
-        bytes: Some(layout.bytes),
-        replica_count: Some(layout.replica_count),
-    };
-    let volume = draft(state, spec)?;
-    insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), write_cache, ..volume })?;
-    state.record_volume_event(layout.volume, VolumeChange::Created);
-    Ok(())
+    let id = request.volume;
+    let volume = draft(state, source, &request.name, request.bytes, &request.spec)?;
+    insert(state, id, volume, &request.segments)?;
+    state.record_volume_event(id, VolumeChange::Created);
+    // If its parent's pools cannot give the clone what it asks for, this starts a flatten.
+    family::set_placement(state, id, request.spec.placement())
 }
 
 /// Returns a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C48).
@@ -221,43 +185,35 @@ pub(crate) fn draft_copy(
     parent_copy: Option<VolumeId>,
 ) -> Result<Volume, Rejection> {
     let (original, _, snapshot) = snapshots::find_ready(state, source)?;
-    let spec = CloneSpec {
-        source,
-        copy: parent_copy,
-        name: &original.name,
-        access: Access::ReadWrite,
-        bytes: None,
-        replica_count: None,
-    };
-    let mut copy = draft(state, spec)?;
+    let spec = original.spec.inherit(CopyKind::Clone);
+    // No host connects to a copy, and its clones take their settings from the original.
+    let spec = VolumeSpec { required_security: BTreeSet::new(), ..spec };
+    let source = CloneSource { snapshot: source, copy: parent_copy, access: Access::ReadWrite };
+    let mut copy = draft(state, source, &original.name, snapshot.bytes, &spec)?;
     if copy.depth() == 0 {
         return Err(Rejection::Invalid(format!("snapshot {} has no data to copy", snapshot.name)));
     }
     let own = Snapshot { state: SnapshotState::Hidden, policy: None, ..snapshot.clone() };
-    copy.history = History {
-        head: Layer(1),
-        access: Access::Hidden,
-        snapshots: Arc::new([(Layer::default(), own)].into()),
-        flatten: Some(CopyStage::Copying),
-        snapshot_copy: Some(SnapshotCopy::default()),
-        ..copy.history
-    };
+    copy.history.head = Layer(1);
+    copy.history.snapshots = Arc::new([(Layer::default(), own)].into());
+    copy.presence = Presence::SnapshotCopy { leaving: BTreeSet::new() };
+    copy.set_flatten_stage(CopyStage::Copying);
     Ok(copy)
 }
 
 pub(super) fn create_copy(
     state: &mut State,
-    layout: &CloneLayout,
+    layout: &CopyLayout,
     leaving: &BTreeSet<ReplicaId>,
 ) -> Result<(), Rejection> {
     let mut copy = draft_copy(state, layout.source, layout.copy)?;
-    copy.history.snapshot_copy = Some(SnapshotCopy { leaving: leaving.clone() });
-    insert(state, layout, copy)
+    copy.presence = Presence::SnapshotCopy { leaving: leaving.clone() };
+    insert(state, layout.volume, copy, &layout.segments)
 }
 
 pub(super) fn release_copy(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let copy = state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    copy.history.snapshot_copy = None;
+    copy.release_copy();
     snapshots::collect(state, [id]);
     Ok(())
 }
@@ -273,14 +229,15 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
                 volume.segments.get(index as usize).map_or(0, |segment| segment.history.usage.held_bytes);
             volume.segment_space(index).saturating_sub(round_up_to_extents(held))
         });
-        volume.history.access = Access::Hidden;
-        volume.history.trash = None;
-        volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
-        volume.history.reverting = None;
-        volume.history.next_placement = None;
-        volume.history.population = None;
-        volume.history.unrestored = None;
-        volume.history.policies.clear();
+        volume.presence = Presence::Purged;
+        // A finished copy has changed what the snapshots consist of, so that flatten must run to its end.
+        match volume.flatten_mut() {
+            Some(flatten) if flatten.stage == CopyStage::Copied => flatten.next_placement = None,
+            _ => volume.clear_flatten(),
+        }
+        volume.contents = Contents::Complete;
+        volume.integrity.unrestored = None;
+        volume.policies.clear();
         volume.primary = None;
         volume.primary_epoch.advance();
     });
@@ -290,10 +247,10 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
 pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     // A rebuild or a drain may have to flatten a clone in the trash.
     let volume = match state.trashed_volume(id) {
-        Some(trashed) if trashed.volume.history.access == Access::ReadWrite => trashed.volume,
+        Some(trashed) if trashed.volume.is_writable() => trashed.volume,
         _ => records::writable(state, id)?,
     };
-    if volume.history.flatten.is_some() || volume.ancestors().is_empty() {
+    if volume.is_flattening() || volume.ancestors().is_empty() {
         return Ok(());
     }
     // The clone would keep all its ancestors, which would no longer move together.
@@ -301,16 +258,16 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         return Err(SnapshotError::HasClones {
             volume: volume.name.clone(),
             clone: state.volume_name(clone),
-            access: state.known_volume(clone).map(|clone| clone.history.access).unwrap_or_default(),
+            access: state.known_volume(clone).and_then(Volume::access),
         }
         .into());
     }
-    space::try_update(state, id, |volume| volume.history.flatten = Some(CopyStage::Copying))
+    space::try_update(state, id, |volume| volume.set_flatten_stage(CopyStage::Copying))
 }
 
 pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(), Rejection> {
     let volume = snapshots::served_by(state, proposer)?;
-    match volume.history.flatten {
+    match volume.flatten_stage() {
         Some(CopyStage::Copying) => {}
         Some(CopyStage::Copied) => return Ok(()),
         None => return Err(Rejection::Invalid(format!("volume {} is not being flattened", volume.name))),
@@ -321,7 +278,7 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();
             if inherits && !volume.history.snapshots.is_empty() { volume.segment_len(index) } else { 0 }
         });
-        volume.history.flatten = Some(CopyStage::Copied);
+        volume.set_flatten_stage(CopyStage::Copied);
         // Without ancestors, replication would take a volume in layer 0 for plain, and ignore its packs.
         volume.history.head = volume.history.head.max(Layer(1));
         for_each_inheriting(volume, |segment| {
@@ -356,7 +313,7 @@ fn for_each_inheriting(volume: &mut Volume, change: impl Fn(&mut Segment)) {
 pub(crate) fn unlink(volume: &mut Volume) {
     volume.set_placement(volume.requested_placement());
     for_each_inheriting(volume, |segment| segment.history.ancestors.clear());
-    volume.history.flatten = None;
+    volume.clear_flatten();
     volume.history.revision.advance();
 }
 
@@ -366,7 +323,7 @@ pub(super) fn drop_ancestors(state: &mut State, proposer: Proposer) -> Result<()
     if ancestors.is_empty() {
         return Ok(());
     }
-    if volume.history.flatten != Some(CopyStage::Copied) {
+    if volume.flatten_stage() != Some(CopyStage::Copied) {
         return Err(Rejection::Invalid(format!("volume {} still needs its ancestors", volume.name)));
     }
     update(state, proposer.volume, unlink);

@@ -194,7 +194,7 @@ pub(super) fn accept(
     }
     // Nothing tells which snapshots the rollback has damaged, and a standby can fetch its backup again. The snapshots
     // of a volume that is being restored in place are its user's.
-    let is_derived = volume.history.restore().is_some_and(|restore| restore.previous.is_none());
+    let is_derived = volume.contents.restore().is_some_and(|restore| restore.previous.is_none());
     if !newer_pools.is_empty() && is_derived {
         losses.missed.insert(Layer::default());
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use ashlar_cipher::{KeyId, Wrapped};
-use ashlar_io::{Bug, PrimaryEpoch};
+use ashlar_io::Bug;
 
 use super::Rejection;
 use super::batches::check_count;
-use super::records::{find, invalid};
+use super::records::invalid;
 use crate::command::EncryptionChange;
 use crate::revision::MasterKeyGeneration;
 use crate::state::{BackupTarget, ClusterChange, EncryptionSettings, EventKind, State, VolumeEncryption};
@@ -18,18 +18,6 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
             if state.encryption.is_none_or(|settings| settings.current != *key) {
                 set_current(state, *key, current_generation(state).next());
             }
-        }
-        EncryptionChange::Encrypt { volume, data_key } => {
-            let generation = check_current(state, data_key)?;
-            let volume = find(state, *volume)?;
-            if volume.primary_epoch > PrimaryEpoch::ZERO
-                || volume.encryption.is_some()
-                || volume.history.origin.is_some()
-            {
-                return invalid(format!("volume {} can be encrypted only when it is created", volume.name));
-            }
-            volume.encryption =
-                Some(VolumeEncryption { data_key: data_key.clone(), generation, is_stored: false });
         }
         EncryptionChange::MarkStored { volume } => {
             let encryption = state.volumes.get_mut(volume).and_then(|volume| volume.encryption.as_mut());
@@ -70,6 +58,12 @@ fn set_current(state: &mut State, current: KeyId, generation: MasterKeyGeneratio
     state.encryption =
         Some(EncryptionSettings { current, generation, rewrap_revision: state.revision, is_default });
     state.record_event(EventKind::Cluster { change: ClusterChange::MasterKeyActivated });
+}
+
+/// Returns the record of a new volume's key.
+pub(super) fn of_new_volume(state: &State, data_key: &Wrapped) -> Result<VolumeEncryption, Rejection> {
+    let generation = check_current(state, data_key)?;
+    Ok(VolumeEncryption { data_key: data_key.clone(), generation, is_stored: false })
 }
 
 /// Returns the generation of the current key, if that has wrapped the secret. Otherwise the proposer must wrap again.

@@ -120,15 +120,19 @@ pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
 pub(super) fn set_placement(
     state: &mut State,
     id: VolumeId,
-    event: VolumeChange,
-    change: impl Fn(&mut PlacementSettings),
+    wanted: PlacementSettings,
 ) -> Result<(), Rejection> {
     let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let mut wanted = volume.requested_placement();
-    change(&mut wanted);
-    if wanted == volume.requested_placement() {
+    let before = volume.requested_placement();
+    if wanted == before {
         return Ok(());
     }
+    let events = [
+        (wanted.replica_count != before.replica_count).then_some(VolumeChange::ReplicaCountChanged),
+        (wanted.domain != before.domain).then_some(VolumeChange::FailureDomainChanged),
+        (wanted.class != before.class).then_some(VolumeChange::ClassChanged),
+        (wanted.node != before.node).then_some(VolumeChange::NodeChanged),
+    ];
     match linked_changes(state, id, volume, &wanted) {
         Ok(changed) => {
             for (id, settings) in changed {
@@ -137,11 +141,15 @@ pub(super) fn set_placement(
         }
         Err(_) if state.can_flatten(id) => {
             clones::flatten(state, id)?;
-            records::find(state, id)?.history.next_placement = Some(wanted);
+            if let Some(flatten) = records::find(state, id)?.flatten_mut() {
+                flatten.next_placement = Some(wanted);
+            }
         }
         Err(rejection) => return Err(rejection),
     }
-    state.record_volume_event(id, event);
+    for event in events.into_iter().flatten() {
+        state.record_volume_event(id, event);
+    }
     Ok(())
 }
 
@@ -153,15 +161,15 @@ fn linked_changes(
     wanted: &PlacementSettings,
 ) -> Result<BTreeMap<VolumeId, PlacementSettings>, Rejection> {
     let mut changed = BTreeMap::from([(id, wanted.clone())]);
-    if !volume.history.is_plain() {
+    if !volume.is_plain() {
         // No client knows a hidden source, so it gets as many replicas as its clones need.
         for ancestor in volume.ancestors() {
             if let Some(source) = state.volumes.get(&ancestor.volume).filter(|source| source.is_hidden()) {
-                let replica_count = source.replica_count.max(wanted.replica_count);
+                let replica_count = source.spec.replica_count.max(wanted.replica_count);
                 changed.insert(ancestor.volume, PlacementSettings { replica_count, ..source.placement() });
             }
         }
-        if wanted.node != volume.node {
+        if wanted.node != volume.spec.node {
             changed.extend(unpin_deleted_clones(state, id)?);
         }
         check_links(state, &changed)?;
@@ -178,7 +186,9 @@ fn unpin_deleted_clones(
     let mut deleted = Vec::new();
     let mut pinned = Vec::new();
     for (id, clone) in state.clones() {
-        if clone.node.is_none() || clone.ancestors().into_iter().all(|ancestor| ancestor.volume != source) {
+        if clone.spec.node.is_none()
+            || clone.ancestors().into_iter().all(|ancestor| ancestor.volume != source)
+        {
             continue;
         }
         if clone.is_hidden() {
@@ -204,7 +214,7 @@ fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -
             }
             let Some(volume) = state.volumes.get(&source) else { continue };
             if !settings(id, clone).can_follow(&settings(source, volume)) {
-                let access = clone.history.access;
+                let access = clone.access();
                 let volume = volume.display_name(source);
                 let clone = clone.display_name(id);
                 return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());

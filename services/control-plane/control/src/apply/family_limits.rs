@@ -61,7 +61,7 @@ fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(Volume
     let members = BTreeMap::from_iter(
         descendants.chain(roots.iter().filter_map(|id| Some((*id, state.known_volume(*id)?)))),
     );
-    let others = members.into_iter().filter(|(other, member)| *other != id && !member.history.is_plain());
+    let others = members.into_iter().filter(|(other, member)| *other != id && !member.is_plain());
     others
         .filter(|(other, member)| member.segments.iter().any(|segment| roots.contains(&segment.root(*other))))
         .collect()
@@ -70,7 +70,7 @@ fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(Volume
 /// Checks that the families that grow if `volume` is stored as `id` can still be divided among the devices of
 /// their pools. A segment has one family per shard. Other segments are disregarded.
 pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result<(), Rejection> {
-    if volume.history.is_plain() {
+    if volume.is_plain() {
         return Ok(());
     }
     let grows = |index: u64| {

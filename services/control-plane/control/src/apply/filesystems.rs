@@ -13,7 +13,7 @@ pub(super) fn record(state: &mut State, id: VolumeId, host: &str, format: &Forma
     }
     let volume = records::find(state, id)?;
     // A host whose access was revoked must not format the volume.
-    if !volume.hosts.contains(host) {
+    if !volume.grants.lists(host) {
         return Err(Rejection::NotFound(format!("host {host} of volume {}", volume.name)));
     }
     match &volume.format {

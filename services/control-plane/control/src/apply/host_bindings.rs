@@ -1,40 +1,21 @@
 //! Binds the attachments of the CSI plugin to the addresses of their workers (CONTROL C71).
 //!
-//! Neither command records an event of its own, so a worker in a loop cannot displace any. A rejected command may leave
+//! A binding records no event, so a worker in a loop cannot displace any. A rejected command may leave
 //! partial effects, so the caller passes a copy of the state.
 
 use ashlar_nvme::redact_host_nqn;
 
-use super::{Rejection, host_keys, hosts, records};
-use crate::command::UnboundGrant;
+use super::{Rejection, host_keys, records};
 use crate::ids::VolumeId;
-use crate::state::{ANY_HOST, HostBinding, HostChange, KeySet, QualifiedName, State, is_csi_attachment};
+use crate::state::{HostBinding, KeySet, QualifiedName, State, is_csi_attachment};
 
 /// Maximum number of addresses per attachment: one for each network of a worker, with room for changes.
 const ADDRESSES_MAX: usize = 16;
 
-fn check_can_bind(nqn: &str) -> Result<(), Rejection> {
+pub(super) fn check_can_bind(nqn: &str) -> Result<(), Rejection> {
     if !is_csi_attachment(nqn) {
         let host = redact_host_nqn(nqn);
         return Err(Rejection::Invalid(format!("cannot bind host {host}: it is not a CSI attachment")));
-    }
-    Ok(())
-}
-
-pub(super) fn grant(state: &mut State, grant: &UnboundGrant) -> Result<(), Rejection> {
-    let UnboundGrant { volume, host, exclusive, read_only, keys } = grant.clone();
-    check_can_bind(&host)?;
-    let is_new = !records::visible(state, volume)?.hosts.contains(&host);
-    if !keys.is_empty() {
-        host_keys::change(state, &host, &HostChange::Attach { volume, exclusive, read_only, keys })?;
-    } else if read_only {
-        hosts::grant_read_only(state, volume, &host, exclusive)?;
-    } else {
-        hosts::grant(state, volume, &host, exclusive)?;
-    }
-    // A repeated grant must not undo a binding.
-    if is_new {
-        records::find(state, volume)?.host_bindings.insert(host, HostBinding::Unbound);
     }
     Ok(())
 }
@@ -56,11 +37,11 @@ pub(super) fn bind(
         )));
     }
     let volume = records::visible(state, id)?;
-    if !volume.hosts.contains(nqn) {
+    if !volume.grants.lists(nqn) {
         return Err(Rejection::NotFound(format!("attachment of volume {id}")));
     }
     // The host would not learn of keys that the volume does not check.
-    if !keys.is_empty() && !volume.hosts.contains(ANY_HOST) {
+    if !keys.is_empty() && !volume.grants.allows_any_host() {
         let project = volume.project().to_owned();
         let name = QualifiedName::new(&project, nqn);
         if state.host(nqn).is_none() {
@@ -69,7 +50,7 @@ pub(super) fn bind(
             host_keys::replace_lost(state, name, keys)?;
         }
     }
-    records::find(state, id)?.host_bindings.insert(nqn.to_owned(), binding.clone());
+    records::find(state, id)?.grants.add(nqn).binding = Some(binding.clone());
     Ok(())
 }
 
@@ -79,9 +60,11 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
+    use crate::apply::hosts;
     use crate::backup::Backup;
+    use crate::command::GrantHost;
     use crate::fixture::{cluster, id};
-    use crate::state::{Admission, KeyType, Keys, Secret};
+    use crate::state::{Admission, HostChange, KeyType, Keys, Secret};
 
     const NQN: &str = "nqn.2026-01.io.ashlar:csi.worker.00000000-0000-8000-0000-000000000007";
 
@@ -98,9 +81,10 @@ mod tests {
     }
 
     fn publish(state: &mut State) -> Result<(), Rejection> {
-        let host = NQN.to_owned();
-        let keys = KeySet::new();
-        grant(state, &UnboundGrant { volume: volume(), host, exclusive: true, read_only: false, keys })
+        hosts::grant(
+            state,
+            &GrantHost { is_exclusive: true, is_unbound: true, ..GrantHost::new(volume(), NQN) },
+        )
     }
 
     fn stage(state: &mut State, count: u8, secret: &str) -> Result<(), Rejection> {
@@ -136,7 +120,7 @@ mod tests {
         for count in [0, ADDRESSES_MAX as u8 + 1] {
             assert!(stage(&mut state, count, "secret").is_err(), "{count}");
         }
-        hosts::grant(&mut state, volume(), MANUAL, false).expect("grant access");
+        hosts::grant(&mut state, &GrantHost::new(volume(), MANUAL)).expect("grant access");
         assert!(bind(&mut state, volume(), MANUAL, &HostBinding::AnyAddress, &keys("secret")).is_err());
     }
 

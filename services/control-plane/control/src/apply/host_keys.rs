@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use ashlar_nvme::redact_host_nqn;
 
-use super::hosts::{self, update_volume};
+use super::hosts::update_key_versions;
 use super::{Rejection, host_registry};
 use crate::ids::VolumeId;
 use crate::state::{
     DEFAULT_PROJECT, EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys,
-    QualifiedName, Registration, Secret, State, Volume,
+    QualifiedName, Registration, Secret, State,
 };
 
 /// Number of revoked keys that are remembered (about 400 kB). The project with the most loses its oldest.
@@ -32,15 +32,14 @@ pub(super) fn change(state: &mut State, name: &str, change: &HostChange) -> Resu
     Ok(())
 }
 
-/// Returns the event for an accepted change to `keys`. Retries have none, and attachments have the volume's event.
+/// Returns the event for an accepted change to `keys`. Retries have none.
 fn event_for(change: &HostChange, keys: Option<&Keys>) -> Option<HostKeyChange> {
     match (change, keys) {
         (HostChange::Create(_), _) => Some(HostKeyChange::Created),
         (HostChange::Rotate(_), Some(Keys::Active(_))) => Some(HostKeyChange::RotationStarted),
         (HostChange::Rotate(_), _) => Some(HostKeyChange::Replaced),
         (HostChange::FinishRotation, Some(Keys::Rotating { .. })) => Some(HostKeyChange::RotationFinished),
-        (HostChange::Attach { .. } | HostChange::FinishRotation, _)
-        | (HostChange::Revoke, Some(Keys::Revoked)) => None,
+        (HostChange::FinishRotation, _) | (HostChange::Revoke, Some(Keys::Revoked)) => None,
         (HostChange::Revoke, _) => Some(HostKeyChange::Revoked),
         (HostChange::Delete, _) => Some(HostKeyChange::Deleted),
     }
@@ -59,17 +58,6 @@ fn apply_change(
     match change {
         HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
         HostChange::Create(keys) => create(state, qualified, keys, false),
-        HostChange::Attach { volume, exclusive, read_only, keys } => {
-            let mut next = state.clone();
-            if state.host(nqn).is_none() {
-                let project = state.volumes.get(volume).map_or(project, Volume::project);
-                create(&mut next, QualifiedName::new(project, nqn), keys, true)?;
-            }
-            let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
-            grant(&mut next, *volume, nqn, *exclusive)?;
-            *state = next;
-            Ok(())
-        }
         HostChange::Rotate(new) => {
             let host = existing?;
             check_not_revoked(state, new)?;
@@ -235,9 +223,9 @@ fn store(state: &mut State, nqn: &str, host: Host) {
 }
 
 fn update_volumes_of(state: &mut State, nqn: &str) {
-    let listing = state.volumes.iter().filter(|(_, volume)| volume.hosts.contains(nqn));
+    let listing = state.volumes.iter().filter(|(_, volume)| volume.grants.lists(nqn));
     for id in Vec::from_iter(listing.map(|(id, _)| *id)) {
-        update_volume(state, id);
+        update_key_versions(state, id);
     }
 }
 
@@ -245,15 +233,16 @@ fn update_volumes_of(state: &mut State, nqn: &str) {
 pub(super) fn adopt(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id) else { return };
     let project = volume.project().to_owned();
-    for (nqn, version) in volume.keyed_hosts.clone() {
-        share_if_foreign(state, &nqn, &project);
-        let known = state.host(&nqn);
+    let grants = volume.grants.clone();
+    for (nqn, version) in grants.keyed_hosts() {
+        share_if_foreign(state, nqn, &project);
+        let known = state.host(nqn);
         if known.is_none_or(|host| host.version.changed_ms < version.changed_ms) {
             let project = known.map_or(&project, |host| &host.project).clone();
-            store(state, &nqn, Host { version, keys: Keys::Lost, project });
+            store(state, nqn, Host { version, keys: Keys::Lost, project });
         }
     }
-    update_volume(state, id);
+    update_key_versions(state, id);
 }
 
 /// Moves a host to the default project, without its keys, if a recovered volume shows that it is not its owner's alone.
@@ -269,10 +258,11 @@ pub(super) fn share_if_foreign(state: &mut State, nqn: &str, project: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::apply::hosts;
     use crate::backup::Backup;
+    use crate::command::GrantHost;
     use crate::fixture::{cluster, id};
-    use crate::state::ANY_HOST;
-    use crate::state::{Admission, Mechanism};
+    use crate::state::{ANY_HOST, Admission, Mechanism};
 
     const NQN: &str = "nqn.2014-08.org.example:host";
 
@@ -361,7 +351,8 @@ mod tests {
         }
         assert!(host_registry::register(&mut state, NQN).is_err());
         assert_eq!(state, before);
-        hosts::require(&mut state, volume(), &[(Mechanism::Authentication, true)].into()).expect("require");
+        let record = state.volumes.get_mut(&volume()).expect("volume exists");
+        record.spec.required_security.insert(Mechanism::Authentication);
         assert!(hosts::set(&mut state, volume(), &[ANY_HOST.to_owned()].into()).is_err());
     }
 
@@ -417,15 +408,14 @@ mod tests {
     fn ephemeral_host_exists_only_while_it_is_attached() {
         const POD: &str = "nqn.2014-08.org.example:pod";
         let mut state = keyed_cluster();
-        let attach = |exclusive, secret| HostChange::Attach {
-            volume: volume(),
-            exclusive,
-            read_only: false,
+        let attach = |is_exclusive, secret| GrantHost {
+            is_exclusive,
             keys: keys(secret),
+            ..GrantHost::new(volume(), POD)
         };
-        assert!(change(&mut state, POD, &attach(true, "rejected")).is_err());
+        assert!(hosts::grant(&mut state, &attach(true, "rejected")).is_err());
         for secret in ["kept", "retry"] {
-            change(&mut state, POD, &attach(false, secret)).expect("attach host");
+            hosts::grant(&mut state, &attach(false, secret)).expect("attach host");
         }
         assert_eq!(admission(&state, None).keys[POD].keys, Keys::Active(keys("kept")));
         let attached = state.volumes[&volume()].clone();

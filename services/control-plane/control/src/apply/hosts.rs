@@ -1,104 +1,93 @@
-//! Host access control: grants, two-phase revocation and required security mechanisms.
+//! Host access control: grants and their two-phase revocation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use super::{Rejection, attachments, records};
+use super::{Rejection, attachments, host_bindings, host_keys, records};
+use crate::command::GrantHost;
 use crate::ids::VolumeId;
-use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
+use crate::state::{Grants, HostBinding, QualifiedName, State, Volume, VolumeChange};
 
 /// Maximum number of hosts per volume. Nodes keep the NQNs in memory and check them on every connect.
 const HOSTS_MAX: usize = 1024;
 
-/// Enforces the per-volume host limit.
-pub(super) fn check_count(count: usize) -> Result<(), Rejection> {
-    if count <= HOSTS_MAX {
-        return Ok(());
-    }
-    Err(Rejection::Invalid(format!("{count} hosts exceed the limit of {HOSTS_MAX} per volume")))
-}
-
-/// Updates a volume's sets of allowed and revoking hosts.
-fn change(
-    state: &mut State,
-    id: VolumeId,
-    change: impl FnOnce(&mut BTreeSet<String>, &mut BTreeSet<String>),
-) -> Result<(), Rejection> {
-    records::visible(state, id)?;
-    let volume = records::find(state, id)?;
-    let mut hosts = volume.hosts.clone();
-    let mut revoking = volume.revoking_hosts.clone();
-    change(&mut hosts, &mut revoking);
-    if !hosts.is_subset(&volume.hosts) {
+/// Changes a volume's grants, checks the result, and updates what follows from it.
+fn change(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Grants)) -> Result<(), Rejection> {
+    let volume = records::visible(state, id)?;
+    let mut grants = volume.grants.clone();
+    change(&mut grants);
+    if grants.hosts().any(|nqn| !volume.grants.lists(nqn)) {
         volume.check_complete()?;
         records::check_not_reverting(volume)?;
-        attachments::check_new_grants(volume, &hosts)?;
+        attachments::check_new_grants(volume, &grants)?;
     }
-    check_count(hosts.len().max(revoking.len()))?;
-    check_requirements(&volume.name, &hosts, &volume.required_security)?;
-    if volume.revoking_hosts != revoking {
-        volume.revoking_hosts = revoking;
-    }
-    if volume.hosts != hosts {
-        volume.read_only_hosts.retain(|host| hosts.contains(host) && !hosts.contains(ANY_HOST));
-        volume.host_bindings.retain(|host, _| hosts.contains(host));
-        volume.hosts = hosts;
-        state.record_volume_event(id, VolumeChange::HostsChanged);
-        update_volume(state, id);
-    }
-    Ok(())
-}
-
-/// Keys apply only to the hosts that a volume lists (CONTROL C24).
-fn check_requirements(
-    volume: &str,
-    hosts: &BTreeSet<String>,
-    required: &BTreeSet<Mechanism>,
-) -> Result<(), Rejection> {
-    if required.is_empty() || !hosts.contains(ANY_HOST) {
-        return Ok(());
-    }
-    Err(Rejection::Invalid(format!(
-        "volume {volume} cannot both allow any host and require authentication or TLS; list its hosts by NQN"
-    )))
-}
-
-pub(super) fn require(
-    state: &mut State,
-    id: VolumeId,
-    changes: &BTreeMap<Mechanism, bool>,
-) -> Result<(), Rejection> {
-    let volume = records::find(state, id)?;
-    let mut required = volume.required_security.clone();
-    required.retain(|mechanism| !changes.contains_key(mechanism));
-    for (&mechanism, &is_required) in changes {
-        if is_required {
-            required.insert(mechanism);
+    check_grants(volume, &grants)?;
+    let has_other_hosts = !grants.hosts().eq(volume.grants.hosts());
+    if has_other_hosts && grants.allows_any_host() {
+        // A reader could connect under another NQN, so the volume must not claim to restrict it.
+        for (_, grant) in grants.active_mut() {
+            grant.is_read_only = false;
         }
     }
-    check_requirements(&volume.name, &volume.hosts, &required)?;
-    volume.required_security = required;
+    let before = std::mem::replace(&mut records::find(state, id)?.grants, grants);
+    if has_other_hosts {
+        state.record_volume_event(id, VolumeChange::HostsChanged);
+        update_key_versions(state, id);
+        release(state, before.keyed_hosts().map(|(nqn, _)| nqn));
+    }
     Ok(())
 }
 
-pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> Result<(), Rejection> {
-    change(state, id, |allowed, revoking| {
-        allowed.clone_from(hosts);
-        revoking.retain(|host| !hosts.contains(host));
-    })
+/// Checks that a volume can have these grants.
+pub(super) fn check_grants(volume: &Volume, grants: &Grants) -> Result<(), Rejection> {
+    let count = grants.hosts().count().max(grants.revoking_hosts().count());
+    if count > HOSTS_MAX {
+        return Err(Rejection::Invalid(format!("{count} hosts exceed the limit of {HOSTS_MAX} per volume")));
+    }
+    // Keys apply only to the hosts that a volume lists (CONTROL C24).
+    if grants.allows_any_host() && !volume.spec.required_security.is_empty() {
+        return Err(Rejection::Invalid(format!(
+            "volume {} cannot both allow any host and require authentication or TLS; list its hosts by NQN",
+            volume.name
+        )));
+    }
+    Ok(())
 }
 
-pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool) -> Result<(), Rejection> {
-    let volume = records::find(state, id)?;
-    if volume.read_only_hosts.contains(host) {
-        return Err(different_access(host, &volume.name));
+/// Replaces the list of hosts. Those that lose access start their revocation.
+pub(super) fn set(state: &mut State, id: VolumeId, hosts: &BTreeSet<String>) -> Result<(), Rejection> {
+    change(state, id, |grants| grants.replace_hosts(hosts))
+}
+
+/// Applies a grant. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn grant(state: &mut State, request: &GrantHost) -> Result<(), Rejection> {
+    let GrantHost { volume: id, host, is_exclusive, is_read_only, keys, is_unbound } = request;
+    if *is_unbound {
+        host_bindings::check_can_bind(host)?;
     }
-    let other = volume.hosts.iter().chain(&volume.revoking_hosts).find(|other| *other != host);
-    if exclusive && let Some(other) = other {
+    let volume = records::visible(state, *id)?;
+    let grants = &volume.grants;
+    let is_new = !grants.lists(host);
+    let could_write = grants.allows(host) || grants.is_revoking(host);
+    if grants.is_read_only(host) {
+        if !is_read_only {
+            return Err(different_access(host, &volume.name));
+        }
+    } else if *is_read_only && could_write {
+        return Err(different_access(host, &volume.name));
+    } else if *is_exclusive && let Some(other) = grants.all_hosts().find(|other| *other != host) {
         return Err(Rejection::InUse(format!("host {other} still has access to volume {}", volume.name)));
     }
-    change(state, id, |hosts, revoking| {
-        revoking.remove(host);
-        hosts.insert(host.to_owned());
+    if !keys.is_empty() && state.host(host).is_none() {
+        let project = volume.project().to_owned();
+        host_keys::create(state, QualifiedName::new(&project, host), keys, true)?;
+    }
+    change(state, *id, |grants| {
+        let grant = grants.add(host);
+        grant.is_read_only = *is_read_only;
+        // A repeated grant must not undo a binding.
+        if *is_unbound && is_new {
+            grant.binding = Some(HostBinding::Unbound);
+        }
     })
 }
 
@@ -107,68 +96,40 @@ fn different_access(host: &str, volume: &str) -> Rejection {
     Rejection::InUse(format!("host {host} already has different access to volume {volume}; revoke it first"))
 }
 
-pub(super) fn grant_read_only(
-    state: &mut State,
-    id: VolumeId,
-    host: &str,
-    exclusive: bool,
-) -> Result<(), Rejection> {
-    let volume = records::find(state, id)?;
-    if volume.read_only_hosts.contains(host) {
-        return Ok(());
-    }
-    if volume.allows(host) || volume.revoking_hosts.contains(host) {
-        return Err(different_access(host, &volume.name));
-    }
-    grant(state, id, host, exclusive)?;
-    records::find(state, id)?.read_only_hosts.insert(host.to_owned());
-    Ok(())
-}
-
 pub(super) fn revoke(state: &mut State, id: VolumeId, host: &str) -> Result<(), Rejection> {
-    change(state, id, |hosts, revoking| {
-        if hosts.remove(host) {
-            revoking.insert(host.to_owned());
-        }
-    })
+    change(state, id, |grants| grants.start_revocation(host))
 }
 
 pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -> Result<(), Rejection> {
-    change(state, id, |_, revoking| {
-        revoking.remove(host);
-    })
+    change(state, id, |grants| grants.complete_revocation(host))
 }
 
 /// Takes a volume that is being deleted from all its hosts. The caller must end its primary epoch, which fences them.
 pub(super) fn remove_all(state: &mut State, id: VolumeId) {
     state.paths.remove(&id);
     let Some(volume) = state.volumes.get_mut(&id) else { return };
-    volume.hosts.clear();
-    volume.read_only_hosts.clear();
-    volume.revoking_hosts.clear();
-    volume.host_bindings.clear();
-    let keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
-    release(state, keyed_hosts.keys());
+    let grants = std::mem::take(&mut volume.grants);
+    release(state, grants.keyed_hosts().map(|(nqn, _)| nqn));
 }
 
-/// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
-pub(super) fn update_volume(state: &mut State, id: VolumeId) {
+/// Copies the key versions of a volume's hosts into its grants, after a change to either.
+pub(super) fn update_key_versions(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id) else { return };
-    let mut keyed = BTreeMap::new();
-    if !volume.hosts.contains(ANY_HOST) {
-        keyed.extend(volume.hosts.iter().filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
+    let checks_keys = !volume.grants.allows_any_host();
+    let mut grants = volume.grants.clone();
+    for (nqn, grant) in grants.active_mut() {
+        grant.keys = if checks_keys { state.host(nqn).map(|host| host.version) } else { None };
     }
-    if keyed != volume.keyed_hosts
+    // A record that is borrowed mutably is stored again.
+    if grants != volume.grants
         && let Some(volume) = state.volumes.get_mut(&id)
     {
-        let before = std::mem::replace(&mut volume.keyed_hosts, keyed);
-        let dropped = Vec::from_iter(before.keys().filter(|nqn| !volume.hosts.contains(*nqn)));
-        release(state, dropped);
+        volume.grants = grants;
     }
 }
 
 /// Deletes those of the hosts that are ephemeral and that no volume lists.
-pub(super) fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
+fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
     for nqn in nqns {
         if state.host(nqn).is_some_and(|host| host.version.is_ephemeral)
             && state.volume_listing(nqn).is_none()
@@ -182,18 +143,33 @@ pub(super) fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a 
 mod tests {
     use super::*;
     use crate::fixture::{cluster, id};
+    use crate::state::ANY_HOST;
+
+    fn grant_writer(state: &mut State, volume: VolumeId, host: &str) -> Result<(), Rejection> {
+        grant(state, &GrantHost::new(volume, host))
+    }
+
+    fn grant_read_only(
+        state: &mut State,
+        volume: VolumeId,
+        host: &str,
+        is_exclusive: bool,
+    ) -> Result<(), Rejection> {
+        grant(state, &GrantHost { is_exclusive, is_read_only: true, ..GrantHost::new(volume, host) })
+    }
 
     #[test]
     fn access_changes_only_through_a_revocation() {
         let mut state = cluster(1);
         let volume = VolumeId(id(1));
-        let read_only = |state: &State| Vec::from_iter(state.volumes[&volume].read_only_hosts.clone());
-        grant(&mut state, volume, "writer", false).expect("grant writer");
+        let read_only =
+            |state: &State| Vec::from_iter(state.volumes[&volume].grants.read_only_hosts().cloned());
+        grant_writer(&mut state, volume, "writer").expect("grant writer");
         assert!(grant_read_only(&mut state, volume, "reader", true).is_err(), "the writer has access");
         for _ in 0..2 {
             grant_read_only(&mut state, volume, "reader", false).expect("grant reader");
         }
-        assert!(grant(&mut state, volume, "reader", false).is_err());
+        assert!(grant_writer(&mut state, volume, "reader").is_err());
         assert!(grant_read_only(&mut state, volume, "writer", false).is_err());
         revoke(&mut state, volume, "writer").expect("revoke writer");
         assert!(grant_read_only(&mut state, volume, "writer", false).is_err(), "writes may be in flight");

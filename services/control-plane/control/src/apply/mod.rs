@@ -28,7 +28,6 @@ mod host_registry;
 mod hosts;
 mod integrity;
 mod join_tokens;
-mod locality;
 mod nodes;
 mod paths;
 mod pki;
@@ -52,10 +51,10 @@ mod time;
 pub(crate) mod trash;
 mod unflushed;
 mod unwritten;
+mod volume_creation;
+mod volume_update;
 mod volumes;
-pub(crate) mod write_cache;
 
-use self::records::find;
 use crate::command::{Command, Entry};
 use crate::invariants::{self, Violation};
 use crate::state::State;
@@ -63,7 +62,6 @@ use crate::state::State;
 pub(crate) use self::backups::BACKUPS_MAX;
 pub use self::snapshots::assume_sealed;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
-pub use records::REPLICAS_MAX;
 
 /// Applies an entry to a state that is not a member's, such as the copy on which a dry run works.
 ///
@@ -184,36 +182,18 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ReleaseNode { node, dropouts } => dropouts::release(state, *node, *dropouts)?,
         Command::SetDeviceSlow { device, is_slow } => devices::set_slow(state, *device, *is_slow)?,
         Command::RemoveNode { node } => nodes::remove(state, *node)?,
-        Command::CreateVolume { volume, .. } => volumes::create(state, *volume, command)?,
-        Command::GrowVolume { volume, bytes, segments } => volumes::grow(state, *volume, *bytes, segments)?,
-        Command::RenameVolume { volume, name } => volumes::rename(state, *volume, name)?,
-        Command::SetReplicaCount { volume, replica_count } => {
-            volumes::set_replica_count(state, *volume, *replica_count)?
-        }
-        Command::SetFailureDomain { volume, domain } => volumes::set_domain(state, *volume, domain)?,
-        Command::SetClass { volume, class } => volumes::set_class(state, *volume, class.as_ref())?,
-        Command::PinVolume { volume, node } => locality::pin(state, *volume, node.as_ref())?,
-        Command::SetResyncLimit { volume, bytes_per_s: rate } => find(state, *volume)?.resync_limit = *rate,
-        Command::SetIoLimits { volume, update } => volumes::set_io_limits(state, *volume, update)?,
-        Command::SetWriteCache { volume, mode } => write_cache::set(state, *volume, *mode)?,
-        Command::SetLocality { volume, locality } => locality::set(state, *volume, *locality)?,
+        Command::CreateVolume(request) => atomically(state, |next| volume_creation::create(next, request))?,
+        Command::UpdateVolume(request) => atomically(state, |next| volume_update::update(next, request))?,
         Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
-        Command::SetHosts { volume, hosts } => hosts::set(state, *volume, hosts)?,
-        Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,
-        Command::GrantReadOnlyHost { volume, host, exclusive } => {
-            hosts::grant_read_only(state, *volume, host, *exclusive)?
-        }
+        Command::GrantHost(grant) => atomically(state, |next| hosts::grant(next, grant))?,
         Command::AttachVolume { attachment } => {
             atomically(state, |next| attachments::attach(next, attachment))?
         }
-        Command::GrantUnboundHost { grant } => atomically(state, |next| host_bindings::grant(next, grant))?,
         Command::BindHost { volume, host, binding, keys } => {
             atomically(state, |next| host_bindings::bind(next, *volume, host, binding, keys))?
         }
         Command::RegisterHost { name } => host_registry::register(state, name)?,
         Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,
-        Command::RequireSecurity { volume, mechanisms } => hosts::require(state, *volume, mechanisms)?,
-        Command::SetLabels { volume, labels } => find(state, *volume)?.labels.clone_from(labels),
         Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
         Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
@@ -223,7 +203,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangePolicies { change } => atomically(state, |next| policies::apply(next, change))?,
         Command::ChangeEncryption { change } => encryption::apply(state, change)?,
         Command::ChangeTrash { change } => atomically(state, |next| trash::apply(next, change))?,
-        Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
+        Command::DeleteVolume { volume, deletion } => volumes::delete(state, *volume, *deletion)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
             unwritten::replace_sets(state, *volume, *primary, *primary_epoch, sets)?;

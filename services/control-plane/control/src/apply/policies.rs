@@ -10,8 +10,7 @@ use super::{Rejection, backups, records, snapshots};
 use crate::command::{PolicyChange, PolicyRef};
 use crate::ids::VolumeId;
 use crate::state::{
-    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, State, Timing,
-    Volume,
+    Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, State, Timing, Volume,
 };
 
 /// Maximum length of a policy name in bytes. It is part of the names of its snapshots and backups.
@@ -117,7 +116,7 @@ fn store(state: &mut State, mut policy: Policy) {
 }
 
 fn recover(state: &mut State, id: VolumeId, policy: &Policy) -> Result<(), Rejection> {
-    let assigned = &records::visible(state, id)?.history.policies;
+    let assigned = &records::visible(state, id)?.policies;
     let is_same = |item: &Assignment| item.policy.is(&policy.name, policy.target.as_deref());
     match policy.scope {
         PolicyScope::Own if assigned.iter().any(is_same) => Ok(()),
@@ -163,16 +162,16 @@ pub(super) fn delete_own(
 
 /// Returns the policies that belong to a volume.
 pub(super) fn owned_by(volume: &Volume) -> Vec<Arc<Policy>> {
-    let all = volume.history.policies.iter().map(|assignment| &assignment.policy);
+    let all = volume.policies.iter().map(|assignment| &assignment.policy);
     all.filter(|policy| policy.scope == PolicyScope::Own).cloned().collect()
 }
 
 /// Returns the policies that cover a volume whose own ones are `own`, ordered by name and target.
 fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
-    if volume.history.access != Access::ReadWrite || volume.is_trashed() {
+    if !volume.is_writable() || volume.is_trashed() {
         return Vec::new();
     }
-    let has_label = |key: &str, value: &str| volume.labels.get(key).is_some_and(|own| own == value);
+    let has_label = |key: &str, value: &str| volume.spec.labels.get(key).is_some_and(|own| own == value);
     let [key, value] = OPT_OUT_LABEL;
     let has_opted_out = has_label(key, value);
     let mut found = own;
@@ -206,7 +205,7 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
 
 fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {
     let Some(volume) = state.volumes.get(&id) else { return };
-    let current = &volume.history.policies;
+    let current = &volume.policies;
     let assign = |policy: Arc<Policy>| match current
         .iter()
         .find(|old| old.policy.is(&policy.name, policy.target.as_deref()))
@@ -218,7 +217,7 @@ fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {
     if wanted != *current
         && let Some(volume) = state.volumes.get_mut(&id)
     {
-        volume.history.policies = wanted;
+        volume.policies = wanted;
     }
 }
 
@@ -256,7 +255,7 @@ fn assign_all(state: &mut State) {
 pub(super) fn record_run(state: &mut State, id: VolumeId, name: &str, target: Option<&str>) {
     let now_ms = state.now_ms;
     let Some(volume) = state.volumes.get_mut(&id) else { return };
-    if let Some(assignment) = volume.history.policies.iter_mut().find(|item| item.policy.is(name, target)) {
+    if let Some(assignment) = volume.policies.iter_mut().find(|item| item.policy.is(name, target)) {
         assignment.last_ms = now_ms;
     }
 }
@@ -283,7 +282,7 @@ pub(super) fn on_rename(state: &mut State, old: &str, new: &str) {
 pub(super) fn remove_for_target(state: &mut State, target: &str, force: bool) -> Result<(), Rejection> {
     let uses_target = |policy: &Policy| policy.target.as_deref() == Some(target);
     let users = state.volumes.iter().filter_map(|(id, volume)| {
-        let assignment = volume.history.policies.iter().find(|item| uses_target(&item.policy))?;
+        let assignment = volume.policies.iter().find(|item| uses_target(&item.policy))?;
         Some((*id, assignment.policy.full_name(&volume.name)))
     });
     let users = Vec::from_iter(users);
@@ -295,7 +294,7 @@ pub(super) fn remove_for_target(state: &mut State, target: &str, force: bool) ->
     }
     state.policies.retain(|_, policy| !uses_target(policy));
     for (id, _) in users {
-        records::find(state, id)?.history.policies.retain(|item| !uses_target(&item.policy));
+        records::find(state, id)?.policies.retain(|item| !uses_target(&item.policy));
     }
     Ok(())
 }
@@ -304,7 +303,7 @@ pub(super) fn remove_for_target(state: &mut State, target: &str, force: bool) ->
 pub(super) fn adopt(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let mut has_changed = false;
-    for Assignment { policy, since_ms, last_ms } in &mut volume.history.policies {
+    for Assignment { policy, since_ms, last_ms } in &mut volume.policies {
         // A recovered control plane has forgotten the backups, which does not make them overdue (BACKUP B5).
         if policy.target.is_some() {
             *since_ms = *last_ms;
@@ -323,10 +322,10 @@ pub(super) fn adopt(state: &mut State, id: VolumeId) {
 /// Moves the times that are after `to_ms` back, because they would delay the next run.
 pub(super) fn rewind(state: &mut State, to_ms: u64) {
     let is_ahead = |assignment: &Assignment| assignment.last_ms > to_ms;
-    let ahead = state.volumes.iter().filter(|(_, volume)| volume.history.policies.iter().any(is_ahead));
+    let ahead = state.volumes.iter().filter(|(_, volume)| volume.policies.iter().any(is_ahead));
     for id in Vec::from_iter(ahead.map(|(id, _)| *id)) {
         let Some(volume) = state.volumes.get_mut(&id) else { continue };
-        for assignment in volume.history.policies.iter_mut().filter(|assignment| is_ahead(assignment)) {
+        for assignment in volume.policies.iter_mut().filter(|assignment| is_ahead(assignment)) {
             assignment.since_ms = to_ms;
             assignment.last_ms = to_ms;
         }

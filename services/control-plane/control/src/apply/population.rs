@@ -6,7 +6,7 @@ use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
 use crate::ids::{ReplicaId, SegmentId, VolumeId};
 use crate::state::{
-    AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume, VolumeChange,
+    AbortCause, Contents, Format, Restore, RestoreGoal, SnapshotRef, State, Volume, VolumeChange,
 };
 
 /// Returns the goal of a restore if this cluster has deleted it.
@@ -23,15 +23,13 @@ pub(super) fn check_source(state: &State, restore: &Restore) -> Result<(), Rejec
     }
 }
 
-pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) -> Result<(), Rejection> {
-    if let Population::Restore(restore) = population {
+/// Starts the import or restore of a new volume.
+pub(super) fn start(state: &mut State, id: VolumeId, contents: Contents) -> Result<(), Rejection> {
+    if let Some(restore) = contents.restore() {
         check_source(state, restore)?;
     }
     let volume = records::find(state, id)?;
-    if volume.primary_epoch > PrimaryEpoch::ZERO || !volume.history.is_plain() {
-        return invalid(format!("volume {} is not new", volume.name));
-    }
-    volume.history.population = Some(population.clone());
+    volume.contents = contents;
     // A volume can be created while one of its pools is offline.
     let mut absent = Vec::new();
     for (index, segment) in (0..).zip(&volume.segments) {
@@ -46,9 +44,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
 
 /// Records that a replica misses the rest of the import, restore or revert that is in progress, if there is one.
 pub(super) fn on_out_of_sync(state: &mut State, id: SegmentId, replica: ReplicaId) {
-    let is_rewritten =
-        |volume: &Volume| volume.history.population.is_some() || volume.history.reverting.is_some();
-    if !state.volumes.get(&id.volume).is_some_and(is_rewritten) {
+    if state.volumes.get(&id.volume).is_none_or(|volume| volume.contents.is_complete()) {
         return;
     }
     let Some(volume) = state.volumes.get_mut(&id.volume) else { return };
@@ -61,7 +57,7 @@ pub(super) fn on_out_of_sync(state: &mut State, id: SegmentId, replica: ReplicaI
 /// Returns a volume that is being populated in a primary epoch.
 fn in_epoch(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Result<&mut Volume, Rejection> {
     let volume = records::find(state, id)?;
-    if volume.primary_epoch != epoch || !volume.history.is_populating() {
+    if volume.primary_epoch != epoch || !volume.contents.is_populating() {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     Ok(volume)
@@ -75,11 +71,11 @@ pub(super) fn update(
     new: &Restore,
 ) -> Result<(), Rejection> {
     let is_deleted = new.goal != old.goal && deleted_goal(state, new).is_some();
-    let history = &mut in_epoch(state, id, epoch)?.history;
-    if history.restore() != Some(old) || is_deleted {
+    let contents = &mut in_epoch(state, id, epoch)?.contents;
+    if contents.restore() != Some(old) || is_deleted {
         return Err(Rejection::StaleEpoch { epoch: epoch.0.into() });
     }
-    history.population = Some(Population::Restore(Box::new(new.clone())));
+    *contents = Contents::Restoring(Box::new(new.clone()));
     if let Some((_, snapshot)) = old.reached {
         backups::release(state, SnapshotRef { volume: id, snapshot });
     }
@@ -88,7 +84,8 @@ pub(super) fn update(
 
 /// Makes a restore or standby write its whole backup again, because the volume may have changed (BACKUP B15).
 pub(super) fn restart(state: &mut State, id: VolumeId) {
-    let is_restoring = |volume: &Volume| volume.history.restore().is_some() && volume.history.is_populating();
+    let is_restoring =
+        |volume: &Volume| volume.contents.restore().is_some() && volume.contents.is_populating();
     if !state.volumes.get(&id).is_some_and(is_restoring) || state.has_bug(Bug::KeepRestoreProgress) {
         return;
     }
@@ -102,7 +99,7 @@ pub(super) fn restart(state: &mut State, id: VolumeId) {
 /// Makes the next backup that a restore or standby applies replace all its contents. If the snapshot of a standby may
 /// no longer equal its backup, that one is the next.
 pub(super) fn forget_progress(volume: &mut Volume) {
-    let Some(mut restore) = volume.history.restore().cloned() else { return };
+    let Some(restore) = volume.contents.restore_mut() else { return };
     restore.applied = None;
     restore.partial = None;
     restore.applied_bytes = 0;
@@ -116,12 +113,11 @@ pub(super) fn forget_progress(volume: &mut Volume) {
             restore.reached = None;
         }
     }
-    volume.history.population = Some(Population::Restore(Box::new(restore)));
 }
 
 pub(super) fn finish(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Result<(), Rejection> {
     let volume = in_epoch(state, id, epoch)?;
-    if volume.history.population == Some(Population::Import) && volume.integrity.alteration.is_some() {
+    if volume.contents == Contents::Importing && volume.integrity.alteration.is_some() {
         return Err(Rejection::Incomplete(format!(
             "volume {} has lost data during its import; repeat the import",
             volume.name
@@ -134,11 +130,11 @@ pub(super) fn finish(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Re
     Ok(())
 }
 
-/// Ends the population of a volume, if it has one.
+/// Makes a volume complete, once its import, restore or revert has ended.
 pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
-    let Some(Population::Restore(restore)) = volume.history.population.take() else { return };
-    volume.history.unrestored = restore.unrestored.filter(|unrestored| !unrestored.ranges.is_empty());
+    let Contents::Restoring(restore) = std::mem::take(&mut volume.contents) else { return };
+    volume.integrity.unrestored = restore.unrestored.filter(|unrestored| !unrestored.ranges.is_empty());
     let (reached, snapshot) = restore.reached.unzip();
     let filesystem = reached.or(restore.goal).and_then(|goal| goal.filesystem);
     volume.format = filesystem.map(|filesystem| Format { filesystem, is_done: true });
@@ -153,10 +149,10 @@ pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
 pub(super) fn promote(state: &mut State, id: VolumeId, must_be_idle: bool) -> Result<(), Rejection> {
     let volume = records::visible(state, id)?;
     let name = &volume.name;
-    let Some(standby) = volume.history.restore().filter(|restore| restore.poll_s.is_some()) else {
+    let Some(standby) = volume.contents.restore().filter(|restore| restore.poll_s.is_some()) else {
         return invalid(format!("volume {name} is not a standby"));
     };
-    if volume.history.reverting.is_some() {
+    if volume.contents.revert().is_some() {
         return Ok(());
     }
     if must_be_idle && standby.goal.is_some() {

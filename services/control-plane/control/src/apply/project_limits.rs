@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::{Rejection, host_keys, projects};
-use crate::command::{BackupChange, Command, SnapshotChange, TrashChange};
+use crate::command::{Command, SnapshotChange, TrashChange, VolumePatch};
 use crate::ids::VolumeId;
 use crate::size::Size;
 use crate::state::{BACKUP_PREFIX, SharedTable, State, TEMPORARY_PREFIX, Volume, is_attachment};
@@ -31,11 +31,10 @@ enum Demand {
 fn demand(command: &Command) -> Demand {
     match command {
         Command::Batch { commands } => commands.iter().map(demand).max().unwrap_or(Demand::None),
-        Command::CreateVolume { .. }
-        | Command::GrowVolume { .. }
-        | Command::RenameVolume { .. }
-        | Command::SetReplicaCount { .. }
-        | Command::ChangeTrash { change: TrashChange::Undelete { .. } } => Demand::Space,
+        Command::UpdateVolume(request) => patch_demand(&request.patch),
+        Command::CreateVolume { .. } | Command::ChangeTrash { change: TrashChange::Undelete { .. } } => {
+            Demand::Space
+        }
         Command::ChangeSnapshots { change } => match change {
             // A project that is over its quota can still back up its volumes. A clone is checked when it is created.
             SnapshotChange::Create { name, .. }
@@ -44,19 +43,21 @@ fn demand(command: &Command) -> Demand {
                 Demand::Rows
             }
             SnapshotChange::Create { .. } => Demand::FutureSpace,
-            SnapshotChange::Clone { .. } | SnapshotChange::SetProvisioning { .. } => Demand::Space,
             _ => Demand::None,
         },
-        Command::ChangeBackups { change } if matches!(**change, BackupChange::RecoverGrants { .. }) => {
-            Demand::Rows
-        }
-        Command::SetHosts { .. }
-        | Command::GrantHost { .. }
-        | Command::GrantReadOnlyHost { .. }
-        | Command::GrantUnboundHost { .. }
-        | Command::AttachVolume { .. }
-        | Command::ChangeHost { .. } => Demand::Rows,
+        Command::GrantHost { .. } | Command::AttachVolume { .. } | Command::ChangeHost { .. } => Demand::Rows,
         _ => Demand::None,
+    }
+}
+
+fn patch_demand(VolumePatch { name, bytes, hosts, spec }: &VolumePatch) -> Demand {
+    if name.is_some() || bytes.is_some() || spec.replica_count.is_some() || spec.has_thick_snapshots.is_some()
+    {
+        Demand::Space
+    } else if hosts.is_some() {
+        Demand::Rows
+    } else {
+        Demand::None
     }
 }
 
@@ -93,8 +94,8 @@ pub(super) fn check(before: &State, state: &mut State, command: &Command) -> Res
 /// Checks that a volume has gained no host of another project, which would know its keys.
 fn check_hosts(state: &State, old: Option<&Volume>, volume: &Volume) -> Result<(), Rejection> {
     let project = volume.project();
-    let is_new = |nqn: &&String| old.is_none_or(|old| old.project() != project || !old.hosts.contains(*nqn));
-    for nqn in volume.hosts.iter().filter(is_new) {
+    let is_new = |nqn: &&String| old.is_none_or(|old| old.project() != project || !old.grants.lists(nqn));
+    for nqn in volume.grants.hosts().filter(is_new) {
         let holder = match state.host(nqn) {
             Some(host) if !host.serves(project) => Some(host.project.as_str()),
             // The grant would keep the attachment from getting keys later.

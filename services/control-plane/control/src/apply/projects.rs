@@ -128,7 +128,8 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
 /// Checks that a volume can leave its project.
 pub(super) fn check_move(volume: &Volume) -> Result<(), Rejection> {
     // The credentials of the former project could no longer detach it.
-    if volume.hosts.iter().any(|nqn| is_attachment(nqn)) || !volume.revoking_hosts.is_empty() {
+    if volume.grants.hosts().any(|nqn| is_attachment(nqn)) || volume.grants.revoking_hosts().next().is_some()
+    {
         return Err(Rejection::InUse(format!(
             "cannot move volume {} to another project: it is attached; detach it first",
             volume.name
@@ -141,8 +142,7 @@ pub(super) fn check_move(volume: &Volume) -> Result<(), Rejection> {
 /// Completes the move of a volume that has been given the name `name` in another project.
 pub(super) fn on_move(state: &mut State, id: VolumeId, name: &str) {
     let is_copy = |volume: &Volume| {
-        volume.history.snapshot_copy.is_some()
-            && volume.history.origin.is_some_and(|origin| origin.volume == id)
+        volume.is_snapshot_copy() && volume.source().is_some_and(|origin| origin.volume == id)
     };
     let copies = state.volumes.iter().filter(|(_, volume)| is_copy(volume)).map(|(copy, _)| *copy);
     for copy in Vec::from_iter(copies) {

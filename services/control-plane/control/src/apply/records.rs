@@ -6,10 +6,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
-use crate::state::{Access, Population, State, Tombstone, Volume};
-
-/// Maximum replica count (design §7).
-pub const REPLICAS_MAX: u32 = 3;
+use crate::state::{Contents, State, Tombstone, Volume};
 
 pub(super) fn find(state: &mut State, id: VolumeId) -> Result<&mut Volume, Rejection> {
     state.volumes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
@@ -24,7 +21,7 @@ pub(super) fn visible(state: &State, id: VolumeId) -> Result<&Volume, Rejection>
 /// Returns a volume unless it is hidden or read-only.
 pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
     let volume = visible(state, id)?;
-    if volume.history.access == Access::ReadOnly {
+    if volume.is_read_only() {
         return Err(SnapshotError::ReadOnly(volume.name.clone()).into());
     }
     Ok(volume)
@@ -32,7 +29,7 @@ pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection
 
 /// Fails if a volume has delete protection. That of an import begins when it is complete.
 pub(super) fn check_unprotected(volume: &Volume, action: &str) -> Result<(), Rejection> {
-    if !volume.is_protected || volume.history.population == Some(Population::Import) {
+    if !volume.spec.is_protected || volume.contents == Contents::Importing {
         return Ok(());
     }
     Err(Rejection::Protected(format!(
@@ -43,7 +40,7 @@ pub(super) fn check_unprotected(volume: &Volume, action: &str) -> Result<(), Rej
 
 /// Fails while the volume has a mix of its previous contents and those of a snapshot.
 pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
-    if volume.history.reverting.is_some() {
+    if volume.contents.revert().is_some() {
         return Err(SnapshotError::Reverting(volume.name.clone()).into());
     }
     Ok(())
@@ -63,13 +60,6 @@ pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
 
 pub(super) fn invalid<T>(message: String) -> Result<T, Rejection> {
     Err(Rejection::Invalid(message))
-}
-
-pub(super) fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
-    match replica_count {
-        1..=REPLICAS_MAX => Ok(()),
-        _ => invalid(format!("invalid replica count {replica_count}: must be between 1 and {REPLICAS_MAX}")),
-    }
 }
 
 /// Checks that none of the replica IDs is in use.

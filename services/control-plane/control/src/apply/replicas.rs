@@ -259,7 +259,7 @@ pub(super) fn remove(
 ) -> Result<(), Rejection> {
     let volume = records::find(state, id.volume)?;
     check_no_rollback(id.volume, volume)?;
-    let desired = volume.replica_count as usize;
+    let desired = volume.spec.replica_count as usize;
     let bytes = volume.segment_space(id.index.into());
     let known = segment_at_epoch(state, id, epoch)?.replicas.get(&replica).copied();
     let Some(known) = known else { return Err(Rejection::NotFound(format!("replica {replica}"))) };

@@ -5,7 +5,7 @@ use ashlar_io::Bug;
 use super::records::invalid;
 use super::{Rejection, population, records, reverts, snapshots};
 use crate::ids::{SnapshotId, VolumeId};
-use crate::state::{AbortCause, Population, Restore, SnapshotRef, State};
+use crate::state::{AbortCause, Contents, Restore, SnapshotRef, State};
 
 impl State {
     /// Checks that a backup could be restored into a volume now.
@@ -27,7 +27,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, restore: &Restore) -> Resul
     if goal.bytes > volume.bytes {
         return invalid(format!("backup {} is larger than volume {}", goal.name, volume.name));
     }
-    match volume.history.before_restore() {
+    match volume.contents.before_restore() {
         // A restore that replaces another keeps its snapshot, because the head is a mix by now.
         Some(kept) if kept == snapshot => {}
         Some(_) => return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() }),
@@ -38,7 +38,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, restore: &Restore) -> Resul
     let is_blank = state.has_bug(Bug::RestoreInPlaceKeepsNewBlocks);
     snapshots::abort(state, id, AbortCause::Deleted);
     let volume = records::find(state, id)?;
-    volume.history.population = Some(Population::Restore(Box::new(Restore { is_blank, ..restore.clone() })));
+    volume.contents = Contents::Restoring(Box::new(Restore { is_blank, ..restore.clone() }));
     volume.history.revision.advance();
     // The takeover fences the last writes of hosts and of a replaced restore. It also persists this record before any
     // block changes, so that no recovery of the control plane exposes a half-restored volume.
@@ -49,7 +49,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, restore: &Restore) -> Resul
 /// Fails if a snapshot is the way back from a restore in place.
 pub(super) fn check_deletable(state: &State, id: VolumeId, snapshot: SnapshotId) -> Result<(), Rejection> {
     let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
-    if volume.history.before_restore() != Some(snapshot) {
+    if volume.contents.before_restore() != Some(snapshot) {
         return Ok(());
     }
     Err(Rejection::Incomplete(format!(

@@ -5,11 +5,11 @@ use ashlar_io::Bug;
 use super::{Rejection, SnapshotError, population, records, snapshots};
 use crate::command::Proposer;
 use crate::ids::{Layer, VolumeId};
-use crate::state::{AbortCause, CopyStage, Revert, SnapshotRef, State, Volume, VolumeChange};
+use crate::state::{AbortCause, Contents, CopyStage, Revert, SnapshotRef, State, Volume, VolumeChange};
 
 /// Fails if a host has access to the volume, or may still have I/O in flight.
 fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
-    match volume.hosts.iter().chain(&volume.revoking_hosts).next() {
+    match volume.grants.all_hosts().next() {
         Some(host) if !state.has_bug(Bug::RevertAttachedVolume) => {
             Err(SnapshotError::Attached { volume: volume.name.clone(), host: host.clone() }.into())
         }
@@ -20,7 +20,7 @@ fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
 /// Returns a volume whose contents may be replaced.
 pub(super) fn find_revertible(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
     let volume = records::writable(state, id)?;
-    if volume.history.before_restore().is_none() {
+    if volume.contents.before_restore().is_none() {
         volume.check_complete()?;
         records::check_unprotected(volume, "replace the contents of")?;
     }
@@ -29,10 +29,9 @@ pub(super) fn find_revertible(state: &State, id: VolumeId) -> Result<&Volume, Re
 }
 
 pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
+    find_revertible(state, source.volume)?;
     // A revert cancels a restore in place (BACKUP B17).
-    if find_revertible(state, source.volume)?.history.population.is_some() {
-        records::find(state, source.volume)?.history.population = None;
-    }
+    records::find(state, source.volume)?.contents = Contents::Complete;
     begin(state, source)
 }
 
@@ -44,7 +43,7 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
     snapshots::abort(state, id, AbortCause::Deleted);
     let volume = records::find(state, id)?;
     volume.format = format;
-    volume.history.reverting = Some(Revert { layer, stage: CopyStage::Copying });
+    volume.contents.set_revert(Revert { layer, stage: CopyStage::Copying });
     volume.history.revision.advance();
     // The takeover fences the last writes of hosts, and the copy of a revert that this one replaces.
     volume.primary_epoch.advance();
@@ -55,9 +54,10 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
 /// Repeats a revert that a newly authoritative replica may have missed, or ends it if that lacks its snapshot.
 pub(super) fn on_recovery(state: &mut State, id: VolumeId, first_missed: Option<Layer>) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
-    let Some(Revert { layer, .. }) = volume.history.reverting.take() else { return };
+    let Some(Revert { layer, .. }) = volume.contents.revert() else { return };
+    volume.contents.clear_revert();
     if first_missed.is_none_or(|first| layer < first) {
-        volume.history.reverting = Some(Revert { layer, stage: CopyStage::Copying });
+        volume.contents.set_revert(Revert { layer, stage: CopyStage::Copying });
     }
     volume.history.revision.advance();
     snapshots::collect(state, [id]);
@@ -65,15 +65,15 @@ pub(super) fn on_recovery(state: &mut State, id: VolumeId, first_missed: Option<
 
 pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStage) -> Result<(), Rejection> {
     let id = proposer.volume;
-    let revert = snapshots::served_by(state, proposer)?.history.reverting;
+    let revert = snapshots::served_by(state, proposer)?.contents.revert();
     // Otherwise this is a retry after a lost response.
     let Some(revert) = revert.filter(|revert| revert.stage == completed) else { return Ok(()) };
-    let history = &mut records::find(state, id)?.history;
-    history.revision.advance();
+    let volume = records::find(state, id)?;
+    volume.history.revision.advance();
     match completed {
-        CopyStage::Copying => history.reverting = Some(Revert { stage: CopyStage::Copied, ..revert }),
+        CopyStage::Copying => volume.contents.set_revert(Revert { stage: CopyStage::Copied, ..revert }),
         CopyStage::Copied => {
-            history.reverting = None;
+            volume.contents.clear_revert();
             state.record_volume_event(id, VolumeChange::Reverted);
             population::admit_hosts(state, id);
             snapshots::collect(state, [id]);

@@ -14,7 +14,7 @@ fn inherits_through_flattened(state: &State, clone: &Volume) -> bool {
     clone.segments.iter().enumerate().any(|(index, segment)| {
         let intermediate = segment.history.ancestors.iter().rev().skip(1);
         intermediate.filter_map(|ancestor| state.volumes.get(&ancestor.volume)).any(|source| {
-            source.history.flatten.is_some() || source.segments.get(index).and_then(Segment::parent).is_none()
+            source.is_flattening() || source.segments.get(index).and_then(Segment::parent).is_none()
         })
     })
 }
@@ -23,17 +23,17 @@ fn inherits_through_flattened(state: &State, clone: &Volume) -> bool {
 pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
     let mut volume = record.clone();
     // The ancestors may have been dropped and reclaimed since.
-    if volume.history.flatten == Some(CopyStage::Copied) {
+    if volume.flatten_stage() == Some(CopyStage::Copied) {
         clones::unlink(&mut volume);
     }
     for ancestor in volume.ancestors() {
         let source = state.volumes.get(&ancestor.volume)?;
         source.history.snapshots.get(&ancestor.layer)?;
         // The source's settings may have changed after a deletion of the clone that the restore has undone (C34).
-        volume.replica_count = volume.replica_count.min(source.replica_count);
-        volume.domain = source.domain.clone();
-        volume.class = source.class.clone();
-        volume.node.take_if(|node| source.node.as_ref() != Some(node));
+        volume.spec.replica_count = volume.spec.replica_count.min(source.spec.replica_count);
+        volume.spec.domain = source.spec.domain.clone();
+        volume.spec.class = source.spec.class.clone();
+        volume.spec.node.take_if(|node| source.spec.node.as_ref() != Some(node));
     }
     (!inherits_through_flattened(state, &volume)).then_some(volume)
 }
@@ -75,7 +75,7 @@ pub(super) fn align(
 
 /// Completes the adoption of a volume.
 pub(super) fn finish(state: &mut State, id: VolumeId) {
-    let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.history.is_plain()) else { return };
+    let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.is_plain()) else { return };
     // The other members of the group may be older or newer, or already taking another snapshot.
     if volume.history.cut.as_ref().is_some_and(|cut| cut.is_recorded) {
         snapshots::make_ready(state, id);

@@ -1,6 +1,6 @@
 //! Dispatches the commands on snapshots and clones.
 
-use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning};
+use super::snapshots::{abort, create, cut_of, delete, report_usage, seal};
 use super::{Rejection, clones, reverts};
 use crate::command::SnapshotChange;
 use crate::state::{CopyStage, State};
@@ -24,9 +24,6 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::ReportUsage { proposer, revision, segments } => {
             report_usage(state, *proposer, *revision, segments)
         }
-        SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache } => {
-            clones::create(state, layout, name, *access, preferred_topology, *write_cache)
-        }
         SnapshotChange::CreateCopy { layout, leaving } => clones::create_copy(state, layout, leaving),
         SnapshotChange::ReleaseCopy { volume } => clones::release_copy(state, *volume),
         SnapshotChange::RevertInPlace { source } => reverts::start(state, *source),
@@ -38,8 +35,5 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
             CopyStage::Copying => clones::report_copied(state, *proposer),
             CopyStage::Copied => clones::drop_ancestors(state, *proposer),
         },
-        SnapshotChange::SetProvisioning { volume, provisioning } => {
-            set_provisioning(state, *volume, *provisioning)
-        }
     }
 }

@@ -11,8 +11,8 @@ use crate::command::{Proposer, SealStage};
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 use crate::state::{
-    ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX,
-    Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, SnapshotUsage, State, Volume,
+    ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX, Snapshot,
+    SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
@@ -117,7 +117,7 @@ pub(super) fn create(
         records::check_not_reverting(volume)?;
         // A standby takes snapshots of the backups that it has applied.
         if !name.starts_with(BACKUP_PREFIX)
-            || volume.history.restore().is_none_or(|restore| restore.previous.is_some())
+            || volume.contents.restore().is_none_or(|restore| restore.previous.is_some())
         {
             volume.check_complete()?;
         }
@@ -144,10 +144,13 @@ pub(super) fn create(
             policy: policy.cloned(),
         };
         space::try_update(state, id, |volume| {
-            volume.history.provisioning = Some(volume.history.next_provisioning());
             // The head may have been written in full since the last snapshot.
             space::hold(volume, |volume, index| {
-                if volume.history.is_thin() { 0 } else { volume.packed_space(volume.segment_len(index)) }
+                if volume.spec.has_thick_snapshots {
+                    volume.packed_space(volume.segment_len(index))
+                } else {
+                    0
+                }
             });
             volume.history.head = Layer(head);
             volume.history.cut =
@@ -318,7 +321,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         let Some(volume) = state.volumes.get(&id) else { continue };
         let hidden = volume.history.snapshots.iter().filter(|(_, item)| item.state == SnapshotState::Hidden);
         let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
-        unused.retain(|layer| !volume.history.keeps_unlisted(*layer));
+        unused.retain(|layer| !volume.keeps_unlisted(*layer));
         if !unused.is_empty() && !state.has_bug(Bug::DropClonedSnapshot) {
             let cloned = state.cloned_layers(id);
             unused.retain(|layer| !cloned.contains_key(layer));
@@ -348,7 +351,7 @@ pub(super) fn report_usage(
     // The report may predate the cut.
     check_idle(volume)?;
     space::check_usage(volume, segments)?;
-    if volume.history.is_plain() {
+    if volume.is_plain() {
         return Err(Rejection::Invalid(format!("volume {} never had a snapshot", volume.name)));
     }
     update(state, proposer.volume, |volume| {
@@ -358,16 +361,13 @@ pub(super) fn report_usage(
     Ok(())
 }
 
-pub(super) fn set_provisioning(
-    state: &mut State,
-    id: VolumeId,
-    provisioning: Provisioning,
-) -> Result<(), Rejection> {
+/// Changes how a volume's snapshots are provisioned. Fails if its pools lack the capacity.
+pub(super) fn set_thick(state: &mut State, id: VolumeId, is_thick: bool) -> Result<(), Rejection> {
     // The seal of a pending snapshot reports the usage for the current setting.
     check_idle(records::visible(state, id)?)?;
     space::try_update(state, id, |volume| {
-        let has_changed = volume.history.provisioning.replace(provisioning) != Some(provisioning);
-        if has_changed && !volume.history.is_plain() {
+        volume.spec.has_thick_snapshots = is_thick;
+        if !volume.is_plain() {
             volume.history.revision.advance();
         }
     })

@@ -1,22 +1,21 @@
-//! Moves volumes to the trash and back, purges them, and protects volumes from deletion (CONTROL C62).
+//! Moves volumes to the trash and back, and purges them (CONTROL C62).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
 use super::records::{self, invalid};
-use super::{Rejection, adoption, backups, clones, hosts, policies, projects, snapshots, volumes};
+use super::{Rejection, backups, clones, hosts, policies, projects, snapshots};
 use crate::command::{TrashChange, TrashUpdate};
 use crate::ids::VolumeId;
 use crate::state::{
-    ANY_HOST, AbortCause, Grant, HostProtection, PurgeCause, QualifiedName, State, TRASH_VOLUMES_MAX,
-    TrashEntry, TrashRef, VolumeChange,
+    ANY_HOST, AbortCause, HostProtection, Presence, PurgeCause, QualifiedName, SavedGrant, State,
+    TRASH_VOLUMES_MAX, TrashEntry, TrashRef, VolumeChange,
 };
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejection> {
     match change {
-        TrashChange::Delete { volume } => delete(state, *volume)?,
         TrashChange::Undelete { volume, name } => undelete(state, *volume, name)?,
         TrashChange::Purge { volumes, cause } => {
             for reference in volumes {
@@ -34,7 +33,6 @@ pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejec
                 }
             }
         }
-        TrashChange::Protect { volume, is_protected } => protect(state, *volume, *is_protected)?,
     }
     Ok(())
 }
@@ -47,28 +45,20 @@ fn not_in_trash(state: &State, id: VolumeId) -> Rejection {
     Rejection::NotFound(format!("deleted volume {}", state.volume_name(id)))
 }
 
-fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    if state.adoptions.contains_key(&id) {
-        return adoption::delete_pending(state, id);
-    }
+/// Moves a visible volume to the trash.
+pub(super) fn add(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let volume = records::visible(state, id)?;
-    records::check_unprotected(volume, "delete")?;
-    // An import, a restore or a standby has nothing that its source lacks, and its deletion cancels it.
-    if volume.history.population.is_some() || state.trash.retention_s == 0 {
-        volumes::destroy(state, id);
-        return Ok(());
-    }
     let mut grants = state.permanent_grants(volume);
     if state.has_bug(Bug::UndeleteAttachments) {
-        let grant = Grant { is_read_only: false, keys: HostProtection::None };
-        grants.extend(volume.hosts.iter().map(|nqn| (nqn.clone(), grant)));
+        let grant = SavedGrant { is_read_only: false, keys: HostProtection::None };
+        grants.extend(volume.grants.hosts().map(|nqn| (nqn.clone(), grant)));
     }
     let entry = TrashEntry {
         position: state.trashed().last().map_or(0, |newest| newest.entry.position + 1),
         epoch: volume.primary_epoch.next(),
         deleted_ms: state.now_ms,
         grants,
-        allows_any_host: volume.hosts.contains(ANY_HOST),
+        allows_any_host: volume.grants.allows_any_host(),
         policies: policies::owned_by(volume),
     };
     state.record_volume_event(id, VolumeChange::Trashed);
@@ -77,8 +67,8 @@ fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let volume = records::find(state, id)?;
     // The takeover fences the last writes of hosts, and makes all earlier ones durable.
     volume.primary_epoch = entry.epoch;
-    volume.history.policies.clear();
-    volume.history.trash = Some(Box::new(entry));
+    volume.policies.clear();
+    volume.presence = Presence::Trashed(Box::new(entry));
     backups::on_volume_deleted(state, id);
     enforce_limit(state);
     Ok(())
@@ -88,7 +78,7 @@ fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection
     let entry = state.trashed_volume(id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
     records::check_name(state, name)?;
     // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
-    let mut grants: BTreeMap<String, Grant> = entry.grants;
+    let mut grants: BTreeMap<String, SavedGrant> = entry.grants;
     grants.retain(|nqn, grant| HostProtection::of(state.host(nqn)) >= grant.keys);
     // Another project may have registered the NQN since.
     let project = QualifiedName::parse(name).project;
@@ -96,22 +86,21 @@ fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection
     if state.volumes.get(&id).is_some_and(|volume| volume.project() != project) {
         projects::on_move(state, id, name);
     }
-    let read_only = grants.iter().filter(|(_, grant)| grant.is_read_only).map(|(nqn, _)| nqn.clone());
-    let read_only_hosts = BTreeSet::from_iter(read_only);
 
     let volume = records::find(state, id)?;
-    volume.history.trash = None;
+    volume.presence = Presence::Visible;
     name.clone_into(&mut volume.name);
-    volume.hosts = grants.into_keys().collect();
-    volume.read_only_hosts = read_only_hosts;
-    if entry.allows_any_host && volume.required_security.is_empty() {
-        volume.hosts.insert(ANY_HOST.to_owned());
+    for (nqn, saved) in &grants {
+        volume.grants.add(nqn).is_read_only = saved.is_read_only;
+    }
+    if entry.allows_any_host && volume.spec.required_security.is_empty() {
+        volume.grants.add(ANY_HOST);
     }
     // The primary has opened the volume without its NVMe reservations, so it must reopen it.
     volume.primary_epoch.advance();
     state.trash_ages_s.remove(&id);
     state.backups.rename(id, name);
-    hosts::update_volume(state, id);
+    hosts::update_key_versions(state, id);
     policies::resume(state, id, entry.policies);
     state.record_volume_event(id, VolumeChange::Undeleted);
     Ok(())
@@ -142,14 +131,5 @@ pub(super) fn configure(state: &mut State, update: TrashUpdate) -> Result<(), Re
     state.trash.retention_s = update.retention_s.unwrap_or(state.trash.retention_s);
     state.trash.volumes_max = volumes_max;
     enforce_limit(state);
-    Ok(())
-}
-
-fn protect(state: &mut State, id: VolumeId, is_protected: bool) -> Result<(), Rejection> {
-    if records::visible(state, id)?.is_protected != is_protected {
-        records::find(state, id)?.is_protected = is_protected;
-        let change = if is_protected { VolumeChange::Protected } else { VolumeChange::Unprotected };
-        state.record_volume_event(id, change);
-    }
     Ok(())
 }

@@ -47,7 +47,7 @@ fn set_boots(
     let volume = records::find(state, proposer.volume)?;
     let earlier = std::mem::replace(&mut volume.unflushed.boots, boots.clone());
     for (nqn, boot) in earlier {
-        if volume.allows(&nqn) && volume.unflushed.boots.len() < LOSS_HOSTS_MAX {
+        if volume.grants.allows(&nqn) && volume.unflushed.boots.len() < LOSS_HOSTS_MAX {
             volume.unflushed.boots.entry(nqn).or_insert(boot);
         }
     }
@@ -99,7 +99,7 @@ mod tests {
         let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
         let record = records::find(&mut state, volume).expect("find volume");
         record.primary = Some(primary);
-        record.hosts.insert("allowed".to_owned());
+        record.grants.add("allowed");
         let proposer = Proposer { volume, primary, epoch: record.primary_epoch };
         let boot = |nqn: &str| (nqn.to_owned(), HostIdentity(id(7)));
         for boots in [BTreeMap::from([boot("allowed"), boot("revoked")]), BTreeMap::new()] {

@@ -1,4 +1,4 @@
-//! The commands that attach a volume to a host.
+//! The commands that give a host access to a volume.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,17 +22,33 @@ pub struct NewAttachment {
     pub credential: Option<String>,
 }
 
-/// A grant to an attachment of the CSI plugin, which its node plugin has yet to bind (CONTROL C71).
+/// Gives a host access to a volume. Repeating it has no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct UnboundGrant {
+pub struct GrantHost {
     pub volume: VolumeId,
-    /// The attachment's NQN.
+    /// The host's NQN.
     pub host: String,
-    /// Reject the grant if another host has access or is still being revoked.
-    pub exclusive: bool,
-    /// The host cannot write.
-    pub read_only: bool,
-    /// Empty if the node plugin decides whether the host authenticates.
+    /// Rejects the grant if another host has access or is still being revoked.
+    pub is_exclusive: bool,
+    /// A host that has other access must be revoked first.
+    pub is_read_only: bool,
+    /// Unless these are empty or the host exists, it is registered with them for as long as a volume lists it.
     pub keys: KeySet,
+    /// The host is an attachment of the CSI plugin, and cannot connect until it has been bound (CONTROL C71).
+    pub is_unbound: bool,
+}
+
+impl GrantHost {
+    /// Returns a grant that lets `host` write, beside any other hosts.
+    pub fn new(volume: VolumeId, host: impl Into<String>) -> Self {
+        Self {
+            volume,
+            host: host.into(),
+            is_exclusive: false,
+            is_read_only: false,
+            keys: KeySet::new(),
+            is_unbound: false,
+        }
+    }
 }

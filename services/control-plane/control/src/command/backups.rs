@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{PoolId, SeriesId, SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    BackupTarget, DamagedPart, Grant, JobFailure, Population, Restore, RunLink, SeriesJob, SeriesKey,
-    SnapshotRef, Upload, Verification, VolumeBackup,
+    BackupTarget, DamagedPart, JobFailure, Restore, RunLink, SeriesJob, SeriesKey, SnapshotRef, Upload,
+    Verification, VolumeBackup,
 };
 
 /// A change to backups or their targets, or to a volume that is being populated.
@@ -66,14 +66,6 @@ pub enum BackupChange {
     },
     /// Continues a series whose owner record names this cluster (BACKUP B5).
     Adopt { key: SeriesKey, series: AdoptedSeries },
-    /// Gives a recovered volume its grants, by host NQN. Valid only in the batch that creates it.
-    RecoverGrants { volume: VolumeId, grants: BTreeMap<String, Grant> },
-    /// Keeps hosts from a volume. Valid only in the batch that creates it.
-    Populate {
-        volume: VolumeId,
-        /// The source of its contents.
-        population: Population,
-    },
     /// Starts restoring a backup into a detached volume. Replaces such a restore that is in progress.
     RestoreInPlace {
         volume: VolumeId,
@@ -128,8 +120,6 @@ impl BackupChange {
             Self::RemoveTarget { .. }
             | Self::ReleaseSnapshot { .. }
             | Self::Adopt { .. }
-            | Self::RecoverGrants { .. }
-            | Self::Populate { .. }
             | Self::RestoreInPlace { .. }
             | Self::Promote { .. } => false,
         }

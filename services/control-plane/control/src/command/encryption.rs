@@ -11,8 +11,6 @@ use crate::ids::VolumeId;
 pub enum EncryptionChange {
     /// Makes a master key current. The proposer has checked that all nodes have it.
     Activate { key: KeyId },
-    /// Encrypts a volume, in the batch that creates it.
-    Encrypt { volume: VolumeId, data_key: Wrapped },
     /// Records that a volume's key has reached the devices of its replicas.
     MarkStored { volume: VolumeId },
     /// Replaces wrapped secrets wherever they still occur.

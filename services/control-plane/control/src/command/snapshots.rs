@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Placement;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
-use crate::state::{
-    AbortCause, Access, CopyStage, Primary, Provisioning, SnapshotRef, SnapshotUsage, WriteCache,
-};
+use crate::state::{AbortCause, CopyStage, Primary, SnapshotRef, SnapshotUsage};
 
 /// The primary that proposes a command. The command is rejected unless it is the volume's current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,23 +21,18 @@ pub struct Proposer {
     pub epoch: PrimaryEpoch,
 }
 
-/// The storage of a new clone.
+/// The storage of a new copy of a snapshot (CONTROL C48).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct CloneLayout {
+pub struct CopyLayout {
     /// A newly generated volume ID.
     pub volume: VolumeId,
     /// A ready snapshot.
     pub source: SnapshotRef,
-    /// The copy of that snapshot from which the clone inherits, if any.
+    /// The earlier copy of that snapshot from which this one is made, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<VolumeId>,
-    /// Size in bytes, at least that of the snapshot.
-    pub bytes: u64,
-    /// Desired number of replicas, at most that of the snapshot's volume.
-    pub replica_count: u32,
-    /// Replicas of each segment. Those of a segment with ancestors must be in pools of its parent, which must be in sync
-    /// in at least one of them. They may be fewer than desired.
+    /// As for a clone; see [`CreateVolume::segments`](super::CreateVolume::segments).
     pub segments: Vec<Vec<Placement>>,
 }
 
@@ -106,24 +99,10 @@ pub enum SnapshotChange {
         /// The usage by segment index. Segments that are omitted use nothing.
         segments: BTreeMap<u32, SnapshotUsage>,
     },
-    /// Creates a clone, with the geometry, failure domain and pool class of its source.
-    Clone {
-        /// The source, size and replicas.
-        layout: CloneLayout,
-        /// The volume name.
-        name: String,
-        /// Whether the clone is writable or read-only.
-        access: Access,
-        /// Topology labels of the preferred location for the primary.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        preferred_topology: BTreeMap<String, String>,
-        #[serde(default, skip_serializing_if = "crate::state::is_default")]
-        write_cache: WriteCache,
-    },
     /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C48).
     CreateCopy {
         /// The source, and the replicas in its pools.
-        layout: CloneLayout,
+        layout: CopyLayout,
         /// Those of the replicas that are to move once they have the data.
         leaving: BTreeSet<ReplicaId>,
     },
@@ -157,23 +136,13 @@ pub enum SnapshotChange {
         proposer: Proposer,
         completed: CopyStage,
     },
-    /// Changes how a volume's snapshots are provisioned. Refused if its pools lack the capacity.
-    SetProvisioning {
-        volume: VolumeId,
-        /// The new setting.
-        provisioning: Provisioning,
-    },
 }
 
 impl SnapshotChange {
     pub(super) fn is_idempotent(&self) -> bool {
         !matches!(
             self,
-            Self::Create { .. }
-                | Self::Delete { .. }
-                | Self::Clone { .. }
-                | Self::CreateCopy { .. }
-                | Self::RevertInPlace { .. }
+            Self::Create { .. } | Self::Delete { .. } | Self::CreateCopy { .. } | Self::RevertInPlace { .. }
         )
     }
 }

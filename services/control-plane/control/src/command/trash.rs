@@ -1,4 +1,4 @@
-//! Commands for the trash and for delete protection (CONTROL C62, C64).
+//! Commands for the trash (CONTROL C62, C64).
 
 use serde::{Deserialize, Serialize};
 
@@ -9,8 +9,6 @@ use crate::state::{PurgeCause, TrashRef};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum TrashChange {
-    /// Moves a volume to the trash. One that is incomplete is deleted permanently, as are all without a retention.
-    Delete { volume: VolumeId },
     /// Takes a volume out of the trash.
     Undelete {
         volume: VolumeId,
@@ -21,17 +19,15 @@ pub enum TrashChange {
     Purge { volumes: Vec<TrashRef>, cause: PurgeCause },
     /// Records for how many seconds volumes have been in the trash. Those that have left it are skipped.
     RecordAges { ages_s: Vec<(TrashRef, u32)> },
-    /// Turns the delete protection of a volume on or off.
-    Protect { volume: VolumeId, is_protected: bool },
 }
 
 impl TrashChange {
     /// See [`super::Command::is_idempotent`].
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
-            Self::Delete { .. } | Self::Undelete { .. } => false,
+            Self::Undelete { .. } => false,
             Self::Purge { cause, .. } => *cause != PurgeCause::Requested,
-            Self::RecordAges { .. } | Self::Protect { .. } => true,
+            Self::RecordAges { .. } => true,
         }
     }
 }

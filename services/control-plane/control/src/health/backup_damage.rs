@@ -56,7 +56,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         found.extend(check_verification(view, key, series));
     }
     for (id, volume) in &view.state.volumes {
-        let Some(unrestored) = &volume.history.unrestored else { continue };
+        let Some(unrestored) = &volume.integrity.unrestored else { continue };
         let name = &volume.name;
         found.push(Kind::RestoreIncomplete.on(
             Object::Volume(*id),

@@ -96,7 +96,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     }
     check_sandboxes(view, found);
     for (id, volume) in &view.state.volumes {
-        if let Some(restore) = volume.history.restore() {
+        if let Some(restore) = volume.contents.restore() {
             found.extend(check_restore(view.now_ms, Object::Volume(*id), restore));
         }
     }

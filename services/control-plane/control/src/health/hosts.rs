@@ -42,14 +42,14 @@ fn check_standbys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &
 }
 
 fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
-    if volume.keyed_hosts.is_empty() && volume.required_security.is_empty() {
+    if volume.grants.keyed_hosts().next().is_none() && volume.spec.required_security.is_empty() {
         return;
     }
     const LOST: &str =
         "lost its keys in a control plane restore or recovery, and cannot make new connections";
     const MISSING: &str = "has no key for a mechanism that the volume requires";
     const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
-    let required = &volume.required_security;
+    let required = &volume.spec.required_security;
     let problem = |nqn: &String| match view.state.host(nqn) {
         Some(host) if host.keys == Keys::Lost && host.version.is_ephemeral => Some((LOST, REATTACH)),
         Some(host) if host.keys == Keys::Lost => {
@@ -63,7 +63,7 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
         None if required.is_empty() => None,
         None => Some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
     };
-    let mut affected = volume.hosts.iter().filter_map(|nqn| Some((nqn, problem(nqn)?)));
+    let mut affected = volume.grants.hosts().filter_map(|nqn| Some((nqn, problem(nqn)?)));
     let Some((nqn, (cause, remedy))) = affected.next() else { return };
     let more = match affected.count() {
         0 => String::new(),

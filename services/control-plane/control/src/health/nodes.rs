@@ -185,7 +185,7 @@ mod tests {
         for number in [1, 2] {
             let volume = state.volumes.get_mut(&VolumeId(id(number))).expect("volume exists");
             volume.name = format!("team/v{number}");
-            volume.node = Some("n1".to_owned());
+            volume.spec.node = Some("n1".to_owned());
         }
         let live_nodes = state.nodes.keys().copied().collect();
         let progress = node_progress(view(&state, &live_nodes), NodeId(id(1)));

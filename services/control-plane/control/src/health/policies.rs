@@ -19,7 +19,7 @@ pub fn policy_condition<'a>(
     volume: &Volume,
     assignment: &'a Assignment,
 ) -> Option<Condition> {
-    if volume.history.population.is_some() {
+    if volume.contents.awaits_population() {
         return None;
     }
     let now_ms = calendar.now_ms();
@@ -81,7 +81,7 @@ pub fn policy_condition<'a>(
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let mut calendar = Calendar::new(view.now_ms);
     for (&id, volume) in &view.state.volumes {
-        for assignment in &volume.history.policies {
+        for assignment in &volume.policies {
             let condition = policy_condition(view.state, &mut calendar, id, volume, assignment);
             // The volume's own conditions include its failing tasks.
             found.extend(condition.filter(|condition| condition.kind != Kind::ReconcileFailing));

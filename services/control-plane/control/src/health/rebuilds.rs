@@ -148,7 +148,7 @@ fn waiting_bytes(view: ClusterView<'_>) -> u64 {
     for volume in view.state.volumes.values() {
         for (index, segment) in (0..).zip(&volume.segments) {
             let live = || segment.replicas.values().filter(|replica| view.is_pool_live(replica.pool));
-            let missing = (volume.replica_count as usize).saturating_sub(live().count());
+            let missing = (volume.spec.replica_count as usize).saturating_sub(live().count());
             if missing == 0 {
                 continue;
             }

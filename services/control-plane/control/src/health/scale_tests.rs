@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::{Kind, Observation};
-use crate::command::Placement;
+use crate::command::{CreateVolume, IndependentSource, Placement, VolumeSource};
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, id, start};
 use crate::ids::{IdGenerator, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::reconcile::failover::Failover;
@@ -14,7 +14,7 @@ use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler as _;
 use crate::reconcile::spare_capacity::SpareCapacity;
 use crate::report::{NodeReport, Reports};
-use crate::state::{FailureDomain, Primary};
+use crate::state::{FailureDomain, Primary, VolumeSpec};
 use crate::{Command, State};
 
 const ZONES: u128 = 3;
@@ -49,21 +49,19 @@ fn cluster() -> State {
         };
         let volume = VolumeId(id(number));
         let first = number * SEGMENTS_PER_VOLUME;
-        let create = Command::CreateVolume {
+        let create = Command::CreateVolume(Box::new(CreateVolume {
             volume,
             name: format!("v{number}"),
             bytes: SEGMENT_BYTES * SEGMENTS_PER_VOLUME as u64,
-            segment_bytes: SEGMENT_BYTES,
-            shards: 1,
-            replica_count: ZONES as u32,
-            domain: FailureDomain::Topology("zone".to_owned()),
-            class: None,
-            block_size: Default::default(),
-            write_cache: Default::default(),
-            preferred_topology: BTreeMap::new(),
+            spec: VolumeSpec {
+                replica_count: ZONES as u32,
+                domain: FailureDomain::Topology("zone".to_owned()),
+                ..VolumeSpec::default()
+            },
             hosts: BTreeSet::new(),
+            source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
             segments: (first..first + SEGMENTS_PER_VOLUME).map(placements).collect(),
-        };
+        }));
         apply_ok(&mut state, create);
         let record = state.volumes.get_mut(&volume).expect("volume exists");
         record.primary = Some(Primary { node: NodeId(id(PRIMARY)), instance: Instance(id(PRIMARY)) });

@@ -8,7 +8,7 @@ use crate::ClusterView;
 use crate::ids::PoolId;
 use crate::report::SharedSpace;
 use crate::size::Size;
-use crate::state::{Access, EXTENT_BYTES, FamilySize, Provisioning, State, Volume, clone_shards_max};
+use crate::state::{EXTENT_BYTES, FamilySize, State, Volume, clone_shards_max};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
 const WARNING_PERCENT: u64 = 80;
@@ -24,8 +24,7 @@ struct PoolSnapshots {
 }
 
 fn uses_thick_snapshots(volume: &Volume) -> bool {
-    (!volume.history.snapshots.is_empty() || !volume.history.policies.is_empty())
-        && volume.history.next_provisioning() == Provisioning::Thick
+    (!volume.history.snapshots.is_empty() || !volume.policies.is_empty()) && volume.spec.has_thick_snapshots
 }
 
 /// Reports the pools whose volumes with thin snapshots are running out of space.
@@ -54,17 +53,17 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
     let limits = state.device_limits();
     let mut sizes = BTreeMap::<_, FamilySize>::new();
     let mut growing = Vec::new();
-    for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
+    for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.is_plain()) {
         for (index, segment) in (0..).zip(&volume.segments) {
             let next = volume.packed_space(volume.segment_len(index));
-            let pending = if volume.history.reserves_for_seal() { next } else { 0 };
+            let pending = if volume.reserves_for_seal() { next } else { 0 };
             let margin = segment.history.usage.held_bytes.saturating_sub(pending) / WARNING_PERCENT
                 * (100 - WARNING_PERCENT);
             let bytes = volume.segment_space(index).saturating_sub(pending).saturating_add(margin);
             for replica in segment.replicas.values() {
                 let key = (replica.pool, segment.root(*id), index);
                 sizes.entry(key).or_default().add(volume, index, bytes);
-                if volume.history.access == Access::ReadWrite && uses_thick_snapshots(volume) {
+                if volume.is_writable() && uses_thick_snapshots(volume) {
                     growing.push((key, volume, next));
                 }
             }
@@ -98,10 +97,10 @@ fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
         for ((pool, held_bytes), next_bytes) in held.into_iter().zip(next.into_values()) {
             let pool = pools.entry(pool).or_default();
             pool.held_bytes = pool.held_bytes.saturating_add(held_bytes);
-            if volume.history.access == Access::ReadWrite {
+            if volume.is_writable() {
                 pool.next_bytes = pool.next_bytes.max(next_bytes);
             }
-            if volume.history.reserves_for_seal() {
+            if volume.reserves_for_seal() {
                 pool.pending_bytes = pool.pending_bytes.saturating_add(next_bytes);
             }
         }

@@ -155,7 +155,7 @@ impl StopCheck<'_> {
                     // The volume is meant to stop with its node, once its workload has (CONTROL C75).
                     Some(_) if Connectivity::new(self.view, id, volume).connected_hosts() == 0 => continue,
                     Some(_) => &mut pinned,
-                    None if volume.replica_count == 1 => &mut single,
+                    None if volume.spec.replica_count == 1 => &mut single,
                     None => &mut replicated,
                 };
                 names.push(volume.display_name(id));

@@ -7,7 +7,7 @@ use crate::state::Restore;
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
     for (&id, volume) in &state.volumes {
-        if let Some(Restore { target, source, .. }) = volume.history.restore()
+        if let Some(Restore { target, source, .. }) = volume.contents.restore()
             && !state.backups.targets.contains_key(target)
         {
             found.push(Kind::RestoreFailing.on(
@@ -18,7 +18,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 format!("run `ashlar backup target add {target}` with its previous settings"),
             ));
         }
-        if volume.history.backup_targets.is_empty() {
+        if volume.backup_targets.is_empty() {
             continue;
         }
         let lost = state.lost_backup_targets(id).join(", ");

@@ -18,8 +18,8 @@ use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
 use crate::state::{
-    Access, BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath,
-    Impairment, PathState, Primary, Replica, SchedulingState, Segment, TrashEntry, Volume,
+    BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath, Impairment,
+    PathState, Primary, Replica, SchedulingState, Segment, SpecPatch, TrashEntry, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -293,14 +293,17 @@ fn thick_snapshots_warn_before_they_are_refused() {
     use crate::command::{Command, Proposer, SealStage, SnapshotChange};
     use crate::fixture::{SEGMENT_BYTES, apply_ok};
     use crate::ids::{Layer, SnapshotId};
-    use crate::state::{Provisioning, SnapshotUsage};
+    use crate::state::SnapshotUsage;
 
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
     let proposer = Proposer { volume: VOLUME, primary, epoch: PrimaryEpoch::ZERO };
     let change =
         |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
-    change(&mut seen, SnapshotChange::SetProvisioning { volume: VOLUME, provisioning: Provisioning::Thick });
+    apply_ok(
+        &mut seen.state,
+        Command::update_volume(VOLUME, SpecPatch { has_thick_snapshots: Some(true), ..SpecPatch::default() }),
+    );
     let snapshot = SnapshotId(id(1));
     let name = "s".to_owned();
     change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), policy: None });

@@ -12,7 +12,7 @@ use crate::operator::recover::{self, Assessment, Source};
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
-use crate::state::{Access, Replica, Segment, Standing, Volume, WriteCache};
+use crate::state::{Replica, Segment, Standing, Volume, WriteCache};
 use crate::{ClusterView, State};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
@@ -106,8 +106,8 @@ pub(super) fn check(
 
 /// Reports a volume that flushes a device for every write (NVME N16).
 fn slow_write_through(state: &State, id: VolumeId, volume: &Volume) -> Option<Condition> {
-    let is_writable = !volume.is_hidden() && volume.history.access == Access::ReadWrite;
-    if volume.write_cache != WriteCache::WriteThrough || !is_writable {
+    let is_writable = !volume.is_hidden() && volume.is_writable();
+    if volume.spec.write_cache != WriteCache::WriteThrough || !is_writable {
         return None;
     }
     let pools = volume.segments.iter().flat_map(in_sync_pools);
@@ -489,9 +489,8 @@ impl<'a> VolumeCheck<'a> {
         pending: Option<&PendingRebuilds<'_>>,
     ) -> Option<Condition> {
         let state = self.view.state;
-        let placed = self.volume.replica_count as usize;
-        let desired =
-            self.volume.history.next_placement.as_ref().map_or(placed, |next| next.replica_count as usize);
+        let placed = self.volume.spec.replica_count as usize;
+        let desired = self.volume.next_placement().map_or(placed, |next| next.replica_count as usize);
         // Without a quorum, the in-sync set still lists the replicas of nodes that are down.
         let is_usable = |replica: &&Replica| {
             let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));

@@ -73,16 +73,11 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume) -> Result<(), Viol
         ensure!(state.nodes.contains_key(&node), "volume {id} has its primary on unknown node {node}");
     }
     if volume.is_hidden() {
-        ensure!(volume.hosts.is_empty(), "volume {id} is hidden, but has hosts (C35)");
+        ensure!(volume.grants.is_empty(), "volume {id} is hidden, but has hosts (C35)");
     }
     if !volume.has_head() {
-        ensure!(!volume.is_trashed(), "volume {id} is in the trash, but has no head (C62)");
         ensure!(!volume.history.snapshots.is_empty(), "volume {id} is hidden, but has no snapshot (C35)");
     }
-    ensure!(
-        volume.history.next_placement.is_none() || volume.history.flatten.is_some(),
-        "volume {id} has settings that wait for a flatten, but is not being flattened (C34)"
-    );
     Ok(())
 }
 

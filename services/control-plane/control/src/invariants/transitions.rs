@@ -49,11 +49,11 @@ pub(super) fn check_volume(id: VolumeId, old: &Volume, new: &Volume) -> Result<(
     ensure!(
         new.segment_bytes == old.segment_bytes
             && new.shards == old.shards
-            && new.block_size == old.block_size,
+            && new.spec.block_size == old.spec.block_size,
         "the layout of volume {id} has changed"
     );
     ensure!(
-        new.write_cache == old.write_cache || new.write_cache == WriteCache::WriteThrough,
+        new.spec.write_cache == old.spec.write_cache || new.spec.write_cache == WriteCache::WriteThrough,
         "write-through volume {id} has become write-back (N16)"
     );
     ensure!(old.has_head() || !new.has_head(), "deleted volume {id} has been revived (C35)");

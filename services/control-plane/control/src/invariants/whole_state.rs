@@ -26,7 +26,7 @@ fn check_deleted_snapshots(state: &State, id: VolumeId, volume: &Volume) -> Resu
     }
     let cloned = state.cloned_layers(id);
     for (layer, snapshot) in history.snapshots.iter() {
-        let is_read = cloned.contains_key(layer) || history.keeps_unlisted(*layer);
+        let is_read = cloned.contains_key(layer) || volume.keeps_unlisted(*layer);
         ensure!(
             is_read || snapshot.state != SnapshotState::Hidden,
             "volume {id} keeps the deleted snapshot in layer {layer} without a clone (C35)"

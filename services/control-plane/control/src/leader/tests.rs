@@ -1,12 +1,13 @@
 //! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
 
 use super::*;
+use crate::command::Deletion;
 use crate::fixture::{add_pool, apply_ok, cluster, id, minutely_policy, nodes, set_own_policy, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
 use crate::raft::fake_storage::FakeStorage;
 use crate::raft::{Identity, Settings, bootstrap_from_state};
 use crate::reconcile::runner::{Plan, Reconciler};
-use crate::state::{ControlMember, FailureDomain, FailureKey};
+use crate::state::{ControlMember, FailureDomain, FailureKey, SpecPatch};
 use crate::{ClusterView, State};
 
 fn leader(mut state: State) -> Member<FakeStorage> {
@@ -37,7 +38,10 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     let mut state = cluster(1);
     let volume = VolumeId(id(1));
     add_pool(&mut state, 11, 1);
-    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
+    );
     let mut member = leader(state);
     let mut reconcilers = Reconcilers::new(None, 1);
     run(&mut member, &mut reconcilers, 30);
@@ -50,7 +54,10 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     let index = member.last_index();
     run(&mut member, &mut reconcilers, 300);
     assert_eq!(member.last_index(), index, "an unchanged failure commits nothing");
-    let command = Command::SetFailureDomain { volume, domain: FailureDomain::Device };
+    let command = Command::update_volume(
+        volume,
+        SpecPatch { domain: Some(FailureDomain::Device), ..SpecPatch::default() },
+    );
     member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
     run(&mut member, &mut reconcilers, 30);
     let state = member.state();
@@ -115,7 +122,7 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
         apply_ok(&mut state, Command::SetFailure { key, message: Some("error".to_owned()) });
     }
     assert_eq!(state.volume_failures(volume, |_| true), ["task on node n1: error"]);
-    apply_ok(&mut state, Command::DeleteVolume { volume });
+    apply_ok(&mut state, Command::DeleteVolume { volume, deletion: Deletion::Permanent });
     assert_eq!(state.failures.len(), 1);
     assert_eq!(state.node_failures(node), ["task: error".to_owned()]);
     start(&mut state, 1, 11);
@@ -135,7 +142,7 @@ fn policies_and_tokens_recover_from_a_clock_that_was_ahead() {
     run(&mut member, &mut Reconcilers::new(None, 1), 2);
     let state = member.state();
     assert_eq!(state.now_ms, 0);
-    assert_eq!(state.volumes[&volume].history.policies[0].last_ms, 0);
+    assert_eq!(state.volumes[&volume].policies[0].last_ms, 0);
     assert!(state.tokens.is_empty());
     assert_eq!(
         state.events.values().filter(|event| event.kind.to_string().contains("moved back")).count(),

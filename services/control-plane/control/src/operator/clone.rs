@@ -1,154 +1,74 @@
 //! Plans clones and copies of snapshots (CONTROL C34, C48).
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::create::{check_pin, place, protection, thick_snapshots, with_settings};
+use super::create::{NewVolume, default_write_cache, place};
 use super::error::PlanError;
-use super::update::{self, VolumeUpdate};
-use crate::apply::clones::CloneSpec;
-use crate::apply::{SnapshotError, clones, execute, snapshots, write_cache};
-use crate::command::{CloneLayout, Placement, SnapshotChange};
+use super::update::check_placement;
+use crate::apply::{SnapshotError, clones, execute, snapshots};
+use crate::command::{CloneSource, CopyLayout, CreateVolume, Placement, VolumeSource};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{
     Eligibility, PlacementRequest, Purpose, ReplicaRequest, Requirements, pending_segments,
 };
-use crate::state::{
-    Access, FailureDomain, IoLimits, Locality, Mechanism, PlacementSettings, Segment, SnapshotRef, Volume,
-    WriteCache,
-};
+use crate::state::{Access, Segment, SnapshotRef, Volume, VolumeSpec, WriteCache};
 use crate::{ClusterView, Command, Rejection};
 
-/// The specification of a clone. Its geometry and block size are those of its source. With another failure domain,
-/// pool class or node, or more replicas, it is flattened.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NewClone {
-    /// The volume name, unique in the cluster.
-    pub name: String,
-    /// A ready snapshot.
-    pub source: SnapshotRef,
-    /// Whether the clone is writable or read-only.
-    pub access: Access,
-    /// Size in bytes. The default and the minimum is that of the snapshot. A read-only clone cannot be larger.
-    pub bytes: Option<u64>,
-    /// Number of replicas. The default is that of the snapshot's volume.
-    pub replica_count: Option<u32>,
-    /// Failure domain. The default is that of the snapshot's volume.
-    pub domain: Option<FailureDomain>,
-    /// Pool class. The default is that of the snapshot's volume.
-    pub class: Option<String>,
-    /// The name of the node that must have all replicas, or `None` for any, also if the source is pinned.
-    pub node: Option<String>,
-    /// Informational labels.
-    pub labels: BTreeMap<String, String>,
-    /// Whether the clone has delete protection.
-    pub is_protected: bool,
-    /// Topology labels of the preferred location for the primary.
-    pub preferred_topology: BTreeMap<String, String>,
-    /// Whether the clone follows its host.
-    pub locality: Locality,
-    /// Limits on host I/O.
-    pub io_limits: IoLimits,
-    /// NQNs of the hosts that may connect.
-    pub hosts: BTreeSet<String>,
-    /// The mechanisms that every host must use.
-    pub required_security: BTreeSet<Mechanism>,
-    /// Whether the clone's snapshots reserve a full rewrite.
-    pub has_thick_snapshots: bool,
-    /// The write cache mode. The default is write-through if the clone stays in the pools of its source, and none
-    /// of them has a volatile cache.
-    pub write_cache: Option<WriteCache>,
+/// The replicas of a new clone.
+struct Layout {
+    /// The copy of the snapshot to inherit from, or `None` for the original.
+    copy: Option<VolumeId>,
+    segments: Vec<Vec<Placement>>,
 }
 
 pub(super) fn plan(
     view: ClusterView<'_>,
-    volume: VolumeId,
-    spec: &NewClone,
+    id: VolumeId,
+    request: &NewVolume,
+    snapshot: SnapshotRef,
+    access: Access,
     ids: &mut IdGenerator,
 ) -> Result<Command, PlanError> {
-    let NewClone { name, source, access, preferred_topology, .. } = spec.clone();
-    // Check the name first, so that a retry reports the conflict instead of missing capacity.
-    if view.state.volume(&name).is_some() {
-        return Err(Rejection::AlreadyExists(format!("volume {name}")).into());
-    }
-    let (original, ..) = snapshots::find_ready(view.state, source)?;
-    check_pin(view.state, spec.node.as_deref())?;
-    let default = original.placement();
-    let wanted = PlacementSettings {
-        replica_count: spec.replica_count.unwrap_or(default.replica_count),
-        domain: spec.domain.clone().unwrap_or(default.domain),
-        class: spec.class.clone().or(default.class),
-        node: spec.node.clone(),
-    };
-    let replica_count = wanted.replica_count.min(original.replica_count);
-    let layout = with_best_parent(view, source, original, |copy| {
-        let clone = CloneSpec {
-            source,
-            copy,
-            name: &name,
-            access,
-            bytes: spec.bytes,
-            replica_count: Some(replica_count),
-        };
-        let mut draft = clones::draft(view.state, clone)?;
-        draft.preferred_topology.clone_from(&preferred_topology);
-        draft.write_cache = spec.write_cache.unwrap_or(WriteCache::WriteBack);
-        layout(view, volume, &draft, source, copy, ids)
+    let (original, _, taken) = snapshots::find_ready(view.state, snapshot)?;
+    let bytes = request.bytes.unwrap_or(taken.bytes);
+    let spec = request.resolve_spec(view.state);
+    let Layout { copy, segments } = with_best_parent(view, snapshot, original, |copy| {
+        let source = CloneSource { snapshot, copy, access };
+        let draft = clones::draft(view.state, source, &request.name, bytes, &spec)?;
+        Ok(Layout { copy, segments: place_replicas(view, &draft, ids)? })
     })?;
-    let stays = wanted.can_follow(&original.placement());
-    // The pools that the clone moves to are not chosen yet, and write-through could not be undone.
-    let requested = if stays { spec.write_cache } else { spec.write_cache.or(Some(WriteCache::WriteBack)) };
-    let write_cache = write_cache::choose(view.state, requested, &layout.segments);
-    let change = SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache };
-    let mut commands = vec![Command::ChangeSnapshots { change }];
-    if !stays {
-        commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
-    } else if wanted.node != original.node {
-        commands.push(Command::PinVolume { volume, node: wanted.node });
-    }
-    if !spec.hosts.is_empty() {
-        commands.push(Command::SetHosts { volume, hosts: spec.hosts.clone() });
-    }
-    if spec.has_thick_snapshots {
-        commands.push(thick_snapshots(volume));
-    }
-    if spec.locality != Locality::default() {
-        commands.push(Command::SetLocality { volume, locality: spec.locality });
-    }
-    if spec.is_protected {
-        commands.push(protection(volume, true));
-    }
-    Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
-}
-
-/// Returns the commands that give the clone that `create` makes other settings than its source has.
-fn plan_placement(
-    view: ClusterView<'_>,
-    id: VolumeId,
-    create: &Command,
-    wanted: PlacementSettings,
-    ids: &mut IdGenerator,
-) -> Result<Vec<Command>, PlanError> {
-    let mut state = view.state.clone();
-    execute(&mut state, create)?;
-    let clone = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let update = VolumeUpdate {
-        replica_count: Some(wanted.replica_count),
-        domain: Some(wanted.domain),
-        class: Some(wanted.class),
-        node: (wanted.node != clone.node).then_some(wanted.node),
-        ..VolumeUpdate::default()
+    let stays = spec.placement().can_follow(&original.placement());
+    let write_cache = match request.spec.write_cache {
+        Some(mode) => mode,
+        None if stays => default_write_cache(view.state, &segments),
+        // The pools that the clone moves to are not chosen yet, and write-through could not be undone.
+        None => WriteCache::WriteBack,
     };
-    update::commands(ClusterView { state: &state, ..view }, id, clone, &update, ids)
+    let command = Command::CreateVolume(Box::new(CreateVolume {
+        volume: id,
+        name: request.name.clone(),
+        bytes,
+        spec: VolumeSpec { write_cache, ..spec },
+        hosts: request.hosts.clone(),
+        source: VolumeSource::Snapshot(CloneSource { snapshot, copy, access }),
+        segments,
+    }));
+    if !stays {
+        let mut after = view.state.clone();
+        execute(&mut after, &command)?;
+        check_placement(view, after, id)?;
+    }
+    Ok(command)
 }
 
 /// Returns the volumes from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
 /// pools come first (CONTROL C48).
 fn parents(view: ClusterView<'_>, source: SnapshotRef, original: &Volume) -> Vec<Option<VolumeId>> {
     let state = view.state;
-    let copies = state.copies_of(source).filter(|(_, copy)| {
-        copy.history.flatten.is_none() && original.placement().can_follow(&copy.placement())
-    });
+    let copies = state
+        .copies_of(source)
+        .filter(|(_, copy)| !copy.is_flattening() && original.placement().can_follow(&copy.placement()));
     let mut parents = Vec::from_iter(copies.map(|(id, copy)| (Some(id), copy)).chain([(None, original)]));
     parents.sort_by_cached_key(|(_, parent)| {
         let pools = parent.pools().into_iter().filter_map(|pool| state.pools.get(&pool));
@@ -164,8 +84,8 @@ fn with_best_parent(
     view: ClusterView<'_>,
     source: SnapshotRef,
     original: &Volume,
-    mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
-) -> Result<CloneLayout, PlanError> {
+    mut layout: impl FnMut(Option<VolumeId>) -> Result<Layout, PlanError>,
+) -> Result<Layout, PlanError> {
     let mut parents = parents(view, source, original).into_iter();
     if let Some(better) = parents.by_ref().take_while(Option::is_some).find_map(|copy| layout(copy).ok()) {
         return Ok(better);
@@ -181,23 +101,22 @@ pub fn layout_copy(
     view: ClusterView<'_>,
     source: SnapshotRef,
     ids: &mut IdGenerator,
-) -> Result<CloneLayout, PlanError> {
+) -> Result<CopyLayout, PlanError> {
     let volume = VolumeId(ids.generate());
     let (original, ..) = snapshots::find_ready(view.state, source)?;
-    with_best_parent(view, source, original, |copy| {
-        layout(view, volume, &clones::draft_copy(view.state, source, copy)?, source, copy, ids)
-    })
+    let Layout { copy, segments } = with_best_parent(view, source, original, |copy| {
+        let draft = clones::draft_copy(view.state, source, copy)?;
+        Ok(Layout { copy, segments: place_replicas(view, &draft, ids)? })
+    })?;
+    Ok(CopyLayout { volume, source, copy, segments })
 }
 
 /// Places the segments that have ancestors first, because they have the fewest choices.
-fn layout(
+fn place_replicas(
     view: ClusterView<'_>,
-    volume: VolumeId,
     draft: &Volume,
-    source: SnapshotRef,
-    copy: Option<VolumeId>,
     ids: &mut IdGenerator,
-) -> Result<CloneLayout, PlanError> {
+) -> Result<Vec<Vec<Placement>>, PlanError> {
     let mut reserved = view.state.clone();
     let eligibility = Eligibility::new(view, Purpose::Clone);
     let mut bound = Vec::new();
@@ -226,19 +145,18 @@ fn layout(
         bound.push(Some(Vec::from_iter(pools.into_iter().map(placement))));
     }
     let request = PlacementRequest {
-        replica_count: draft.replica_count,
+        replica_count: draft.spec.replica_count,
         segments: sizes,
-        class: draft.class.clone(),
-        node: draft.node.clone(),
+        class: draft.spec.class.clone(),
+        node: draft.spec.node.clone(),
         group_counts: None,
-        required: draft.domain.clone(),
-        preferred_topology: draft.preferred_topology.clone(),
+        required: draft.spec.domain.clone(),
+        preferred_topology: draft.spec.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
-        write_cache: draft.write_cache,
+        write_cache: draft.spec.write_cache,
     };
     let mut free = place(ClusterView { state: &reserved, ..view }, &request, ids)?.into_iter();
-    let segments = bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect();
-    Ok(CloneLayout { volume, source, copy, bytes: draft.bytes, replica_count: draft.replica_count, segments })
+    Ok(bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect())
 }
 
 /// Chooses among the pools of `parent`, and prefers those in which it is in sync.
@@ -263,12 +181,12 @@ fn choose(
         let rank = eligibility.location(*pool).map(|to| {
             (
                 eligibility.verdict(&request, to, free_bytes, []),
-                Reverse(to.node.affinity(&clone.preferred_topology)),
+                Reverse(to.node.affinity(&clone.spec.preferred_topology)),
             )
         });
         (!parent.is_in_sync_in(*pool), free_bytes < bytes, rank, Reverse(free_bytes))
     });
-    pools.truncate(clone.replica_count as usize);
+    pools.truncate(clone.spec.replica_count as usize);
     pools
 }
 

@@ -2,60 +2,127 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::clone;
 use super::error::PlanError;
-use crate::apply::write_cache;
-use crate::command::{BackupChange, Placement, SnapshotChange, TrashChange};
+use crate::command::{CreateVolume, IndependentSource, InitialContents, Placement, VolumeSource};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Locality, Mechanism, Population, Provisioning,
-    SEGMENTS_MAX, State, Volume, WriteCache, round_up_to_extents,
+    Access, CopyKind, EXTENT_BYTES, FailureDomain, Restore, SEGMENTS_MAX, SavedGrant, SnapshotRef, SpecPatch,
+    State, Volume, VolumeSpec, WriteCache, round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
 
-/// The specification of a new volume.
+/// A request for a new volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewVolume {
-    /// The volume name, unique in the cluster.
+    /// The qualified name.
     pub name: String,
-    /// Informational labels.
-    pub labels: BTreeMap<String, String>,
-    /// Whether the volume has delete protection.
-    pub is_protected: bool,
-    /// Size in bytes.
-    pub bytes: u64,
-    /// Segment size in bytes. The last segment may be shorter.
+    /// Only a clone can omit its size, and then has that of its snapshot.
+    pub bytes: Option<u64>,
+    /// The settings that are given. The others are inherited from the source, or get their defaults:
+    ///
+    /// - The failure domain is `device` if all replicas must be on one node.
+    /// - The volume is write-through if its pools are known, and none of them has a volatile cache.
+    pub spec: SpecPatch,
+    /// NQNs of the hosts that may connect.
+    pub hosts: BTreeSet<String>,
+    pub source: Source,
+    /// The size of the segments, except for a clone, which shares the geometry and encryption of its source.
     pub segment_bytes: u64,
     /// Number of shards per segment.
     pub shards: u32,
-    /// Number of replicas.
-    pub replica_count: u32,
-    /// Failure domain for replica placement. The default is `device` if all replicas must be on one node, else `node`.
-    pub domain: Option<FailureDomain>,
-    /// Required pool class, or `None` for any.
-    pub class: Option<String>,
-    /// The name of the node that must have all replicas, or `None` for any.
-    pub node: Option<String>,
-    /// Logical block size presented to hosts.
-    pub block_size: BlockSize,
-    /// The write cache mode. The default is write-through if none of the chosen pools has a volatile cache.
-    pub write_cache: Option<WriteCache>,
-    /// Topology labels of the preferred location for the primary.
-    pub preferred_topology: BTreeMap<String, String>,
-    /// Whether the volume follows its host.
-    pub locality: Locality,
-    /// Limits on host I/O.
-    pub io_limits: IoLimits,
-    /// NQNs of the hosts that may connect.
-    pub hosts: BTreeSet<String>,
-    /// The mechanisms that every host must use.
-    pub required_security: BTreeSet<Mechanism>,
-    /// Whether snapshots reserve a full rewrite.
-    pub has_thick_snapshots: bool,
-    /// Whether the volume is encrypted, or `None` for the cluster's default. The proposer adds the key to the plan.
+    /// `None` selects the cluster's default. The proposer adds the key to the plan.
     pub is_encrypted: Option<bool>,
-    /// The source of the initial contents, unless the volume starts out empty.
-    pub population: Option<Population>,
+}
+
+/// Where a requested volume gets its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    Empty,
+    Import,
+    Backup {
+        restore: Box<Restore>,
+        /// What [`VolumeSpec::inherit`] makes of the settings in the backup.
+        inherited: Box<VolumeSpec>,
+        /// The grants that a recovery brings back, by host NQN.
+        grants: BTreeMap<String, SavedGrant>,
+    },
+    /// With another failure domain, pool class or node than its source, or more replicas, a clone is flattened.
+    Snapshot {
+        snapshot: SnapshotRef,
+        access: Access,
+    },
+}
+
+impl NewVolume {
+    /// Returns the settings that the volume gets, except for the defaults that depend on its placement.
+    pub fn resolve_spec(&self, state: &State) -> VolumeSpec {
+        let base = match &self.source {
+            Source::Empty | Source::Import => None,
+            Source::Backup { inherited, .. } => Some(VolumeSpec::clone(inherited)),
+            Source::Snapshot { snapshot, .. } => {
+                state.volumes.get(&snapshot.volume).map(|source| source.spec.inherit(CopyKind::Clone))
+            }
+        };
+        let mut spec = self.spec.applied_to(&base.unwrap_or_default());
+        let is_local_mirror = state.is_single_node() || (spec.node.is_some() && spec.replica_count > 1);
+        if is_local_mirror && self.spec.domain.is_none() && !self.is_clone() {
+            spec.domain = FailureDomain::Device;
+        }
+        spec
+    }
+
+    pub fn is_clone(&self) -> bool {
+        matches!(self.source, Source::Snapshot { .. })
+    }
+}
+
+pub(super) fn plan(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    request: &NewVolume,
+    ids: &mut IdGenerator,
+) -> Result<Command, PlanError> {
+    // Check the name first, so that a retry reports the conflict instead of missing capacity.
+    if view.state.volume(&request.name).is_some() {
+        return Err(Rejection::AlreadyExists(format!("volume {}", request.name)).into());
+    }
+    let spec = request.resolve_spec(view.state);
+    spec.check()?;
+    check_pin(view.state, spec.node.as_deref())?;
+    let contents = match request.source.clone() {
+        Source::Empty => InitialContents::Empty,
+        Source::Import => InitialContents::Import,
+        Source::Backup { restore, grants, .. } => InitialContents::Backup { restore, grants },
+        Source::Snapshot { snapshot, access } => {
+            return clone::plan(view, id, request, snapshot, access, ids);
+        }
+    };
+    let bytes = request.bytes.unwrap_or(0);
+    let segments = place(view, &placement_request(view.state, request, &spec, bytes)?, ids)?;
+    let write_cache = request.spec.write_cache.unwrap_or_else(|| default_write_cache(view.state, &segments));
+    let source =
+        IndependentSource { contents, ..IndependentSource::empty(request.segment_bytes, request.shards) };
+    Ok(Command::CreateVolume(Box::new(CreateVolume {
+        volume: id,
+        name: request.name.clone(),
+        bytes,
+        spec: VolumeSpec { write_cache, ..spec },
+        hosts: request.hosts.clone(),
+        source: VolumeSource::Independent(source),
+        segments,
+    })))
+}
+
+/// Returns write-through if none of the pools of these replicas has a volatile cache (NVME N16).
+pub(super) fn default_write_cache(state: &State, segments: &[Vec<Placement>]) -> WriteCache {
+    let mut pools = segments.iter().flatten().map(|placement| state.pools.get(&placement.pool));
+    if pools.all(|pool| pool.is_some_and(|pool| !pool.is_volatile)) {
+        WriteCache::WriteThrough
+    } else {
+        WriteCache::WriteBack
+    }
 }
 
 /// Returns the pool capacity needed for each segment. Rejects oversized volumes before the scheduler spends time on
@@ -93,21 +160,23 @@ pub(super) fn check_pin(state: &State, node: Option<&str>) -> Result<(), PlanErr
     }
 }
 
-fn placement_request(state: &State, spec: &NewVolume, bytes: u64) -> Result<PlacementRequest, PlanError> {
-    check_pin(state, spec.node.as_deref())?;
-    let is_local_mirror = state.is_single_node() || (spec.node.is_some() && spec.replica_count > 1);
-    let default = if is_local_mirror { FailureDomain::Device } else { FailureDomain::Node };
+fn placement_request(
+    state: &State,
+    volume: &NewVolume,
+    spec: &VolumeSpec,
+    bytes: u64,
+) -> Result<PlacementRequest, PlanError> {
     let request = PlacementRequest {
         replica_count: spec.replica_count,
-        segments: segment_sizes(bytes, spec.segment_bytes)?.collect(),
+        segments: segment_sizes(bytes, volume.segment_bytes)?.collect(),
         class: spec.class.clone(),
         node: spec.node.clone(),
-        group_counts: scheduler::group_counts(state, &spec.name, &spec.labels, spec.replica_count),
-        required: spec.domain.clone().unwrap_or(default),
+        group_counts: scheduler::group_counts(state, &volume.name, &spec.labels, spec.replica_count),
+        required: spec.domain.clone(),
         preferred_topology: spec.preferred_topology.clone(),
         offline_pools: BTreeMap::new(),
         // Unless a mode is requested, it follows from the chosen pools.
-        write_cache: spec.write_cache.unwrap_or(WriteCache::WriteBack),
+        write_cache: volume.spec.write_cache.unwrap_or(WriteCache::WriteBack),
     };
     check_pool_count(state, &request.required, request.replica_count)?;
     Ok(request)
@@ -134,93 +203,15 @@ pub(super) fn check_pool_count(
     }
 }
 
-/// Returns the capacity for volumes like `spec`, whatever its name and size, and the failure domain that applies.
+/// Returns the capacity for volumes like `volume`, whatever its name and size, and the failure domain that applies.
 ///
 /// # Errors
 /// Fails with the unmet constraint if not even the smallest volume fits.
-pub fn capacity(view: ClusterView<'_>, spec: &NewVolume) -> Result<(Capacity, FailureDomain), PlanError> {
-    scheduler::place(view, &placement_request(view.state, spec, EXTENT_BYTES)?)?;
-    let request = placement_request(view.state, spec, SEGMENTS_MAX.saturating_mul(spec.segment_bytes))?;
-    Ok((scheduler::capacity(view, &request), request.required))
-}
-
-pub(super) fn plan(
-    view: ClusterView<'_>,
-    volume: VolumeId,
-    spec: &NewVolume,
-    ids: &mut IdGenerator,
-) -> Result<Command, PlanError> {
-    let state = view.state;
-    // Check the name first, so that a retry reports the conflict instead of missing capacity.
-    if state.volume(&spec.name).is_some() {
-        return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
-    }
-    let request = placement_request(state, spec, spec.bytes)?;
-    let segments = place(view, &request, ids)?;
-    let write_cache = write_cache::choose(state, spec.write_cache, &segments);
-    let create = Command::CreateVolume {
-        volume,
-        name: spec.name.clone(),
-        bytes: spec.bytes,
-        segment_bytes: spec.segment_bytes,
-        shards: spec.shards,
-        replica_count: spec.replica_count,
-        segments,
-        domain: request.required,
-        class: request.class,
-        block_size: spec.block_size,
-        write_cache,
-        preferred_topology: request.preferred_topology,
-        hosts: spec.hosts.clone(),
-    };
-    let mut commands = vec![create];
-    if spec.node.is_some() {
-        commands.push(Command::PinVolume { volume, node: spec.node.clone() });
-    }
-    if let Some(population) = spec.population.clone() {
-        commands
-            .push(Command::ChangeBackups { change: Box::new(BackupChange::Populate { volume, population }) });
-    }
-    if spec.has_thick_snapshots {
-        commands.push(thick_snapshots(volume));
-    }
-    if spec.locality != Locality::default() {
-        commands.push(Command::SetLocality { volume, locality: spec.locality });
-    }
-    if spec.is_protected {
-        commands.push(protection(volume, true));
-    }
-    Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
-}
-
-/// Returns the command that makes the snapshots of a new volume thick.
-pub(super) fn thick_snapshots(volume: VolumeId) -> Command {
-    let change = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
-    Command::ChangeSnapshots { change }
-}
-
-/// Returns the command that turns the delete protection of a volume on or off.
-pub(super) fn protection(volume: VolumeId, is_protected: bool) -> Command {
-    Command::ChangeTrash { change: TrashChange::Protect { volume, is_protected } }
-}
-
-/// Combines the commands that create a volume with those for the settings that differ from their defaults.
-pub(super) fn with_settings(
-    mut commands: Vec<Command>,
-    volume: VolumeId,
-    io_limits: IoLimits,
-    labels: &BTreeMap<String, String>,
-    required_security: &BTreeSet<Mechanism>,
-) -> Command {
-    if !io_limits.is_default() {
-        commands.push(Command::SetIoLimits { volume, update: io_limits.into() });
-    }
-    if !labels.is_empty() {
-        commands.push(Command::SetLabels { volume, labels: labels.clone() });
-    }
-    if !required_security.is_empty() {
-        let mechanisms = BTreeMap::from_iter(required_security.iter().map(|mechanism| (*mechanism, true)));
-        commands.push(Command::RequireSecurity { volume, mechanisms });
-    }
-    if commands.len() == 1 { commands.remove(0) } else { Command::Batch { commands } }
+pub fn capacity(view: ClusterView<'_>, volume: &NewVolume) -> Result<(Capacity, FailureDomain), PlanError> {
+    let spec = volume.resolve_spec(view.state);
+    check_pin(view.state, spec.node.as_deref())?;
+    scheduler::place(view, &placement_request(view.state, volume, &spec, EXTENT_BYTES)?)?;
+    let largest_bytes = SEGMENTS_MAX.saturating_mul(volume.segment_bytes);
+    let request = placement_request(view.state, volume, &spec, largest_bytes)?;
+    Ok((scheduler::capacity(view, &request), spec.domain))
 }

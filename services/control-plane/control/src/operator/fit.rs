@@ -5,9 +5,10 @@
 
 use std::fmt;
 
-use super::{Request, VolumeUpdate, plan};
+use super::{Request, Source, plan};
 use crate::ClusterView;
 use crate::apply::{execute, snapshots};
+use crate::command::VolumePatch;
 use crate::ids::IdGenerator;
 use crate::size::Size;
 use crate::state::{EXTENT_BYTES, State};
@@ -78,24 +79,24 @@ fn largest_size(view: ClusterView<'_>, request: &Request) -> Option<SizeFit> {
     let min_bytes;
     let otherwise;
     match request {
-        Request::CreateVolume { spec, .. } => {
-            requested_bytes = spec.bytes;
-            min_bytes = EXTENT_BYTES;
-            otherwise = SizeFit::NoVolume;
+        Request::CreateVolume { new, .. } => {
+            if let Source::Snapshot { snapshot, .. } = new.source {
+                let (_, _, snapshot) = snapshots::find_ready(view.state, snapshot).ok()?;
+                min_bytes = snapshot.bytes;
+                otherwise = SizeFit::NoClone(snapshot.bytes);
+            } else {
+                min_bytes = EXTENT_BYTES;
+                otherwise = SizeFit::NoVolume;
+            }
+            requested_bytes = new.bytes.unwrap_or(min_bytes);
         }
-        Request::CloneSnapshot { spec, .. } => {
-            let (_, _, snapshot) = snapshots::find_ready(view.state, spec.source).ok()?;
-            requested_bytes = spec.bytes.unwrap_or(snapshot.bytes);
-            min_bytes = snapshot.bytes;
-            otherwise = SizeFit::NoClone(snapshot.bytes);
-        }
-        Request::UpdateVolume { volume, update } => {
+        Request::UpdateVolume { volume, patch } => {
             let current_bytes = view.state.volumes.get(volume)?.bytes;
-            requested_bytes = update.bytes?;
+            requested_bytes = patch.bytes?;
             min_bytes = current_bytes + 1;
             otherwise = SizeFit::NoGrowth(current_bytes);
-            let update = VolumeUpdate { bytes: None, ..update.clone() };
-            if !succeeds(view, &Request::UpdateVolume { volume: *volume, update }) {
+            let others = VolumePatch { bytes: None, ..patch.clone() };
+            if !succeeds(view, &Request::UpdateVolume { volume: *volume, patch: others }) {
                 // Another of its changes is the cause.
                 return None;
             }
@@ -119,11 +120,8 @@ fn largest_size(view: ClusterView<'_>, request: &Request) -> Option<SizeFit> {
 /// Returns the replica count that a request asks for, explicitly or by default.
 fn replica_count(state: &State, request: &Request) -> Option<u32> {
     match request {
-        Request::CreateVolume { spec, .. } => Some(spec.replica_count),
-        Request::CloneSnapshot { spec, .. } => {
-            spec.replica_count.or_else(|| Some(state.volumes.get(&spec.source.volume)?.replica_count))
-        }
-        Request::UpdateVolume { update, .. } => update.replica_count,
+        Request::CreateVolume { new, .. } => Some(new.resolve_spec(state).replica_count),
+        Request::UpdateVolume { patch, .. } => patch.spec.replica_count,
         _ => None,
     }
 }
@@ -131,9 +129,8 @@ fn replica_count(state: &State, request: &Request) -> Option<u32> {
 fn with_size(request: &Request, bytes: u64) -> Request {
     let mut request = request.clone();
     match &mut request {
-        Request::CreateVolume { spec, .. } => spec.bytes = bytes,
-        Request::CloneSnapshot { spec, .. } => spec.bytes = Some(bytes),
-        Request::UpdateVolume { update, .. } => update.bytes = Some(bytes),
+        Request::CreateVolume { new, .. } => new.bytes = Some(bytes),
+        Request::UpdateVolume { patch, .. } => patch.bytes = Some(bytes),
         _ => {}
     }
     request
@@ -142,9 +139,8 @@ fn with_size(request: &Request, bytes: u64) -> Request {
 fn with_replica_count(request: &Request, count: u32) -> Request {
     let mut request = request.clone();
     match &mut request {
-        Request::CreateVolume { spec, .. } => spec.replica_count = count,
-        Request::CloneSnapshot { spec, .. } => spec.replica_count = Some(count),
-        Request::UpdateVolume { update, .. } => update.replica_count = Some(count),
+        Request::CreateVolume { new, .. } => new.spec.replica_count = Some(count),
+        Request::UpdateVolume { patch, .. } => patch.spec.replica_count = Some(count),
         _ => {}
     }
     request
@@ -156,6 +152,7 @@ mod tests {
     use crate::fixture::{SEGMENT_BYTES, cluster, id, new_volume, nodes, view};
     use crate::ids::{PoolId, VolumeId};
     use crate::operator::NewVolume;
+    use crate::state::SpecPatch;
 
     /// Explains a refusal in a cluster whose three pools have `free_mib`. Volume 1 has 64 MiB in the first two.
     fn explain(free_mib: [u64; 3], request: &Request) -> String {
@@ -170,14 +167,17 @@ mod tests {
         what_fits(view, request).map(|fit| fit.to_string()).unwrap_or_default()
     }
 
-    fn update(update: VolumeUpdate) -> Request {
-        Request::UpdateVolume { volume: VolumeId(id(1)), update }
+    fn update(patch: VolumePatch) -> Request {
+        Request::UpdateVolume { volume: VolumeId(id(1)), patch }
     }
 
     #[test]
     fn new_volume_could_be_smaller_or_have_fewer_replicas() {
-        let spec = NewVolume { replica_count: 3, ..new_volume(2, 2 * SEGMENT_BYTES) };
-        let create = Request::CreateVolume { volume: VolumeId(id(2)), spec };
+        let new = NewVolume {
+            spec: SpecPatch { replica_count: Some(3), ..SpecPatch::default() },
+            ..new_volume(2, 2 * SEGMENT_BYTES)
+        };
+        let create = Request::CreateVolume { volume: VolumeId(id(2)), new };
         assert_eq!(explain([40, 40, 40], &create), "a size of at most 40 MiB would fit");
         assert_eq!(
             explain([200, 200, 100], &create),
@@ -191,15 +191,15 @@ mod tests {
 
     #[test]
     fn resize_reports_the_total_size() {
-        let resize = update(VolumeUpdate { bytes: Some(10 * SEGMENT_BYTES), ..VolumeUpdate::default() });
+        let resize = update(VolumePatch { bytes: Some(10 * SEGMENT_BYTES), ..VolumePatch::default() });
         assert_eq!(explain([100, 100, 0], &resize), "a size of at most 164 MiB would fit");
         assert_eq!(explain([100, 0, 0], &resize), "no more than the current size of 64 MiB would fit");
     }
 
     #[test]
     fn replica_count_is_blamed_if_no_size_helps() {
-        let more = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
-        let more_and_larger = VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..more.clone() };
+        let more = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+        let more_and_larger = VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..more.clone() };
         for request in [update(more), update(more_and_larger)] {
             assert_eq!(explain([100, 100, 60], &request), "at most 2 replicas would fit");
         }

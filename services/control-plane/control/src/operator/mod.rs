@@ -12,18 +12,17 @@ mod update;
 
 use std::collections::BTreeSet;
 
-use crate::command::PrimaryChange;
+use crate::command::{Deletion, PrimaryChange, VolumePatch};
 use crate::connectivity::Connectivity;
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::reconcile::drain::{self, DrainBlocker, DrainSet};
 use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, Volume};
 use crate::{ClusterView, Command, Rejection};
 
-pub use clone::{NewClone, layout_copy};
-pub use create::{NewVolume, capacity};
+pub use clone::layout_copy;
+pub use create::{NewVolume, Source, capacity};
 pub use error::PlanError;
 pub use fit::{Fit, what_fits};
-pub use update::VolumeUpdate;
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,22 +30,10 @@ pub enum Request {
     CreateVolume {
         /// A newly generated volume ID.
         volume: VolumeId,
-        /// The volume's properties.
-        spec: NewVolume,
+        new: NewVolume,
     },
-    /// Creates a volume from a snapshot.
-    CloneSnapshot {
-        /// A newly generated volume ID.
-        volume: VolumeId,
-        /// The clone's source and properties.
-        spec: NewClone,
-    },
-    /// Resizes or reconfigures a volume.
-    UpdateVolume {
-        volume: VolumeId,
-        /// The fields to change.
-        update: VolumeUpdate,
-    },
+    /// Renames, expands or reconfigures a volume, or replaces its hosts.
+    UpdateVolume { volume: VolumeId, patch: VolumePatch },
     /// Switches a volume's primary over.
     MoveVolume {
         volume: VolumeId,
@@ -81,14 +68,9 @@ impl Request {
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {
-            Self::CreateVolume { .. } | Self::DeleteVolume { .. } => false,
-            Self::CloneSnapshot { spec, .. } => {
-                spec.replica_count.is_some()
-                    || spec.domain.is_some()
-                    || spec.class.is_some()
-                    || spec.node.is_some()
-            }
-            Self::UpdateVolume { update, .. } => update.moves_replicas(),
+            Self::CreateVolume { new, .. } => new.is_clone() && new.spec.moves_replicas(),
+            Self::UpdateVolume { patch, .. } => patch.spec.moves_replicas(),
+            Self::DeleteVolume { .. } => false,
             Self::MoveVolume { .. }
             | Self::RecoverVolume { .. }
             | Self::DrainNode { .. }
@@ -105,20 +87,11 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     let state = view.state;
     let find = |id| state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")));
     Ok(match *request {
-        Request::CreateVolume { volume, ref spec } => create::plan(view, volume, spec, ids)?,
-        Request::CloneSnapshot { volume, ref spec } => clone::plan(view, volume, spec, ids)?,
-        Request::UpdateVolume { volume, ref update } => {
-            Command::Batch { commands: update::commands(view, volume, find(volume)?, update, ids)? }
-        }
+        Request::CreateVolume { volume, ref new } => create::plan(view, volume, new, ids)?,
+        Request::UpdateVolume { volume, ref patch } => update::plan(view, volume, patch, ids)?,
         Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
         Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from)?,
-        // A volume awaiting adoption has no primary to clear.
-        Request::DeleteVolume { volume } if state.adoptions.contains_key(&volume) => {
-            Command::DeleteVolume { volume }
-        }
-        Request::DeleteVolume { volume } => Command::Batch {
-            commands: vec![set_primary(volume, find(volume)?, None), Command::DeleteVolume { volume }],
-        },
+        Request::DeleteVolume { volume } => Command::DeleteVolume { volume, deletion: Deletion::Permanent },
         Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
                 drain::check_node(view, node).map_err(|blocker| match blocker {

@@ -163,8 +163,8 @@ mod tests {
         start(&mut state, 3, 13);
         state.nodes.get_mut(&NodeId(id(2))).expect("find node").is_lost = true;
         let mut volume = Volume::clone(&state.volumes[&volume_id]);
-        volume.write_cache = WriteCache::WriteBack;
-        volume.hosts.insert("host".to_owned());
+        volume.spec.write_cache = WriteCache::WriteBack;
+        volume.grants.add("host");
         let mut second = Segment::clone(&volume.segments[0]);
         let moved = second.replicas.values_mut().find(|replica| replica.pool == PoolId(id(1)));
         moved.expect("find replica").pool = PoolId(id(3));

@@ -2,20 +2,21 @@
 
 use super::create::{place, segment_sizes};
 use super::error::PlanError;
+use crate::ClusterView;
+use crate::command::Placement;
 use crate::ids::{IdGenerator, SegmentId, VolumeId};
 use crate::scheduler::{PlacementRequest, group_counts};
 use crate::size::Size;
 use crate::state::Volume;
-use crate::{ClusterView, Command};
 
 /// Validates the new size and places the added segments.
-pub(super) fn plan(
+pub(super) fn place_growth(
     view: ClusterView<'_>,
     id: VolumeId,
     volume: &Volume,
     bytes: u64,
     ids: &mut IdGenerator,
-) -> Result<Command, PlanError> {
+) -> Result<Vec<Vec<Placement>>, PlanError> {
     let state = view.state;
     let mut sizes = segment_sizes(bytes, volume.segment_bytes)?;
     if bytes < volume.bytes {
@@ -54,19 +55,15 @@ pub(super) fn plan(
         pool.provisioned_bytes += growth;
     }
     let request = PlacementRequest {
-        replica_count: volume.replica_count,
+        replica_count: volume.spec.replica_count,
         segments: sizes.map(|bytes| volume.space_for(bytes, None)).collect(),
-        class: volume.class.clone(),
-        node: volume.node.clone(),
-        group_counts: group_counts(state, &volume.name, &volume.labels, volume.replica_count),
-        required: volume.domain.clone(),
-        preferred_topology: volume.preferred_topology.clone(),
+        class: volume.spec.class.clone(),
+        node: volume.spec.node.clone(),
+        group_counts: group_counts(state, &volume.name, &volume.spec.labels, volume.spec.replica_count),
+        required: volume.spec.domain.clone(),
+        preferred_topology: volume.spec.preferred_topology.clone(),
         offline_pools: reserved.offline_pools(volume),
-        write_cache: volume.write_cache,
+        write_cache: volume.spec.write_cache,
     };
-    Ok(Command::GrowVolume {
-        volume: id,
-        bytes,
-        segments: place(ClusterView { state: &reserved, ..view }, &request, ids)?,
-    })
+    place(ClusterView { state: &reserved, ..view }, &request, ids)
 }

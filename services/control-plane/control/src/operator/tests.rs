@@ -5,7 +5,7 @@ use ashlar_io::PrimaryEpoch;
 use super::*;
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, new_volume, start, view};
 use crate::ids::{DiskId, MemberId, PoolId};
-use crate::state::{ANY_HOST, ClusterChange, ControlMember, FailureDomain, WriteCache};
+use crate::state::{ANY_HOST, ClusterChange, ControlMember, FailureDomain, SpecPatch, WriteCache};
 use crate::{Entry, Outcome, State, apply};
 
 fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
@@ -13,17 +13,14 @@ fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
     plan(view(state, &state.nodes.keys().copied().collect()), request, &mut IdGenerator::new(seed.into()))
 }
 
-fn try_update(state: &State, update: VolumeUpdate) -> Result<Vec<Command>, PlanError> {
-    match try_plan(state, &Request::UpdateVolume { volume: VolumeId(id(1)), update })? {
-        Command::Batch { commands } => Ok(commands),
-        other => panic!("{other:?}"),
-    }
+fn try_update(state: &State, patch: VolumePatch) -> Result<Command, PlanError> {
+    try_plan(state, &Request::UpdateVolume { volume: VolumeId(id(1)), patch })
 }
 
 fn create(state: &mut State, number: u128, bytes: u64) -> &Volume {
-    let spec = new_volume(number, bytes);
+    let new = new_volume(number, bytes);
     let volume = VolumeId(id(number));
-    let command = try_plan(state, &Request::CreateVolume { volume, spec }).expect("plan volume");
+    let command = try_plan(state, &Request::CreateVolume { volume, new }).expect("plan volume");
     apply_ok(state, command);
     &state.volumes[&volume]
 }
@@ -34,13 +31,13 @@ fn failure_domain_defaults_to_device_only_on_one_node() {
     start(&mut state, 1, 1);
     add_pool(&mut state, 1, 1);
     add_pool(&mut state, 11, 1);
-    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).domain, FailureDomain::Device);
-    let spread = VolumeUpdate { domain: Some(FailureDomain::Node), ..VolumeUpdate::default() };
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).spec.domain, FailureDomain::Device);
+    let spread = VolumePatch::from(SpecPatch { domain: Some(FailureDomain::Node), ..SpecPatch::default() });
     assert!(matches!(try_update(&state, spread.clone()), Err(PlanError::NoPlacement(_))));
     start(&mut state, 2, 2);
     add_pool(&mut state, 2, 2);
-    assert_eq!(create(&mut state, 2, SEGMENT_BYTES).domain, FailureDomain::Node);
-    assert_eq!(try_update(&state, spread).map(|commands| commands.len()), Ok(1));
+    assert_eq!(create(&mut state, 2, SEGMENT_BYTES).spec.domain, FailureDomain::Node);
+    try_update(&state, spread).expect("plan update");
 }
 
 #[test]
@@ -64,7 +61,7 @@ fn mirror_within_one_pool_is_explained() {
             },
         );
     }
-    let request = Request::CreateVolume { volume: VolumeId(id(1)), spec: new_volume(1, SEGMENT_BYTES) };
+    let request = Request::CreateVolume { volume: VolumeId(id(1)), new: new_volume(1, SEGMENT_BYTES) };
     assert_eq!(try_plan(&state, &request), Err(PlanError::SharedPool("n1/p1".to_owned())));
 }
 
@@ -75,33 +72,42 @@ fn resize_reports_space_that_is_being_freed() {
         state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = SEGMENT_BYTES * 3 / 2;
     }
     create(&mut state, 2, SEGMENT_BYTES / 2);
-    let update = VolumeUpdate { bytes: Some(SEGMENT_BYTES), ..VolumeUpdate::default() };
-    let request = Request::UpdateVolume { volume: VolumeId(id(2)), update };
+    let patch = VolumePatch { bytes: Some(SEGMENT_BYTES), ..VolumePatch::default() };
+    let request = Request::UpdateVolume { volume: VolumeId(id(2)), patch };
     assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: false, .. })));
-    apply_ok(&mut state, Command::DeleteVolume { volume: VolumeId(id(1)) });
+    apply_ok(&mut state, Command::DeleteVolume { volume: VolumeId(id(1)), deletion: Deletion::Permanent });
     assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: true, .. })));
 }
 
 #[test]
 fn update_is_rejected_if_any_change_is_invalid() {
     let state = cluster(1);
-    let three = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
-    assert_eq!(try_update(&state, three.clone()).map(|commands| commands.len()), Ok(1));
+    let three = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+    try_update(&state, three.clone()).expect("plan update");
     assert!(
-        try_update(&state, VolumeUpdate { class: Some(Some("nowhere".to_owned())), ..three.clone() })
-            .is_err()
+        try_update(
+            &state,
+            VolumePatch {
+                spec: SpecPatch { class: Some(Some("nowhere".to_owned())), ..three.spec.clone() },
+                ..three.clone()
+            }
+        )
+        .is_err()
     );
-    let smaller = try_update(&state, VolumeUpdate { bytes: Some(4096), ..three.clone() });
+    let smaller = try_update(&state, VolumePatch { bytes: Some(4096), ..three.clone() });
     assert!(smaller.is_err_and(|error| error.to_string().contains("cannot shrink")));
-    assert!(try_update(&state, VolumeUpdate { bytes: Some(1 << 50), ..three }).is_err());
+    assert!(try_update(&state, VolumePatch { bytes: Some(1 << 50), ..three }).is_err());
 }
 
 #[test]
 fn update_that_loses_a_race_changes_nothing() {
     let mut state = cluster(1);
-    let update =
-        VolumeUpdate { replica_count: Some(3), bytes: Some(60 * SEGMENT_BYTES), ..VolumeUpdate::default() };
-    let command = Command::Batch { commands: try_update(&state, update).expect("plan update") };
+    let patch = VolumePatch {
+        bytes: Some(60 * SEGMENT_BYTES),
+        spec: SpecPatch { replica_count: Some(3), ..SpecPatch::default() },
+        ..VolumePatch::default()
+    };
+    let command = try_update(&state, patch).expect("plan update");
     create(&mut state, 2, 100 * SEGMENT_BYTES);
     let before = state.clone();
     let result = apply(&mut state, &Entry { now_ms: 0, request: None, command });
@@ -119,7 +125,7 @@ fn resize_accounts_for_the_growth_of_the_last_segment() {
         pool.capacity_bytes = capacity * SEGMENT_BYTES / 4;
         pool.provisioned_bytes = provisioned * SEGMENT_BYTES / 4;
     }
-    try_update(&state, VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() })
+    try_update(&state, VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() })
         .expect("plan resize");
 }
 
@@ -150,10 +156,10 @@ fn resize_uses_an_offline_pool_last_and_within_its_capacity() {
     create(&mut state, 1, SEGMENT_BYTES / 2);
     take_offline(&mut state, 2);
     state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = SEGMENT_BYTES;
-    let resize = |count| VolumeUpdate { bytes: Some(count * SEGMENT_BYTES), ..VolumeUpdate::default() };
+    let resize = |count| VolumePatch { bytes: Some(count * SEGMENT_BYTES), ..VolumePatch::default() };
     assert!(matches!(try_update(&state, resize(5)), Err(PlanError::NoCapacity(_))));
-    let commands = try_update(&state, resize(4)).expect("plan resize");
-    apply_ok(&mut state, Command::Batch { commands });
+    let command = try_update(&state, resize(4)).expect("plan resize");
+    apply_ok(&mut state, command);
     let added = state.volumes[&VolumeId(id(1))].segments[1..].iter();
     assert_eq!(Vec::from_iter(added.map(|segment| segment.in_sync().count())), [2, 1, 1]);
     assert_eq!(state.check_invariants(), Ok(()));
@@ -163,8 +169,8 @@ fn resize_uses_an_offline_pool_last_and_within_its_capacity() {
 fn resize_never_adds_a_segment_that_is_only_in_offline_pools() {
     let mut state = cluster(1);
     state.pools.remove(&PoolId(id(3)));
-    let resize = VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() };
-    let command = Command::Batch { commands: try_update(&state, resize.clone()).expect("plan resize") };
+    let resize = VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() };
+    let command = try_update(&state, resize.clone()).expect("plan resize");
     for pool in 1..=2 {
         take_offline(&mut state, pool);
     }
@@ -178,13 +184,20 @@ fn removed_host_is_revoked() {
     let mut state = cluster(1);
     let volume = VolumeId(id(1));
     let hosts = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
-    apply_ok(&mut state, Command::SetHosts { volume, hosts: hosts(&["one", "two"]) });
-    let set =
-        |names| try_update(&state, VolumeUpdate { hosts: Some(hosts(names)), ..VolumeUpdate::default() });
-    let revoked = Command::RevokeHost { volume, host: "one".to_owned() };
-    assert_eq!(set(&["two"]), Ok(vec![revoked, Command::SetHosts { volume, hosts: hosts(&["two"]) }]));
-    // Allowing any host revokes none.
-    assert_eq!(set(&[ANY_HOST]).map(|commands| commands.len()), Ok(1));
+    apply_ok(
+        &mut state,
+        Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some(hosts(&["one", "two"])), ..VolumePatch::default() },
+        ),
+    );
+    for (next, revoking) in [("two", vec!["one"]), (ANY_HOST, Vec::new())] {
+        let patch = VolumePatch { hosts: Some(hosts(&[next])), ..VolumePatch::default() };
+        let command = try_update(&state, patch).expect("plan update");
+        let mut state = state.clone();
+        apply_ok(&mut state, command);
+        assert_eq!(Vec::from_iter(state.volumes[&volume].grants.revoking_hosts()), revoking);
+    }
 }
 
 /// The forwarding member resends an entry if the leader fails between committing it and responding.
@@ -213,11 +226,26 @@ fn retry_after_lost_response_reports_success() {
 fn segments_are_pending_as_soon_as_a_placement_change_is_applied() {
     let volume = VolumeId(id(1));
     for (command, expected) in [
-        (Command::SetReplicaCount { volume, replica_count: 2 }, 0),
-        (Command::SetReplicaCount { volume, replica_count: 1 }, 1),
-        (Command::SetReplicaCount { volume, replica_count: 3 }, 1),
-        (Command::SetClass { volume, class: Some("hdd".to_owned()) }, 1),
-        (Command::SetFailureDomain { volume, domain: FailureDomain::Topology("zone".to_owned()) }, 1),
+        (Command::update_volume(volume, SpecPatch { replica_count: Some(2), ..SpecPatch::default() }), 0),
+        (Command::update_volume(volume, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }), 1),
+        (Command::update_volume(volume, SpecPatch { replica_count: Some(3), ..SpecPatch::default() }), 1),
+        (
+            Command::update_volume(
+                volume,
+                SpecPatch { class: Some(Some("hdd".to_owned())), ..SpecPatch::default() },
+            ),
+            1,
+        ),
+        (
+            Command::update_volume(
+                volume,
+                SpecPatch {
+                    domain: Some(FailureDomain::Topology("zone".to_owned())),
+                    ..SpecPatch::default()
+                },
+            ),
+            1,
+        ),
     ] {
         let mut state = cluster(1);
         apply_ok(&mut state, command.clone());
@@ -229,11 +257,11 @@ fn segments_are_pending_as_soon_as_a_placement_change_is_applied() {
 #[test]
 fn new_volume_is_write_through_only_on_protected_pools() {
     let mut state = cluster(0);
-    assert_eq!(create(&mut state.clone(), 1, SEGMENT_BYTES).write_cache, WriteCache::WriteThrough);
+    assert_eq!(create(&mut state.clone(), 1, SEGMENT_BYTES).spec.write_cache, WriteCache::WriteThrough);
     for pool in 1..=2 {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
     }
-    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).write_cache, WriteCache::WriteBack);
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).spec.write_cache, WriteCache::WriteBack);
 }
 
 #[test]
@@ -242,11 +270,14 @@ fn requested_write_through_is_part_of_the_create_command() {
     for pool in 1..=2 {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
     }
-    let spec = NewVolume { write_cache: Some(WriteCache::WriteThrough), ..new_volume(1, SEGMENT_BYTES) };
-    let request = Request::CreateVolume { volume: VolumeId(id(1)), spec };
+    let new = NewVolume {
+        spec: SpecPatch { write_cache: Some(WriteCache::WriteThrough), ..SpecPatch::default() },
+        ..new_volume(1, SEGMENT_BYTES)
+    };
+    let request = Request::CreateVolume { volume: VolumeId(id(1)), new };
     let command = try_plan(&state, &request).expect("plan volume");
     assert!(
-        matches!(command, Command::CreateVolume { write_cache: WriteCache::WriteThrough, .. }),
+        matches!(&command, Command::CreateVolume(create) if create.spec.write_cache == WriteCache::WriteThrough),
         "{command:?}"
     );
 }
@@ -260,13 +291,13 @@ fn new_and_grown_write_through_volumes_prefer_protected_pools() {
     assert!(create(&mut state.clone(), 1, SEGMENT_BYTES).pools().contains(&PoolId(id(1))));
 
     let volume = VolumeId(id(1));
-    let spec = NewVolume { write_cache: Some(WriteCache::WriteThrough), ..new_volume(1, SEGMENT_BYTES) };
-    let command = try_plan(&state, &Request::CreateVolume { volume, spec }).expect("plan volume");
+    let mut new = new_volume(1, SEGMENT_BYTES);
+    new.spec.write_cache = Some(WriteCache::WriteThrough);
+    let command = try_plan(&state, &Request::CreateVolume { volume, new }).expect("plan volume");
     apply_ok(&mut state, command);
-    let resize = VolumeUpdate { bytes: Some(3 * SEGMENT_BYTES), ..VolumeUpdate::default() };
-    for command in try_update(&state, resize).expect("plan resize") {
-        apply_ok(&mut state, command);
-    }
+    let resize = VolumePatch { bytes: Some(3 * SEGMENT_BYTES), ..VolumePatch::default() };
+    let command = try_update(&state, resize).expect("plan resize");
+    apply_ok(&mut state, command);
     assert_eq!(state.volumes[&volume].pools(), [PoolId(id(2)), PoolId(id(3))].into());
 }
 
@@ -274,34 +305,42 @@ fn new_and_grown_write_through_volumes_prefer_protected_pools() {
 fn write_cache_mode_changes_only_while_no_host_has_access() {
     let mut state = cluster(0);
     let volume = VolumeId(id(1));
-    let spec = NewVolume {
-        write_cache: Some(WriteCache::WriteBack),
+    let new = NewVolume {
+        spec: SpecPatch { write_cache: Some(WriteCache::WriteBack), ..SpecPatch::default() },
         hosts: [ANY_HOST.to_owned()].into(),
         ..new_volume(1, SEGMENT_BYTES)
     };
-    let command = try_plan(&state, &Request::CreateVolume { volume, spec }).expect("plan volume");
+    let command = try_plan(&state, &Request::CreateVolume { volume, new }).expect("plan volume");
     apply_ok(&mut state, command);
-    assert_eq!(state.volumes[&volume].write_cache, WriteCache::WriteBack);
+    assert_eq!(state.volumes[&volume].spec.write_cache, WriteCache::WriteBack);
 
-    let update = VolumeUpdate { write_cache: Some(WriteCache::WriteThrough), ..VolumeUpdate::default() };
-    let error = try_update(&state, update.clone()).expect_err("any host has access");
+    let patch =
+        VolumePatch::from(SpecPatch { write_cache: Some(WriteCache::WriteThrough), ..SpecPatch::default() });
+    let error = try_update(&state, patch.clone()).expect_err("any host has access");
     assert!(error.to_string().contains("nvme disconnect"), "{error}");
-    apply_ok(&mut state, Command::SetHosts { volume, hosts: [].into() });
-    let commands = try_update(&state, update).expect("plan update");
-    apply_ok(&mut state, Command::Batch { commands });
-    assert_eq!(state.volumes[&volume].write_cache, WriteCache::WriteThrough);
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, VolumePatch { hosts: Some([].into()), ..VolumePatch::default() }),
+    );
+    let command = try_update(&state, patch).expect("plan update");
+    apply_ok(&mut state, command);
+    assert_eq!(state.volumes[&volume].spec.write_cache, WriteCache::WriteThrough);
 }
 
 #[test]
 fn write_through_volume_never_becomes_write_back() {
     let mut state = cluster(0);
     let volume = VolumeId(id(1));
-    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).write_cache, WriteCache::WriteThrough);
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).spec.write_cache, WriteCache::WriteThrough);
     // A host that has lost its access may still have the block device, and reconnect after a new grant.
-    apply_ok(&mut state, Command::SetHosts { volume, hosts: [].into() });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, VolumePatch { hosts: Some([].into()), ..VolumePatch::default() }),
+    );
 
-    let update = VolumeUpdate { write_cache: Some(WriteCache::WriteBack), ..VolumeUpdate::default() };
-    let error = try_update(&state, update).expect_err("write-through is permanent");
+    let patch =
+        VolumePatch::from(SpecPatch { write_cache: Some(WriteCache::WriteBack), ..SpecPatch::default() });
+    let error = try_update(&state, patch).expect_err("write-through is permanent");
     assert!(error.to_string().contains("ashlar volume clone"), "{error}");
 }
 
@@ -310,8 +349,11 @@ fn pin_to_an_unknown_node_is_not_a_lack_of_capacity() {
     let state = crate::fixture::cluster(1);
     let node = Some("nowhere".to_owned());
     let expected = Some(PlanError::UnknownNode("nowhere".to_owned()));
-    let spec = NewVolume { node: node.clone(), ..new_volume(2, 64 << 20) };
-    assert_eq!(try_plan(&state, &Request::CreateVolume { volume: VolumeId(id(2)), spec }).err(), expected);
-    let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
-    assert_eq!(try_update(&state, update).err(), expected);
+    let new = NewVolume {
+        spec: SpecPatch { node: Some(node.clone()), ..SpecPatch::default() },
+        ..new_volume(2, 64 << 20)
+    };
+    assert_eq!(try_plan(&state, &Request::CreateVolume { volume: VolumeId(id(2)), new }).err(), expected);
+    let patch = VolumePatch::from(SpecPatch { node: Some(node), ..SpecPatch::default() });
+    assert_eq!(try_update(&state, patch).err(), expected);
 }

@@ -7,7 +7,7 @@ use ashlar_io::{Bug, Bugs};
 
 use super::storage::{LogWrite, StorageContents};
 use super::*;
-use crate::command::Placement;
+use crate::command::{Placement, UpdateVolume, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, cluster, id};
 use crate::ids::{DiskId, MemberId, PoolId, ReplicaId, VolumeId};
 use crate::state::{Changes, ControlMember, Row};
@@ -68,7 +68,11 @@ fn resizing_member(storage: &mut SharedStorage) -> Member<SharedStorage> {
     member.process().expect("win the election");
     let placement = |pool| Placement { replica: ReplicaId(id(100 + pool)), pool: PoolId(id(pool)) };
     let segments = vec![vec![placement(1), placement(2)]];
-    let command = Command::GrowVolume { volume: VOLUME, bytes: 2 * SEGMENT_BYTES, segments };
+    let command = Command::UpdateVolume(Box::new(UpdateVolume {
+        volume: VOLUME,
+        patch: VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() },
+        new_segments: segments,
+    }));
     member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose resize");
     member
 }

@@ -10,7 +10,10 @@ use ashlar_io::PrimaryEpoch;
 
 use super::fake_storage::FakeStorage;
 use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
-use crate::command::{InSyncChange, Placement, PrimaryChange, Proposer, SealStage, SnapshotChange};
+use crate::command::{
+    CreateVolume, InSyncChange, IndependentSource, Placement, PrimaryChange, Proposer, SealStage,
+    SnapshotChange, VolumeSource,
+};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, start};
 use crate::health::Observation;
 use crate::ids::{
@@ -18,7 +21,7 @@ use crate::ids::{
 };
 use crate::leader::Reconcilers;
 use crate::report::NodeReport;
-use crate::state::{ControlMember, FailureDomain, Primary, PrimaryChangeCause, Volume};
+use crate::state::{ControlMember, FailureDomain, Primary, PrimaryChangeCause, Volume, VolumeSpec};
 use crate::{Command, Entry, State};
 
 const ZONES: u128 = 5;
@@ -62,21 +65,15 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
     let second = (number + zones_apart) % nodes + 1;
     let placement =
         |node: u128| Placement { replica: ReplicaId(id(number << 8 | node)), pool: PoolId(id(node)) };
-    let create = Command::CreateVolume {
+    let create = Command::CreateVolume(Box::new(CreateVolume {
         volume,
         name: format!("v{number}"),
         bytes: SEGMENT_BYTES,
-        segment_bytes: SEGMENT_BYTES,
-        shards: 1,
-        replica_count: 2,
-        domain: FailureDomain::Topology("zone".to_owned()),
-        class: None,
-        block_size: Default::default(),
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
+        spec: VolumeSpec { domain: FailureDomain::Topology("zone".to_owned()), ..VolumeSpec::default() },
         hosts: BTreeSet::new(),
+        source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
         segments: vec![vec![placement(first), placement(second)]],
-    };
+    }));
     apply_ok(state, create);
     let primary = Primary { node: NodeId(id(first)), instance: Instance(id(first)) };
     let assign = PrimaryChange {

@@ -147,7 +147,7 @@ impl<'a> Candidates<'a> {
             is_impaired: self.view.state.is_impaired(id),
             is_remote: self.followed.is_some_and(|followed| followed != id),
             scheduling: node.map(|node| node.scheduling),
-            affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.preferred_topology))),
+            affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.spec.preferred_topology))),
         }
     }
 

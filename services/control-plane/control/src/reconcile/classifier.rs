@@ -123,7 +123,7 @@ pub(crate) fn parents_first<'a>(
 
 impl ClassifiedSegment<'_> {
     pub(super) fn desired(&self) -> usize {
-        self.volume.replica_count as usize
+        self.volume.spec.replica_count as usize
     }
 
     pub(super) fn needs_replica(&self) -> bool {
@@ -204,7 +204,7 @@ impl ClassifiedSegment<'_> {
         }
         // The clones that follow will have no choice of their own.
         requirements.is_write_through |=
-            self.followers().any(|clone| clone.write_cache == WriteCache::WriteThrough);
+            self.followers().any(|clone| clone.spec.write_cache == WriteCache::WriteThrough);
         let is_replacement = !self.lost.is_empty() || self.replaces_slow;
         let role = if is_replacement && !self.accepts_slow_pool(state, capacity) {
             Role::Replacement
@@ -380,7 +380,7 @@ impl<'a> Classifier<'a> {
         let state = self.view.state;
         self.draining.contains(state, id, replica)
             || is_misplaced(state, volume, replica)
-            || volume.history.must_leave(id)
+            || volume.must_leave(id)
     }
 
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
@@ -391,7 +391,7 @@ impl<'a> Classifier<'a> {
         // or is slow stays only if the segment needs it after all.
         // Clones outrank the primary, which can change faster than they follow.
         let dependents =
-            if replicas.len() > volume.replica_count as usize { self.dependents.of(id) } else { &[] };
+            if replicas.len() > volume.spec.replica_count as usize { self.dependents.of(id) } else { &[] };
         let users = |pool| dependents.iter().filter(|(_, segment)| segment.is_in_sync_in(pool)).count();
         let is_slow = |replica: &Replica| self.slow_pools.contains(&replica.pool);
         replicas.sort_by_cached_key(|(id, replica)| {
@@ -433,7 +433,7 @@ impl<'a> Classifier<'a> {
                 || ((is_moving(id) || is_slow(&replica)) && !segment.needs_replica())
                 || !is_separate(
                     state,
-                    &volume.domain,
+                    &volume.spec.domain,
                     replica.pool,
                     segment.keep.iter().map(|(_, kept)| kept.pool),
                 );

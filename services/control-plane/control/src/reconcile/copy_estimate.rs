@@ -62,7 +62,7 @@ pub fn estimate(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resyncs) ->
                 segment.replicas.iter().partition(|(id, replica)| leaving.contains(state, **id, replica));
             let is_in_sync = |replica: &Replica| replica.in_sync.is_some();
             let in_sync = staying.iter().filter(|(_, replica)| is_in_sync(replica)).count();
-            let needed = (volume.replica_count as usize).saturating_sub(in_sync);
+            let needed = (volume.spec.replica_count as usize).saturating_sub(in_sync);
             // A node that is down reports no usage, so another replica's pool may have to stand in.
             let sources = old.iter().chain(&staying).filter(|(_, replica)| is_in_sync(replica));
             let share = sources.filter_map(|(_, replica)| fill.get(&replica.pool)).copied().next();

@@ -106,7 +106,7 @@ impl ClassifiedSegment<'_> {
     pub(super) fn followers(&self) -> impl Iterator<Item = &Volume> {
         let followers = self.dependents.iter().filter(|(volume, segment)| {
             let staying = self.keep.iter().filter(|(_, replica)| segment.replica_in(replica.pool).is_some());
-            staying.count() < volume.replica_count as usize
+            staying.count() < volume.spec.replica_count as usize
         });
         followers.map(|(volume, _)| *volume)
     }

@@ -6,7 +6,7 @@ use crate::apply::execute;
 use crate::command::SnapshotChange;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::scheduler::{Eligibility, Location, Purpose, ReplicaRequest};
-use crate::state::{ANCESTORS_MAX, Access, FamilySize, History, Pool, State, Volume, VolumeKey};
+use crate::state::{ANCESTORS_MAX, FamilySize, Pool, State, Volume, VolumeKey};
 use crate::{ClusterView, Command};
 
 /// The number of ancestors from which a volume is flattened.
@@ -77,7 +77,7 @@ impl<'a> Crowding<'a> {
             }
         }
         let mut crowding = Self { state, eligibility, pools, families: BTreeMap::new() };
-        for (_, clone) in state.clones().filter(|(_, clone)| clone.history.flatten.is_none()) {
+        for (_, clone) in state.clones().filter(|(_, clone)| !clone.is_flattening()) {
             for (family, bytes) in crowding.memberships(clone) {
                 *crowding.families.entry(family).or_default() += bytes;
             }
@@ -134,9 +134,7 @@ impl<'a> Crowding<'a> {
 /// Returns whether a volume's ancestors exist only for its sake, so that a flatten frees as much as it copies.
 fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> bool {
     let is_deleted = |source: &Volume| {
-        !source.has_head()
-            && source.history.listed().next().is_none()
-            && source.history.snapshot_copy.is_none()
+        !source.has_head() && source.history.listed().next().is_none() && !source.is_snapshot_copy()
     };
     sources.iter().all(|source| state.volumes.get(source).is_some_and(is_deleted))
         && sources.iter().all(|source| {
@@ -174,14 +172,13 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     if !is_allowed(state) {
         return Vec::new();
     }
-    let mut running = state.clones().filter(|(_, volume)| volume.history.flatten.is_some()).count();
+    let mut running = state.clones().filter(|(_, volume)| volume.is_flattening()).count();
     let mut next = state.clone();
     let mut commands = Vec::new();
     let mut crowding = Crowding::new(view);
-    let is_candidate = |history: &History| {
-        history.access == Access::ReadWrite && history.flatten.is_none() && history.trash.is_none()
-    };
-    for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(&volume.history)) {
+    let is_candidate =
+        |volume: &Volume| volume.is_writable() && !volume.is_flattening() && !volume.is_hidden();
+    for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(volume)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
         let is_due = match volume.depth() {
             0 => false,

@@ -112,7 +112,7 @@ impl<'a> Pass<'a> {
 
     fn report(&mut self, group: &Group<'_>, cause: &str) {
         let action = if group.policy.target.is_some() { "start a backup" } else { "take a snapshot" };
-        let object = match group.policy.group_of(&group.first().volume.labels) {
+        let object = match group.policy.group_of(&group.first().volume.spec.labels) {
             Some(value) => format!(" of group {value}"),
             None => String::new(),
         };

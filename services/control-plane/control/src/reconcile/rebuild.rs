@@ -378,8 +378,7 @@ fn replaced_replica(
 /// Starts flattening the `stranded` clones, which are then rebuilt like any other volume.
 fn plan_flattens(view: ClusterView<'_>, stranded: BTreeSet<VolumeId>, plan: &mut Plan) {
     let state = view.state;
-    let is_flattening =
-        |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.history.flatten.is_some());
+    let is_flattening = |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.is_flattening());
     let (running, waiting): (Vec<_>, Vec<_>) = stranded.into_iter().partition(is_flattening);
     let mut next = state.clone();
     let flattens = waiting.into_iter().filter_map(|id| flatten::start(&mut next, id));

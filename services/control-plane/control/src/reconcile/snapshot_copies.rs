@@ -22,7 +22,7 @@ use super::flatten;
 use super::rebuild::Rebuild;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{clones, execute};
-use crate::command::{CloneLayout, SnapshotChange};
+use crate::command::{CopyLayout, SnapshotChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::operator::layout_copy;
 use crate::scheduler::{CapacityTracker, Eligibility, Purpose, ReplicaRequest, pending_segments};
@@ -66,8 +66,8 @@ impl Image<'_> {
 fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
     let mut images = BTreeMap::<_, Image<'_>>::new();
     for (id, volume) in state.clones() {
-        let Some(origin) = volume.history.origin else { continue };
-        if volume.history.snapshot_copy.is_some() {
+        let Some(origin) = volume.source() else { continue };
+        if volume.is_snapshot_copy() {
             images.entry(origin).or_default().copies.push((id, volume));
         } else if volume.depth() > 0 {
             let image = images.entry(origin).or_default();
@@ -86,22 +86,18 @@ fn is_obsolete(state: &State, source: SnapshotRef, id: VolumeId, copy: &Volume) 
     let mut replicas = copy.segments.iter().flat_map(|segment| segment.replicas.keys());
     original.is_none_or(|original| !original.placement().can_follow(&copy.placement()))
         || flatten::has_lost_blocks(state, copy)
-        || (Rebuild::is_blocked(state, id) && replicas.any(|replica| copy.history.must_leave(*replica)))
+        || (Rebuild::is_blocked(state, id) && replicas.any(|replica| copy.must_leave(*replica)))
 }
 
 /// Returns the replicas of a new copy for which there is a pool that is emptier by `gap_bytes`.
-fn leaving(
-    view: ClusterView<'_>,
-    layout: &CloneLayout,
-    copy: &Volume,
-    gap_bytes: u64,
-) -> BTreeSet<ReplicaId> {
+fn leaving(view: ClusterView<'_>, layout: &CopyLayout, copy: &Volume, gap_bytes: u64) -> BTreeSet<ReplicaId> {
     let mut capacity = CapacityTracker::new(view, Eligibility::new(view, Purpose::OptionalMove));
     let mut leaving = BTreeSet::new();
     for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
         let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
         let mut pools = excluded.clone();
-        let movable = if segment.parent().is_some() && copy.node.is_none() { &placements[..] } else { &[] };
+        let movable =
+            if segment.parent().is_some() && copy.spec.node.is_none() { &placements[..] } else { &[] };
         for placement in movable {
             let Some(from) = view.state.pools.get(&placement.pool) else { continue };
             let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };
@@ -164,7 +160,7 @@ pub(super) fn plan(
     let mut running = 0;
     for (source, image) in &images {
         for &(volume, copy) in &image.copies {
-            if copy.history.flatten.is_some() || pending_segments(state, copy) > 0 {
+            if copy.is_flattening() || pending_segments(state, copy) > 0 {
                 running += 1;
             }
             // Users cannot delete a copy, so one on a failed node or device would block its removal indefinitely.

@@ -158,8 +158,9 @@ fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeM
     let mut layouts = BTreeMap::new();
     let mut aftermaths = BTreeMap::new();
     for volume in view.state.volumes.values() {
-        let layout =
-            layouts.entry(&volume.domain).or_insert_with(|| Layout::new(&eligibility, &volume.domain));
+        let layout = layouts
+            .entry(&volume.spec.domain)
+            .or_insert_with(|| Layout::new(&eligibility, &volume.spec.domain));
         for (index, segment) in (0..).zip(&volume.segments) {
             let bytes = volume.segment_space(index);
             let replicas = Vec::from_iter(
@@ -168,7 +169,7 @@ fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeM
             for lost in &replicas {
                 let survivors = replicas.iter().filter(|other| other.node != lost.node);
                 let taken = Vec::from_iter(survivors.map(|survivor| survivor.domain));
-                if taken.is_empty() || taken.len() >= volume.replica_count as usize {
+                if taken.is_empty() || taken.len() >= volume.spec.replica_count as usize {
                     continue;
                 }
                 let requirements = Requirements::for_rebuild(volume, Some(lost.pool));
@@ -232,7 +233,7 @@ mod tests {
         }
         for volume in 1..=5 {
             let volume = state.volumes.get_mut(&VolumeId(id(volume))).expect("volume exists");
-            volume.domain = FailureDomain::Topology("zone".to_owned());
+            volume.spec.domain = FailureDomain::Topology("zone".to_owned());
         }
         state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 3 * SEGMENT_BYTES;
         assert_eq!(missing_segments(&state), [0, 2, 0]);

@@ -121,10 +121,10 @@ pub(crate) struct Requirements<'a> {
 impl<'a> Requirements<'a> {
     pub(crate) fn of(volume: &'a Volume) -> Self {
         Self {
-            class: volume.class.as_deref(),
+            class: volume.spec.class.as_deref(),
             node: volume.pinned_node(),
-            domain: &volume.domain,
-            is_write_through: volume.write_cache == WriteCache::WriteThrough,
+            domain: &volume.spec.domain,
+            is_write_through: volume.spec.write_cache == WriteCache::WriteThrough,
         }
     }
 

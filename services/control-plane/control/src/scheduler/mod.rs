@@ -153,13 +153,13 @@ impl fmt::Display for InsufficientCapacity {
 pub fn pending_segments(state: &State, volume: &Volume) -> u64 {
     let is_settled = |segment: &Segment| {
         let pools = || segment.replicas.values().map(|replica| replica.pool);
-        segment.replicas.len() == volume.replica_count as usize
-            && volume.history.next_placement.is_none()
-            && !segment.replicas.keys().any(|id| volume.history.must_leave(*id))
+        segment.replicas.len() == volume.spec.replica_count as usize
+            && volume.next_placement().is_none()
+            && !segment.replicas.keys().any(|id| volume.must_leave(*id))
             && segment.replicas.values().enumerate().all(|(index, replica)| {
                 replica.in_sync.is_some()
                     && !is_misplaced(state, volume, replica)
-                    && is_separate(state, &volume.domain, replica.pool, pools().take(index))
+                    && is_separate(state, &volume.spec.domain, replica.pool, pools().take(index))
             })
     };
     volume.segments.iter().filter(|segment| !is_settled(segment)).count() as u64

@@ -31,7 +31,7 @@ impl<'a> Group<'a> {
         if volume.is_hidden() {
             return None;
         }
-        Self::new(&volume.name, &volume.labels, volume.replica_count)
+        Self::new(&volume.name, &volume.spec.labels, volume.spec.replica_count)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::host::{Host, KeyVersion, Keys, Mechanism, Registration};
-use super::{ANY_HOST, HostBinding, State, Volume, VolumeKey};
+use super::{HostBinding, State, Volume, VolumeKey};
 
 /// Who may connect to a volume, and with which keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -22,7 +22,7 @@ pub struct Admission {
 impl Volume {
     /// Returns the hosts that may connect only from certain addresses, with those addresses (CONTROL C71).
     pub fn bound_addresses(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
-        if self.hosts.contains(ANY_HOST) {
+        if self.grants.allows_any_host() {
             return BTreeMap::new();
         }
         let entry = |(nqn, binding): (&String, &HostBinding)| match binding {
@@ -30,7 +30,7 @@ impl Volume {
             HostBinding::Addresses(addresses) => Some((nqn.clone(), addresses.clone())),
             HostBinding::AnyAddress => None,
         };
-        self.host_bindings.iter().filter_map(entry).collect()
+        self.grants.bindings().filter_map(entry).collect()
     }
 }
 
@@ -54,31 +54,29 @@ impl State {
     /// Returns a volume that lists the host, including volumes awaiting adoption.
     pub(crate) fn volume_listing(&self, nqn: &str) -> Option<&Volume> {
         let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
-        candidates.find(|volume| volume.hosts.contains(nqn))
+        candidates.find(|volume| volume.grants.lists(nqn))
     }
 
     /// Returns a project other than `project` in which a volume lists the host.
     pub fn other_project_listing(&self, nqn: &str, project: &str) -> Option<&str> {
         let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
-        candidates
-            .find(|volume| volume.project() != project && volume.hosts.contains(nqn))
-            .map(Volume::project)
+        candidates.find(|volume| volume.project() != project && volume.grants.lists(nqn)).map(Volume::project)
     }
 
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
     /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
     pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {
-        let is_complete = volume.history.population.is_none();
-        let mut hosts = if is_complete { volume.hosts.clone() } else { BTreeSet::new() };
+        let is_complete = !volume.contents.awaits_population();
+        let mut hosts = if is_complete { volume.grants.hosts().cloned().collect() } else { BTreeSet::new() };
         let mut keys = BTreeMap::new();
         let mut addresses = volume.bound_addresses();
-        for (nqn, version) in &volume.keyed_hosts {
-            match self.host_as_of(nqn, *version, applied) {
+        for (nqn, version) in volume.grants.keyed_hosts() {
+            match self.host_as_of(nqn, version, applied) {
                 Some(host) if host.keys.current().is_some() => {
                     keys.insert(nqn.clone(), host.clone());
                 }
                 // The node plugin will bring the keys back. Until then, the host is refused in a way that it retries.
-                None if volume.host_bindings.contains_key(nqn) => {
+                None if volume.grants.get(nqn).is_some_and(|grant| grant.binding.is_some()) => {
                     addresses.insert(nqn.clone(), BTreeSet::new());
                 }
                 Some(_) | None => {
@@ -86,7 +84,7 @@ impl State {
                 }
             }
         }
-        Admission { hosts, keys, addresses, required: volume.required_security.clone() }
+        Admission { hosts, keys, addresses, required: volume.spec.required_security.clone() }
     }
 
     /// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.

@@ -121,7 +121,7 @@ impl fmt::Display for HostAttachment {
 impl Volume {
     /// Returns the attachment of the host whose own NQN is `host_nqn`. There is at most one.
     pub fn attachment_of(&self, host_nqn: &str) -> Option<HostAttachment> {
-        let mut attachments = self.hosts.iter().filter_map(|nqn| HostAttachment::parse(nqn));
+        let mut attachments = self.grants.hosts().filter_map(|nqn| HostAttachment::parse(nqn));
         attachments.find(|attachment| attachment.belongs_to(host_nqn))
     }
 }

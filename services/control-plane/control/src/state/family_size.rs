@@ -28,7 +28,7 @@ impl FamilySize {
     /// Returns the size of segment `index` of these volumes. A plain volume forms no family.
     pub(crate) fn of<'a>(members: impl Iterator<Item = &'a Volume>, index: u64) -> Self {
         let mut size = Self::default();
-        for member in members.filter(|member| !member.history.is_plain()) {
+        for member in members.filter(|member| !member.is_plain()) {
             size.add(member, index, member.segment_space(index));
         }
         size

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_PROJECT, Secret};
-use crate::ids::VolumeId;
 
 /// An entry of the host registry. The two kinds of names cannot collide, because only NQNs contain a colon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,16 +106,6 @@ impl Host {
 pub enum HostChange {
     /// Registers a host with these keys.
     Create(KeySet),
-    /// Grants access to a volume, and registers an ephemeral host unless the host exists. Idempotent.
-    Attach {
-        volume: VolumeId,
-        /// Reject the grant if another host has access or is still being revoked.
-        exclusive: bool,
-        /// The host cannot write.
-        read_only: bool,
-        /// The keys of a new host.
-        keys: KeySet,
-    },
     /// Replaces the keys of the given types. Keys that were valid stay valid until [`Self::FinishRotation`].
     Rotate(KeySet),
     /// Invalidates the previous keys, if there are any.

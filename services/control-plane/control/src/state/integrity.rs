@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::BLOCK_BYTES;
 use crate::ids::{Layer, PoolId};
 use crate::revision::StateRevision;
+use crate::state::Unrestored;
 
 /// Number of lost ranges in a record beyond which neighbors are merged. They take about 6 KB.
 pub const LOST_RANGES_MAX: usize = 256;
@@ -36,6 +37,9 @@ pub struct Integrity {
     /// The last time that a remedy may have changed the contents of the volume, or of a snapshot that it inherits from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alteration: Option<Alteration>,
+    /// What the last restore has left out, until an operator acknowledges it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unrestored: Option<Unrestored>,
 }
 
 /// A change of contents that no write has made, so that no list of changed ranges has it (BACKUP B15).

@@ -37,11 +37,14 @@ pub struct IoLimitsUpdate {
 }
 
 impl IoLimitsUpdate {
-    pub(crate) fn apply(&self, limits: &mut IoLimits) {
-        limits.iops = self.iops.unwrap_or(limits.iops);
-        limits.burst_ios = self.burst_ios.unwrap_or(limits.burst_ios);
-        limits.bytes_per_s = self.bytes_per_s.unwrap_or(limits.bytes_per_s);
-        limits.burst_bytes = self.burst_bytes.unwrap_or(limits.burst_bytes);
+    /// Returns `base` with the given fields.
+    pub fn applied_to(&self, base: IoLimits) -> IoLimits {
+        IoLimits {
+            iops: self.iops.unwrap_or(base.iops),
+            burst_ios: self.burst_ios.unwrap_or(base.burst_ios),
+            bytes_per_s: self.bytes_per_s.unwrap_or(base.bytes_per_s),
+            burst_bytes: self.burst_bytes.unwrap_or(base.burst_bytes),
+        }
     }
 }
 

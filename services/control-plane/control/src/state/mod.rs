@@ -8,6 +8,7 @@ mod backup_damage;
 mod backup_job;
 mod cache;
 mod condition;
+mod contents;
 mod credential;
 mod dropouts;
 mod encryption;
@@ -16,6 +17,7 @@ mod event_log;
 mod failure;
 mod family_size;
 mod filesystem;
+mod grants;
 mod host;
 mod impairment;
 mod integrity;
@@ -26,18 +28,20 @@ mod locality;
 mod lost_data;
 mod member;
 mod node;
+mod origin;
 mod outcome;
 mod paths;
 mod pinned_volumes;
 mod pki;
 mod policy;
-mod population;
+mod presence;
 mod project;
 mod protection;
 mod queries;
 mod rebalance;
 mod request_cache;
 mod reservations;
+mod restore;
 mod rows;
 mod series_index;
 mod shares;
@@ -52,6 +56,7 @@ mod volume_backup;
 mod volume_description;
 mod volume_index;
 mod volume_settings;
+mod volume_spec;
 mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,6 +78,7 @@ pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Veri
 pub use backup_job::{JobFailure, RunLink};
 pub use cache::{CacheRecord, CacheReport, CacheUse, WaitStage};
 pub use condition::{ConditionKey, Object};
+pub use contents::{Contents, Revert};
 pub use credential::{Credential, CredentialRole, HostScope, Secret};
 pub use dropouts::{Dropouts, LostBy};
 pub use encryption::{EncryptionSettings, KeyUsage, VolumeEncryption};
@@ -83,6 +89,7 @@ pub use event::{
 pub use failure::{FailureKey, VOLUME_TASK};
 pub(crate) use family_size::{DeviceLimits, FamilySize};
 pub use filesystem::Format;
+pub use grants::{ANY_HOST, Grant, Grants};
 pub use host::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use integrity::{
@@ -96,12 +103,13 @@ pub use locality::{Home, HomeFailures, Locality};
 pub use lost_data::LostData;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
+pub use origin::{Access, Flatten, Origin};
 pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use pinned_volumes::PinnedVolumes;
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 pub use policy::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};
-pub use population::{Population, Restore, RestoreGoal};
+pub use presence::Presence;
 pub use project::{
     DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_project_name,
 };
@@ -113,28 +121,29 @@ pub use rebalance::{
 };
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
+pub use restore::{Restore, RestoreGoal};
 pub use rows::{Changes, Row, RowError};
 pub use shares::{Share, SharedTable, Shares};
 pub(crate) use snapshot::is_default;
 pub use snapshot::{
-    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, Provisioning,
-    Revert, SNAPSHOTS_MAX, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, SnapshotUsage,
-    TEMPORARY_PREFIX, clone_shards_max,
+    ANCESTORS_MAX, AbortCause, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, SNAPSHOTS_MAX,
+    SegmentHistory, Snapshot, SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
 pub use trash::{PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashEntry, TrashRef, TrashSettings};
 pub use unflushed::{LOSS_HOSTS_MAX, LeftInCache, Unflushed, WriteLoss};
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
-pub use volume::{ANY_HOST, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
+pub use volume::{Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
 pub use volume_backup::{
     BACKUP_PREFIX, BackupTarget, Backups, BucketAddressing, Chain, Parent, PendingBackup, Series, SeriesJob,
     SeriesKey, TargetSecrets, Upload, VolumeBackup,
 };
-pub use volume_description::{Grant, HostProtection, RecordedDescription, VolumeDescription};
+pub use volume_description::{HostProtection, RecordedDescription, SavedGrant, VolumeDescription};
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
 pub use volume_settings::{BlockSize, FailureDomain, PlacementSettings, WriteCache};
+pub use volume_spec::{CopyKind, REPLICAS_MAX, SpecPatch, VolumeSpec};
 pub(crate) use voter_spread::{Domain, VoterSpread};
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ANY_HOST, BackupTarget, Mechanism, Rejection, State, Volume};
+use super::{BackupTarget, Mechanism, Rejection, State, Volume};
 
 /// The settings that keep a volume's data from others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +59,8 @@ impl Protection {
         Self {
             project: volume.project().to_owned(),
             is_encrypted: volume.encryption.is_some(),
-            required_security: volume.required_security.clone(),
-            allows_any_host: volume.hosts.contains(ANY_HOST),
+            required_security: volume.spec.required_security.clone(),
+            allows_any_host: volume.grants.allows_any_host(),
         }
     }
 

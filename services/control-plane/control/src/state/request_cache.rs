@@ -80,6 +80,7 @@ impl RequestCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::Deletion;
     use crate::ids::VolumeId;
     use crate::{Command, Entry, apply, fixture};
 
@@ -89,7 +90,8 @@ mod tests {
         for number in 0..RESULTS_MAX {
             state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done));
         }
-        let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
+        let command =
+            Command::DeleteVolume { volume: VolumeId(fixture::id(1)), deletion: Deletion::Permanent };
         let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
         assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done));
         assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done), "the retry gets the cached result");

@@ -1,4 +1,4 @@
-//! The snapshots, layers and origin of a volume (CONTROL C32–C37).
+//! The snapshots and layers of a volume (CONTROL C32–C37).
 //!
 //! All of it is part of the volume's record, so nodes persist it and adoption restores it (C37). The defaults describe
 //! a volume that never had a snapshot, and are not serialized.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Format, PlacementSettings, Population, TrashEntry, Unrestored};
+use super::Format;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 
@@ -36,18 +36,12 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What a volume knows about its snapshots and its origin.
+/// What a volume knows about its snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct History {
     /// The layer in which a new primary writes. It never decreases.
     pub head: Layer,
-    /// Whether the head can be written, or exists at all.
-    #[serde(skip_serializing_if = "is_default")]
-    pub access: Access,
-    /// Set while the volume is in the trash (CONTROL C62).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub trash: Option<Box<TrashEntry>>,
     /// The snapshots whose data must be kept, by the layer that each ended.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: Arc<BTreeMap<Layer, Snapshot>>,
@@ -61,67 +55,6 @@ pub struct History {
     pub revision: HistoryRevision,
     /// The revision of the last usage report. While it differs, the primary must reclaim and report (CONTROL C33).
     pub reported_revision: HistoryRevision,
-    /// The snapshot from which the volume was cloned. It may no longer exist.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub origin: Option<SnapshotRef>,
-    /// The progress of a flatten.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub flatten: Option<CopyStage>,
-    /// The settings that take effect when the flatten ends, because the ancestors do not allow them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_placement: Option<PlacementSettings>,
-    /// Set while this is a copy of `origin` from which new clones can inherit instead.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub snapshot_copy: Option<SnapshotCopy>,
-    /// The revert that is in progress.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reverting: Option<Revert>,
-    /// Set until the volume has its initial contents, and during a restore in place.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub population: Option<Population>,
-    /// What the last restore has left out, until an operator acknowledges it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub unrestored: Option<Unrestored>,
-    /// The policies that cover the volume, ordered by name and target.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policies: Vec<Assignment>,
-    /// The targets in which the volume has a series. Nodes store no targets, so after a recovery of the control plane
-    /// only this tells that some are missing (BACKUP B5).
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub backup_targets: BTreeSet<String>,
-    /// How snapshots are provisioned. The first snapshot sets it, if nothing else has.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub provisioning: Option<Provisioning>,
-}
-
-/// A hidden volume whose only snapshot, in layer 0, has the contents of its origin (CONTROL C48).
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SnapshotCopy {
-    /// The replicas that are replaced by ones in emptier pools once the volume has been flattened.
-    pub leaving: BTreeSet<ReplicaId>,
-}
-
-/// The space that is provisioned for a volume with snapshots (CONTROL C33).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Provisioning {
-    /// Its size, or what it has allocated if that is more. Writes can fail for lack of space.
-    Thin,
-    /// Its size in addition to what its snapshots hold, so that it stays fully writable.
-    Thick,
-}
-
-/// What hosts can do with a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Access {
-    #[default]
-    ReadWrite,
-    /// Only read. The volume is a clone that exposes its source snapshot.
-    ReadOnly,
-    /// Nothing. The volume was deleted permanently, has no head, and remains only for its snapshots.
-    Hidden,
 }
 
 /// One volume's part of a snapshot. The members of a group share the ID and the name.
@@ -196,16 +129,6 @@ pub enum CopyStage {
     Copied,
 }
 
-/// A revert that copies the changed blocks back into the head (CONTROL C36).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Revert {
-    /// The snapshot's layer.
-    pub layer: Layer,
-    /// The progress.
-    pub stage: CopyStage,
-}
-
 /// A snapshot from which a segment inherits, in the segment with the same index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -258,47 +181,6 @@ impl Snapshot {
 }
 
 impl History {
-    /// Returns whether the volume is not a clone and never had a snapshot, so that its shards have only homes.
-    pub fn is_plain(&self) -> bool {
-        self.head == Layer::default() && self.origin.is_none()
-    }
-
-    /// Returns how the next snapshot is provisioned.
-    pub fn next_provisioning(&self) -> Provisioning {
-        self.provisioning.unwrap_or(Provisioning::Thin)
-    }
-
-    /// Returns whether snapshots are charged only for what they hold.
-    pub fn is_thin(&self) -> bool {
-        self.provisioning == Some(Provisioning::Thin)
-    }
-
-    /// Returns whether the volume has or had thin snapshots, and so writes to its pools' shared space (SNAPSHOTS F9).
-    pub fn uses_shared_space(&self) -> bool {
-        self.is_thin() && self.head > Layer(0)
-    }
-
-    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C33).
-    pub fn has_thin_snapshots(&self) -> bool {
-        self.is_thin() && !self.snapshots.is_empty()
-    }
-
-    /// Returns whether a pending thick snapshot has reserved space that its seal may release.
-    pub fn reserves_for_seal(&self) -> bool {
-        !self.is_thin() && self.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
-    }
-
-    /// Returns whether the hidden snapshot in `layer` is needed even if it has no clone.
-    pub(crate) fn keeps_unlisted(&self, layer: Layer) -> bool {
-        self.snapshot_copy.is_some() || self.reverting.is_some_and(|revert| revert.layer == layer)
-    }
-
-    /// Returns whether a replica of a snapshot copy is due to move to another pool.
-    pub fn must_leave(&self, replica: ReplicaId) -> bool {
-        self.flatten.is_none()
-            && self.snapshot_copy.as_ref().is_some_and(|copy| copy.leaving.contains(&replica))
-    }
-
     /// Returns the snapshots that are pending or ready, oldest first.
     pub fn listed(&self) -> impl Iterator<Item = (Layer, &Snapshot)> {
         let all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));

@@ -16,12 +16,12 @@ fn explain_access(volume: &str, host: &str) -> String {
     format!("{host} has access to it; unmount it, then run `ashlar volume revoke {volume} --all`")
 }
 
-/// Returns how to end the dependency of a clone on its source.
-fn unlink_remedy(access: Access) -> &'static str {
+/// Returns how to end the dependency of a clone on its source. `access` is `None` if the clone has no head.
+fn unlink_remedy(access: Option<Access>) -> &'static str {
     match access {
-        Access::ReadWrite => "flatten or delete the clone",
-        Access::ReadOnly => "delete the clone",
-        Access::Hidden => {
+        Some(Access::ReadWrite) => "flatten or delete the clone",
+        Some(Access::ReadOnly) => "delete the clone",
+        None => {
             "delete the snapshots from before the clone was deleted, and their clones; if `ashlar operation list` \
              shows that a snapshot is being copied, wait for that instead"
         }
@@ -167,7 +167,7 @@ pub enum SnapshotError {
         /// One of its clones.
         clone: String,
         /// The kind of the clone, which determines the remedy.
-        access: Access,
+        access: Option<Access>,
     },
     /// A clone would have more replicas than its source, or another failure domain, pool class or node.
     #[error(
@@ -180,7 +180,7 @@ pub enum SnapshotError {
         volume: String,
         clone: String,
         /// The kind of the clone, which determines the remedy.
-        access: Access,
+        access: Option<Access>,
     },
     /// The pin of a source cannot change, because pinned clones would have to move with it.
     #[error(

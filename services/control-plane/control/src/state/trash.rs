@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, Policy};
+use super::{Policy, SavedGrant};
 use crate::ids::VolumeId;
 
 /// The highest value of [`TrashSettings::volumes_max`]. A trashed volume costs as much memory as an idle one.
@@ -46,7 +46,7 @@ pub struct TrashEntry {
     /// Time of the deletion, in milliseconds since the Unix epoch. Only for display.
     pub deleted_ms: u64,
     /// The hosts that an administrator had granted access, by NQN.
-    pub grants: BTreeMap<String, Grant>,
+    pub grants: BTreeMap<String, SavedGrant>,
     pub allows_any_host: bool,
     /// The policies that belong to the volume.
     pub policies: Vec<Arc<Policy>>,

@@ -10,7 +10,7 @@ use ashlar_io::{HostIdentity, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::snapshot::is_default;
-use super::{Access, Volume, WriteCache};
+use super::{Volume, WriteCache};
 
 /// Maximum number of a volume's attachments whose boots are recorded, and of the hosts recorded as informed of a loss.
 /// It bounds what hosts can add to the volume's record.
@@ -73,10 +73,9 @@ impl Unflushed {
 impl Volume {
     /// Returns whether a host that can still send a Flush may have writes that are only in volatile caches.
     pub fn may_have_unflushed_writes(&self) -> bool {
-        let has_writer = !self.hosts.is_subset(&self.read_only_hosts) || !self.revoking_hosts.is_empty();
-        self.write_cache == WriteCache::WriteBack
-            && self.history.access != Access::ReadOnly
+        self.spec.write_cache == WriteCache::WriteBack
+            && !self.is_read_only()
             && self.unflushed.left != LeftInCache::Nothing
-            && has_writer
+            && self.grants.has_writer()
     }
 }

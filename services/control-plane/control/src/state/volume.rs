@@ -1,7 +1,6 @@
 //! Volumes, segments, replicas and primaries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
@@ -9,17 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
-    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality,
-    Mechanism, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState, Unflushed,
-    VolumeEncryption, WriteCache,
+    Assignment, Contents, Grants, History, Integrity, List, Origin, PlacementSettings, Presence,
+    ReservationRecord, SegmentHistory, Snapshot, SnapshotState, Unflushed, VolumeEncryption, VolumeSpec,
 };
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
-
-/// The wildcard that allows any host to connect.
-pub const ANY_HOST: &str = "*";
 
 /// Returns a volume's subsystem NQN, which is the same on every node.
 pub fn subsystem(volume: VolumeId) -> String {
@@ -32,67 +27,20 @@ pub fn subsystem(volume: VolumeId) -> String {
 pub struct Volume {
     /// The [qualified name](super::QualifiedName), unique in the cluster.
     pub name: String,
-    /// The labels, by which policies select volumes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
-    /// Whether the volume may be neither deleted, reverted nor overwritten by a restore (CONTROL C62).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_protected: bool,
     /// Size in bytes; it only grows.
     pub bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
     pub segment_bytes: u64,
     /// Number of shards per segment.
     pub shards: u32,
-    /// Desired number of replicas.
-    pub replica_count: u32,
-    /// Failure domain for replica placement.
-    pub domain: FailureDomain,
-    /// Required pool class, or `None` for any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub class: Option<String>,
-    /// The name of the node that must have all replicas, or `None` for any. See [`Self::pinned_node`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    /// Logical block size presented to hosts.
-    #[serde(default, skip_serializing_if = "BlockSize::is_default")]
-    pub block_size: BlockSize,
-    /// Whether hosts must flush. Write-through is permanent, because hosts read the mode once.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub write_cache: WriteCache,
+    /// The settings that are in effect. See also [`Self::requested_spec`].
+    pub spec: VolumeSpec,
     /// The key, if the volume is encrypted. That is decided at its creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<VolumeEncryption>,
-    /// Topology labels of the preferred location for the primary, usually that of the hosts.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub preferred_topology: BTreeMap<String, String>,
-    /// Whether the primary and a replica follow the host (CONTROL C72, C73).
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub locality: Locality,
-    /// Resync bandwidth limit in bytes per second. With `None`, resync is throttled only in favor of host I/O.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resync_limit: Option<NonZeroU64>,
-    /// Limits on host I/O.
-    #[serde(default, skip_serializing_if = "IoLimits::is_default")]
-    pub io_limits: IoLimits,
-    /// Host NQNs that may connect.
-    pub hosts: BTreeSet<String>,
-    /// The entries of `hosts` that cannot write.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub read_only_hosts: BTreeSet<String>,
-    /// Revoked hosts that may still have I/O in flight.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub revoking_hosts: BTreeSet<String>,
-    /// The entries of `hosts` that have keys; empty if any host may connect. A key change thus changes the volume, and
-    /// a restored control plane learns which hosts must not connect without a key (CONTROL C24).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub keyed_hosts: BTreeMap<String, KeyVersion>,
-    /// From where entries of `hosts` may connect. The others may use any address (CONTROL C71).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub host_bindings: BTreeMap<String, HostBinding>,
-    /// The mechanisms that every host must use.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub required_security: BTreeSet<Mechanism>,
+    /// The hosts that may connect, or are being revoked.
+    #[serde(default, skip_serializing_if = "Grants::is_empty")]
+    pub grants: Grants,
     /// The fencing token, incremented on every primary change (PROTOCOL R1, R15).
     pub primary_epoch: PrimaryEpoch,
     /// The process that serves the volume and orders its writes, if any.
@@ -107,7 +55,21 @@ pub struct Volume {
     /// The NVMe reservations.
     #[serde(default, skip_serializing_if = "ReservationRecord::is_unused")]
     pub reservations: ReservationRecord,
-    /// The snapshots and the origin.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub presence: Presence,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub contents: Contents,
+    /// Set if the volume was created as a clone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+    /// The policies that cover the volume, ordered by name and target.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<Assignment>,
+    /// The targets in which the volume has a series. Nodes store no targets, so after a recovery of the control plane
+    /// only this tells that some are missing (BACKUP B5).
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub backup_targets: BTreeSet<String>,
+    /// The snapshots.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history: History,
     /// The lost blocks, and the requests to accept them or to scrub the volume.
@@ -166,37 +128,53 @@ pub struct Tombstone {
 }
 
 impl Volume {
+    /// Returns a visible volume that has no hosts, no primary and no segments yet.
+    pub(crate) fn new(name: String, bytes: u64, segment_bytes: u64, shards: u32, spec: VolumeSpec) -> Self {
+        Self {
+            name,
+            bytes,
+            segment_bytes,
+            shards,
+            spec,
+            encryption: None,
+            grants: Grants::default(),
+            primary_epoch: PrimaryEpoch::ZERO,
+            primary: None,
+            blocked_nodes: BTreeSet::new(),
+            format: None,
+            reservations: ReservationRecord::default(),
+            presence: Presence::Visible,
+            contents: Contents::Complete,
+            origin: None,
+            policies: Vec::new(),
+            backup_targets: BTreeSet::new(),
+            history: History::default(),
+            integrity: Integrity::default(),
+            unflushed: Unflushed::default(),
+            segments: List::default(),
+        }
+    }
+
     /// Returns a clone without the segments, which are stored in separate rows.
     pub(super) fn without_segments(&self) -> Self {
         Self {
             name: self.name.clone(),
-            labels: self.labels.clone(),
-            is_protected: self.is_protected,
             bytes: self.bytes,
             segment_bytes: self.segment_bytes,
             shards: self.shards,
-            replica_count: self.replica_count,
-            domain: self.domain.clone(),
-            class: self.class.clone(),
-            node: self.node.clone(),
-            block_size: self.block_size,
-            write_cache: self.write_cache,
+            spec: self.spec.clone(),
             encryption: self.encryption.clone(),
-            preferred_topology: self.preferred_topology.clone(),
-            locality: self.locality,
-            resync_limit: self.resync_limit,
-            io_limits: self.io_limits,
-            hosts: self.hosts.clone(),
-            read_only_hosts: self.read_only_hosts.clone(),
-            revoking_hosts: self.revoking_hosts.clone(),
-            keyed_hosts: self.keyed_hosts.clone(),
-            host_bindings: self.host_bindings.clone(),
-            required_security: self.required_security.clone(),
+            grants: self.grants.clone(),
             primary_epoch: self.primary_epoch,
             primary: self.primary,
             blocked_nodes: self.blocked_nodes.clone(),
             format: self.format.clone(),
             reservations: self.reservations.clone(),
+            presence: self.presence.clone(),
+            contents: self.contents.clone(),
+            origin: self.origin.clone(),
+            policies: self.policies.clone(),
+            backup_targets: self.backup_targets.clone(),
             history: self.history.clone(),
             integrity: self.integrity.clone(),
             unflushed: self.unflushed.clone(),
@@ -206,12 +184,7 @@ impl Volume {
 
     /// Returns the settings by which the replicas are placed now.
     pub fn placement(&self) -> PlacementSettings {
-        PlacementSettings {
-            replica_count: self.replica_count,
-            domain: self.domain.clone(),
-            class: self.class.clone(),
-            node: self.node.clone(),
-        }
+        self.spec.placement()
     }
 
     /// Returns the node of a strictly local volume (CONTROL C75). A deleted volume has none, so it blocks no drain.
@@ -219,27 +192,25 @@ impl Volume {
         if self.is_hidden() {
             return None;
         }
-        self.node.as_deref()
+        self.spec.node.as_deref()
     }
 
-    /// Returns the settings that the user has asked for. A clone may have to be flattened before they take effect.
+    /// Returns the placement settings of [`Self::requested_spec`].
     pub fn requested_placement(&self) -> PlacementSettings {
-        self.history.next_placement.clone().unwrap_or_else(|| self.placement())
+        self.next_placement().cloned().unwrap_or_else(|| self.placement())
     }
 
     pub(crate) fn set_placement(&mut self, settings: PlacementSettings) {
-        let PlacementSettings { replica_count, domain, class, node } = settings;
-        self.replica_count = replica_count;
-        self.domain = domain;
-        self.class = class;
-        self.node = node;
-        self.history.next_placement = None;
+        self.spec = std::mem::take(&mut self.spec).with_placement(settings);
+        if let Some(flatten) = self.flatten_mut() {
+            flatten.next_placement = None;
+        }
     }
 
     /// Returns the layer up to which a replica of `segment` has all snapshots, even while out of sync (PROTOCOL R27).
     pub fn newest_snapshot_on(&self, segment: &Segment, replica: ReplicaId) -> Option<Layer> {
         // A flatten writes to the oldest snapshot, and marks the replicas that miss it as blank only afterwards.
-        if segment.replicas.get(&replica)?.is_blank || self.history.flatten.is_some() {
+        if segment.replicas.get(&replica)?.is_blank || self.is_flattening() {
             return None;
         }
         let first_missed = segment.history.missed.get(&replica);

@@ -2,20 +2,18 @@
 //!
 //! The JSON of these types is part of the backup format. It has no keys, and readers ignore unknown fields.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ANY_HOST, FailureDomain, Host, IoLimits, Keys, Locality, Mechanism, Policy, Provisioning, Rejection,
-    Series, SeriesKey, State, Volume, WriteCache, is_attachment,
+    ANY_HOST, Host, Keys, Policy, Rejection, Series, SeriesKey, State, Volume, VolumeSpec, is_attachment,
 };
 use crate::apply::BACKUPS_MAX;
 use crate::ids::{SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
 
-/// The settings of a volume that can change, and those that a manifest has no field for.
+/// The settings, grants and policies of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeDescription {
@@ -23,25 +21,12 @@ pub struct VolumeDescription {
     pub volume: Option<VolumeId>,
     /// The other fields of a deleted volume are as they were last, or have their defaults.
     pub is_deleted: bool,
-    pub labels: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_protected: bool,
-    pub replica_count: u32,
-    pub domain: Option<FailureDomain>,
-    pub class: Option<String>,
-    pub preferred_topology: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "super::is_default")]
-    pub locality: Locality,
-    pub write_cache: WriteCache,
-    pub has_thick_snapshots: bool,
-    pub io_limits: IoLimits,
-    /// In bytes per second.
-    pub resync_limit: Option<NonZeroU64>,
-    pub required_security: BTreeSet<Mechanism>,
+    #[serde(flatten)]
+    pub spec: VolumeSpec,
     /// A recovery only reports this.
     pub allows_any_host: bool,
     /// By host NQN.
-    pub grants: BTreeMap<String, Grant>,
+    pub grants: BTreeMap<String, SavedGrant>,
     /// The policies that cover it.
     pub policies: Vec<Policy>,
     /// The name by which they refer to the target that has this description.
@@ -50,7 +35,7 @@ pub struct VolumeDescription {
 
 /// A host's access to a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct SavedGrant {
     pub is_read_only: bool,
     /// What the host had to prove, whether or not the volume required it.
     pub keys: HostProtection,
@@ -89,35 +74,24 @@ impl HostProtection {
 
 impl State {
     /// Returns the grants of a volume by NQN, without its attachments.
-    pub(crate) fn permanent_grants(&self, volume: &Volume) -> BTreeMap<String, Grant> {
-        let hosts = volume.hosts.iter().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
-        let grant = |nqn: &String| Grant {
-            is_read_only: volume.read_only_hosts.contains(nqn),
+    pub(crate) fn permanent_grants(&self, volume: &Volume) -> BTreeMap<String, SavedGrant> {
+        let hosts = volume.grants.hosts().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
+        let grant = |nqn: &String| SavedGrant {
+            is_read_only: volume.grants.is_read_only(nqn),
             keys: HostProtection::of(self.host(nqn)),
         };
         hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect()
     }
 
-    fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
-        let placement = volume.requested_placement();
+    /// Returns the current description of the volume of the series `key`.
+    pub fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
         VolumeDescription {
             volume: Some(key.volume),
             is_deleted: false,
-            labels: volume.labels.clone(),
-            is_protected: volume.is_protected,
-            replica_count: placement.replica_count,
-            domain: Some(placement.domain),
-            class: placement.class,
-            preferred_topology: volume.preferred_topology.clone(),
-            locality: volume.locality,
-            write_cache: volume.write_cache,
-            has_thick_snapshots: volume.history.provisioning == Some(Provisioning::Thick),
-            io_limits: volume.io_limits,
-            resync_limit: volume.resync_limit,
-            required_security: volume.required_security.clone(),
-            allows_any_host: volume.hosts.contains(ANY_HOST),
+            spec: volume.requested_spec(),
+            allows_any_host: volume.grants.allows_any_host(),
             grants: self.permanent_grants(volume),
-            policies: volume.history.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
+            policies: volume.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
             target: key.target.clone(),
         }
     }
@@ -178,7 +152,12 @@ impl State {
     ///
     /// # Errors
     /// Returns the reason why it must be left out.
-    pub fn check_recovered_grant(&self, project: &str, nqn: &str, grant: Grant) -> Result<(), &'static str> {
+    pub fn check_recovered_grant(
+        &self,
+        project: &str,
+        nqn: &str,
+        grant: SavedGrant,
+    ) -> Result<(), &'static str> {
         if nqn == ANY_HOST || is_attachment(nqn) {
             return Err("it does not name a permanent host");
         }

@@ -78,15 +78,15 @@ impl VolumeKey<'_> {
 /// Returns the keys of a volume, except those of the parts that are the same in `other`.
 fn keys<'a>(volume: &'a Volume, other: Option<&Volume>) -> Vec<VolumeKey<'a>> {
     let mut keys = vec![VolumeKey::Name(&volume.name)];
-    if volume.history.origin.is_some() {
+    if volume.origin.is_some() {
         keys.push(VolumeKey::Clone);
     }
     if volume.is_trashed() {
         keys.push(VolumeKey::Trashed);
     }
-    keys.extend(volume.history.restore().map(|restore| VolumeKey::Restore(restore.series)));
-    if other.is_none_or(|other| other.hosts != volume.hosts) {
-        keys.extend(volume.hosts.iter().map(|nqn| VolumeKey::Host(nqn.as_str())));
+    keys.extend(volume.contents.restore().map(|restore| VolumeKey::Restore(restore.series)));
+    if other.is_none_or(|other| other.grants != volume.grants) {
+        keys.extend(volume.grants.hosts().map(|nqn| VolumeKey::Host(nqn.as_str())));
     }
     for (index, segment) in volume.segments.iter().enumerate() {
         if other.is_some_and(|other| other.segments.get(index) == Some(segment)) {

@@ -75,10 +75,6 @@ impl BlockSize {
             Self::B512 => 512,
         }
     }
-
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
 }
 
 /// What a volume promises about completed writes. All paths report the same (NVME N16).

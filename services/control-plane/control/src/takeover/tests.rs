@@ -3,13 +3,13 @@
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::command::{PrimaryChange, ReplicaLoss};
+use crate::command::{PrimaryChange, ReplicaLoss, VolumePatch};
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::operator::{self, PlanError, Request};
 use crate::state::{
-    ANY_HOST, CacheReport, CacheUse, EventKind, FailureKey, LeftInCache, Primary, PrimaryChangeCause,
-    VOLUME_TASK, VolumeChange, WaitStage, WriteCache,
+    ANY_HOST, CacheReport, CacheUse, EventKind, FailureKey, Grants, LeftInCache, Primary, PrimaryChangeCause,
+    SpecPatch, VOLUME_TASK, VolumeChange, WaitStage, WriteCache,
 };
 use crate::{Command, Entry, Outcome, Rejection, apply};
 
@@ -38,7 +38,13 @@ fn after_outage() -> State {
     for pool in [1, 2] {
         state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
     }
-    apply_ok(&mut state, Command::SetHosts { volume: VOLUME, hosts: [ANY_HOST.to_owned()].into() });
+    apply_ok(
+        &mut state,
+        Command::update_volume(
+            VOLUME,
+            VolumePatch { hosts: Some([ANY_HOST.to_owned()].into()), ..VolumePatch::default() },
+        ),
+    );
     report(&mut state, "old", WaitStage::Expired);
     start(&mut state, 1, 101);
     let primary = Some(Primary { node: NodeId(id(1)), instance: RETURNED });
@@ -99,10 +105,10 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
 #[test]
 fn volume_without_unflushed_writes_neither_waits_nor_reports_a_loss() {
     let changes: [fn(&mut Volume); 4] = [
-        |volume| volume.write_cache = WriteCache::WriteThrough,
+        |volume| volume.spec.write_cache = WriteCache::WriteThrough,
         |volume| volume.unflushed.left = LeftInCache::Nothing,
-        |volume| volume.hosts.clear(),
-        |volume| volume.read_only_hosts.clone_from(&volume.hosts),
+        |volume| volume.grants = Grants::default(),
+        |volume| volume.grants.add(ANY_HOST).is_read_only = true,
     ];
     let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
     for (index, change) in changes.into_iter().enumerate() {
@@ -143,7 +149,10 @@ fn surplus_replica_stays_while_it_may_have_the_only_cache() {
     for (cache, is_removed) in [("new", false), ("old", true)] {
         let mut state = after_outage();
         report(&mut state, cache, WaitStage::Expired);
-        apply_ok(&mut state, Command::SetReplicaCount { volume: VOLUME, replica_count: 1 });
+        apply_ok(
+            &mut state,
+            Command::update_volume(VOLUME, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
+        );
         let epoch = state.volumes[&VOLUME].segments[0].membership_epoch;
         let segment = SegmentId { volume: VOLUME, index: 0 };
         let replica = ReplicaId(id(12));

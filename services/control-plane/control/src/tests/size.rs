@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use crate::apply;
 use crate::apply::Outcome;
-use crate::command::{InSyncChange, Placement, PrimaryChange};
+use crate::command::{CreateVolume, InSyncChange, IndependentSource, Placement, PrimaryChange, VolumeSource};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{BlockSize, FailureDomain, Primary, PrimaryChangeCause, Row};
+use crate::state::{Primary, PrimaryChangeCause, Row, VolumeSpec};
 use crate::{Command, Entry, State};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use uuid::Uuid;
@@ -58,23 +58,17 @@ fn cluster() -> State {
 fn create(number: usize, segments: usize) -> Entry {
     let replica = |segment: usize, slot| ReplicaId(id(4, (number << 32) + segment * 3 + slot));
     let placement = |segment, slot| Placement { replica: replica(segment, slot), pool: PoolId(id(2, slot)) };
-    entry(Command::CreateVolume {
+    entry(Command::CreateVolume(Box::new(CreateVolume {
         volume: VolumeId(id(3, number)),
         name: format!("volume-{number}"),
         bytes: SEGMENT_BYTES * segments as u64,
-        segment_bytes: SEGMENT_BYTES,
-        shards: 4,
-        replica_count: 3,
-        domain: FailureDomain::Node,
-        class: None,
-        block_size: BlockSize::default(),
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
+        spec: VolumeSpec { replica_count: 3, ..VolumeSpec::default() },
         hosts: BTreeSet::new(),
+        source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 4)),
         segments: (0..segments)
             .map(|segment| (0..3).map(|slot| placement(segment, slot)).collect())
             .collect(),
-    })
+    })))
 }
 
 fn bytes(rows: &[Row]) -> usize {

@@ -26,7 +26,7 @@ pub(super) fn transferring_nodes(state: &State, target: &str) -> BTreeSet<NodeId
     let uploading = series.filter(|(key, series)| key.target == target && !series.pending.is_empty());
     let uploading = uploading.filter_map(|(key, _)| state.volumes.get(&key.volume));
     let restoring = state.volumes.values().filter(|volume| {
-        volume.history.restore().is_some_and(|restore| restore.target == target && restore.goal.is_some())
+        volume.contents.restore().is_some_and(|restore| restore.target == target && restore.goal.is_some())
     });
     let primaries = uploading.chain(restoring).filter_map(|volume| volume.primary);
     primaries.map(|primary| primary.node).collect()

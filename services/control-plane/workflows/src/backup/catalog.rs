@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{
-    BackupTarget, BucketAddressing, JobFailure, Population, QualifiedName, RestoreGoal, Series, SeriesJob,
+    BackupTarget, BucketAddressing, Contents, JobFailure, QualifiedName, RestoreGoal, Series, SeriesJob,
     SeriesKey, State, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Volume, VolumeBackup,
 };
 use ashlar_proto::reason::Reason;
@@ -62,9 +62,10 @@ pub(super) fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTa
 
 /// Describes the import or restore that keeps hosts from a volume, if there is one.
 pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
-    let Population::Restore(restore) = volume.history.population.as_ref()? else {
+    if volume.contents == Contents::Importing {
         return Some(v1::VolumePopulation { r#type: PopulationType::Import.into(), ..Default::default() });
-    };
+    }
+    let restore = volume.contents.restore()?;
     let goal = restore.goal.as_ref();
     let reached = restore.reached.as_ref().map(|(reached, _)| reached);
     let name = |goal: &RestoreGoal| format!("{}@{}", QualifiedName::parse(&restore.source).name, goal.name);

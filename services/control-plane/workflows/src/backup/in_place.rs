@@ -31,7 +31,7 @@ fn check_fit(volume: &Volume, source: &RestoreSource) -> Result<(), Status> {
     let name = &volume.name;
     let problem = if goal.bytes > volume.bytes {
         format!("is larger than volume {name}; resize that to {} bytes first", goal.bytes)
-    } else if original.block_size != volume.block_size.bytes() {
+    } else if original.block_size != volume.spec.block_size.bytes() {
         format!("has another block size than volume {name}; restore it as a new volume")
     } else if let Err(weakening) =
         protection.check_copy(CopyDestination::Volume(&Protection::of(volume)), Authority::None)
@@ -62,7 +62,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let volume = check_adopted(&state, id)?;
         state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
         check_fit(volume, &source)?;
-        let previous = match volume.history.before_restore() {
+        let previous = match volume.contents.before_restore() {
             Some(kept) => kept,
             None => self.take_previous(id).await?,
         };

@@ -94,7 +94,7 @@ fn is_transferring(state: &State, job: &Job) -> bool {
             series.find(state).is_ok_and(|series| !series.failures.contains_key(&SeriesJob::Upload))
         }
         Job::Restore { volume, .. } => {
-            let restore = state.volumes.get(volume).and_then(|volume| volume.history.restore());
+            let restore = state.volumes.get(volume).and_then(|volume| volume.contents.restore());
             restore.is_some_and(|restore| restore.goal.is_some() && restore.failure.is_none())
         }
         _ => false,
@@ -198,8 +198,8 @@ impl<C: DataClient> Workflows<'_, C> {
             return due;
         }
         for (id, volume) in &state.volumes {
-            if let Some(restore) = volume.history.restore()
-                && volume.history.is_populating()
+            if let Some(restore) = volume.contents.restore()
+                && volume.contents.is_populating()
                 && volume.primary.is_some_and(|primary| primary.node == node)
             {
                 let has_goal = restore.goal.is_some();
@@ -238,7 +238,7 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             Job::Restore { volume: id, .. } => {
                 let state = self.0.read_local().await?;
-                let restore = state.volumes.get(id).and_then(|volume| volume.history.restore());
+                let restore = state.volumes.get(id).and_then(|volume| volume.contents.restore());
                 restore.map(|restore| restore.target.clone()).unwrap_or_default()
             }
         };

@@ -102,8 +102,8 @@ mod tests {
         let mut state = State::new(Uuid::nil());
         assert_eq!(owner_of(&state, &series, id), "shop");
         let moved = serde_json::json!({
-            "name": "blog/db", "bytes": 0, "segment_bytes": 1, "shards": 1, "replica_count": 1, "domain": "node",
-            "hosts": [], "primary_epoch": 0, "primary": null, "segments": []
+            "name": "blog/db", "bytes": 0, "segment_bytes": 1, "shards": 1, "spec": {},
+            "primary_epoch": 0, "primary": null, "segments": []
         });
         state.volumes.insert(VolumeId(id), serde_json::from_value(moved).expect("decode volume"));
         let owner = owner_of(&state, &series, id);

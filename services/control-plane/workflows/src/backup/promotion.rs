@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the standby with an ID, unless its promotion has begun.
 fn find_standby(state: &State, id: VolumeId) -> Option<(&Volume, &Restore)> {
-    let volume = state.volumes.get(&id).filter(|volume| volume.history.is_populating())?;
-    Some((volume, volume.history.restore().filter(|restore| restore.poll_s.is_some())?))
+    let volume = state.volumes.get(&id).filter(|volume| volume.contents.is_populating())?;
+    Some((volume, volume.contents.restore().filter(|restore| restore.poll_s.is_some())?))
 }
 
 /// Fails while a standby is applying a backup.

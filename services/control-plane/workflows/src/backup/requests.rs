@@ -1,12 +1,13 @@
 //! Creates, deletes and restores backups.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use ashlar_control::calendar::Calendar;
 use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::operator::{NewVolume, Request};
-use ashlar_control::state::{Authority, BACKUP_PREFIX, Population, Restore, SnapshotRef, State};
+use ashlar_control::operator::{Request, Source};
+use ashlar_control::state::{Authority, BACKUP_PREFIX, Restore, SnapshotRef, State};
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
@@ -31,7 +32,7 @@ fn check_name(name: &str) -> Result<(), Status> {
 /// Fails if a volume of this cluster is restoring a backup of a series, or follows it as a standby.
 fn check_unused(state: &State, series: Uuid) -> Result<(), Status> {
     let needs = |restore: &Restore| restore.series.0 == series;
-    let user = state.known_volumes().find(|(_, volume)| volume.history.restore().is_some_and(needs));
+    let user = state.known_volumes().find(|(_, volume)| volume.contents.restore().is_some_and(needs));
     let Some((_, volume)) = user else { return Ok(()) };
     Err(Reason::TargetInUse
         .status(format!("volume {} is being restored from it; wait, or cancel that restore", volume.name)))
@@ -191,39 +192,41 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let source = self.find_restore_source(&state, &request.source, request.skip_damaged).await?;
         let name = &source.name;
-        let original = &source.original;
+        let inherited = source.inherited_spec()?;
         let bytes = source.goal.bytes;
-        let block_size = original.block_size;
+        let block_size = inherited.block_size.bytes();
         // A setting of 0 selects the backup's value.
         let is_too_small = settings.size_bytes != 0 && settings.size_bytes < bytes;
-        let has_other_block_size = settings.block_size != 0 && settings.block_size != block_size;
+        let has_other_block_size = ![0, block_size].contains(&settings.spec().block_size);
         if is_too_small || has_other_block_size {
             return Err(Reason::InvalidField.status(format!(
                 "backup {name} needs a volume of at least {bytes} bytes, with a block size of {block_size}"
             )));
         }
         settings.size_bytes = settings.size_bytes.max(bytes);
-        settings.block_size = block_size;
-        if settings.replica_count == 0 {
-            settings.replica_count = original.replica_count;
-        }
-        let mut labels = original.labels.clone();
+        // These describe one claim or one restore, and not the data.
+        let mut labels = inherited.labels.clone();
         for key in PVC_LABELS.into_iter().chain([RESTORED_FROM_LABEL]) {
             labels.remove(key);
         }
-        settings.labels = labels.into_iter().chain(settings.labels).collect();
+        let spec = settings.spec_mut();
+        spec.labels = labels.into_iter().chain(spec.labels.drain()).collect();
         let restore = Restore {
             poll_s: (request.poll_seconds > 0).then_some(request.poll_seconds),
             is_confined: request.poll_seconds > 0 && self.0.scope().limit().is_some(),
             ..source.restore()
         };
-        let population = Some(Population::Restore(Box::new(restore)));
+        let backup = Source::Backup {
+            restore: Box::new(restore),
+            inherited: Box::new(inherited),
+            grants: BTreeMap::new(),
+        };
         let volume = VolumeId(self.0.new_id());
         let mut copy = CopyRequest::parse(self.0.scope(), settings, authority)?;
         copy.inherit_project(&state, &source.protection.project);
-        let mut spec = NewVolume { population, ..copy.inherit(&source.protection)? };
-        spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
-        self.execute(Request::CreateVolume { volume, spec }).await?;
+        let mut new = copy.copy_of(&state, backup, &source.protection)?;
+        new.spec.labels.get_or_insert_default().insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
+        self.execute(Request::CreateVolume { volume, new }).await?;
         Ok(volume)
     }
 }

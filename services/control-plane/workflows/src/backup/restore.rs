@@ -4,6 +4,7 @@
 //! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then continues at the last
 //! offset that was committed.
 
+use ashlar_control::command::VolumePatch;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,7 +17,7 @@ use ashlar_backup::{
 };
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, VolumeUpdate};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{Restore, RestoreGoal, State};
 use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
@@ -114,11 +115,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let ended = || Reason::Changed.status("the restore has ended or moved");
         let volume = state.volumes.get(&id).ok_or_else(ended)?;
-        if volume.primary_epoch != epoch || !volume.history.is_populating() {
+        if volume.primary_epoch != epoch || !volume.contents.is_populating() {
             return Err(ended());
         }
         let volume_bytes = volume.bytes;
-        let restore = volume.history.restore().ok_or_else(ended)?.clone();
+        let restore = volume.contents.restore().ok_or_else(ended)?.clone();
         Ok(Attempt {
             id,
             epoch,
@@ -216,8 +217,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let epoch = job.epoch;
         let target = job.restore.target.clone();
         if goal.bytes > job.volume_bytes {
-            let update = VolumeUpdate { bytes: Some(goal.bytes), ..VolumeUpdate::default() };
-            self.execute(Request::UpdateVolume { volume, update }).await?;
+            let patch = VolumePatch { bytes: Some(goal.bytes), ..VolumePatch::default() };
+            self.execute(Request::UpdateVolume { volume, patch }).await?;
             job.volume_bytes = goal.bytes;
         }
         if let Err(status) = self.replay_and_report(job, repository, &goal).await {

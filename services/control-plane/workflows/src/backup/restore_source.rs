@@ -3,6 +3,8 @@
 //! Only a manifest and the cluster state tell with which run a backup ends. The runs themselves do not, because those
 //! of deleted and abandoned backups look the same. So only its own cluster can restore a backup without its manifest.
 
+use ashlar_control::state::CopyKind;
+use ashlar_control::state::VolumeSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName, StoredSettings};
@@ -17,6 +19,7 @@ use super::projects::{check_owner, owner_of, project_of};
 use super::restore::restore_goal;
 use super::{SeriesRef, target_status};
 use crate::client::{DataClient, Workflows};
+use crate::volume_spec::parse_block_size;
 
 /// The settings that a restored volume takes from the original.
 pub(super) struct OriginalSettings {
@@ -42,11 +45,11 @@ impl OriginalSettings {
 
     fn of_volume(volume: &Volume) -> Self {
         Self {
-            block_size: volume.block_size.bytes(),
+            block_size: volume.spec.block_size.bytes(),
             is_encrypted: volume.encryption.is_some(),
             description: None,
             replica_count: volume.requested_placement().replica_count,
-            labels: volume.labels.clone(),
+            labels: volume.spec.labels.clone(),
         }
     }
 }
@@ -59,10 +62,24 @@ pub(super) struct RestoreSource {
     pub(super) original: OriginalSettings,
     /// The latest that the original is known to have had, as for a clone of an old snapshot.
     pub(super) protection: Protection,
+    /// The latest settings of the original, or the defaults if none are known.
+    latest_spec: VolumeSpec,
     skips_damage: bool,
 }
 
 impl RestoreSource {
+    /// Returns the settings that a new volume with its contents inherits. Those in the manifest are as old as the data.
+    pub(super) fn inherited_spec(&self) -> Result<VolumeSpec, Status> {
+        let OriginalSettings { block_size, replica_count, labels, .. } = &self.original;
+        let spec = VolumeSpec {
+            block_size: parse_block_size(*block_size)?.unwrap_or_default(),
+            replica_count: *replica_count,
+            labels: labels.clone(),
+            ..self.latest_spec.clone()
+        };
+        Ok(spec.inherit(CopyKind::Restore))
+    }
+
     /// Returns its restore into a blank volume.
     pub(super) fn restore(&self) -> Restore {
         let Self { target, name, goal, skips_damage, .. } = self;
@@ -134,13 +151,13 @@ async fn stored_description<B: Bucket>(
     Ok(intact.max_by_key(|(revision, _)| *revision).map(|(_, description)| description))
 }
 
-/// Returns the protection of the volume of a backup. Without settings, only its encryption is known.
-async fn latest_protection<B: Bucket>(
+/// Returns the protection and the settings of the volume of a backup. Without settings, only its encryption is known.
+async fn latest_settings<B: Bucket>(
     state: &State,
     repository: &Repository<B>,
     backup: &LocatedBackup,
     original: &OriginalSettings,
-) -> Result<Protection, Status> {
+) -> Result<(Protection, VolumeSpec), Status> {
     let series = &backup.name.series;
     let own = state.backups.find_in(&backup.target, SeriesId(series.id));
     let mut protection = Protection {
@@ -151,11 +168,9 @@ async fn latest_protection<B: Bucket>(
     };
     if let Some(volume) = own.and_then(|(key, _)| state.known_volume(key.volume)) {
         let current = Protection::of(volume);
-        return Ok(Protection {
-            is_encrypted: protection.is_encrypted,
-            project: protection.project,
-            ..current
-        });
+        let protection =
+            Protection { is_encrypted: protection.is_encrypted, project: protection.project, ..current };
+        return Ok((protection, volume.requested_spec()));
     }
     let recorded = own.and_then(|(_, own)| own.description.clone()).map(|recorded| recorded.description);
     let description = match recorded.filter(|description| description.volume.is_some()) {
@@ -165,11 +180,10 @@ async fn latest_protection<B: Bucket>(
             stored.map_err(target_status(&backup.target))?
         }
     };
-    if let Some(description) = description {
-        protection.required_security = description.required_security;
-        protection.allows_any_host = description.allows_any_host;
-    }
-    Ok(protection)
+    let description = description.unwrap_or_default();
+    protection.required_security.clone_from(&description.spec.required_security);
+    protection.allows_any_host = description.allows_any_host;
+    Ok((protection, description.spec))
 }
 
 fn needs_skipping(name: &BackupName) -> Status {
@@ -204,9 +218,17 @@ impl<C: DataClient> Workflows<'_, C> {
                 let project = owner_of(state, &name.series, manifest.volume).to_owned();
                 check_owner(self.0.scope(), &project)?;
                 let goal = restore_goal(&name, manifest);
-                let latest = latest_protection(state, &repository, &located, &original).await?;
+                let (latest, latest_spec) = latest_settings(state, &repository, &located, &original).await?;
                 let protection = Protection { project, ..latest };
-                return Ok(RestoreSource { target, name, goal, original, protection, skips_damage });
+                return Ok(RestoreSource {
+                    target,
+                    name,
+                    goal,
+                    original,
+                    protection,
+                    latest_spec,
+                    skips_damage,
+                });
             }
             Err(error) if error.is_damage() => error,
             Err(error) => return Err(target_status(&target)(error)),
@@ -227,7 +249,7 @@ impl<C: DataClient> Workflows<'_, C> {
                  volume is deleted and has no intact backup"
             ))
         })?;
-        let protection = latest_protection(state, &repository, &located, &original).await?;
-        Ok(RestoreSource { target, name, goal, original, protection, skips_damage })
+        let (protection, latest_spec) = latest_settings(state, &repository, &located, &original).await?;
+        Ok(RestoreSource { target, name, goal, original, protection, latest_spec, skips_damage })
     }
 }

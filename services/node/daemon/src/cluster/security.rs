@@ -144,11 +144,11 @@ impl DiscoveryKeys {
 
 /// Returns the key versions that volumes awaiting adoption name, and that `state` lacks. Nodes may still export them.
 fn pending_versions(state: &State) -> Vec<(String, KeyVersion)> {
-    let named = state.adoptions.values().flat_map(|adoption| &adoption.newest.volume.keyed_hosts);
+    let named = state.adoptions.values().flat_map(|adoption| adoption.newest.volume.grants.keyed_hosts());
     let missing = named.filter(|(nqn, version)| {
         state.host(nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms)
     });
-    missing.map(|(nqn, version)| (nqn.clone(), *version)).collect()
+    missing.map(|(nqn, version)| (nqn.clone(), version)).collect()
 }
 
 /// Returns the policy of the discovery controller. It has no allow list, so a host whose keys are revoked or lost gets

@@ -121,7 +121,7 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         if volume.is_hidden() || volume.primary?.node != local {
             return None;
         }
-        let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
+        let claim = volume_claim(|key| volume.spec.labels.get(key).cloned())?;
         Some((id.to_string(), claim))
     });
     let new = || state.events.iter().rev().take_while(|(number, _)| **number > after);
@@ -225,9 +225,9 @@ fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), BackupSum
     let mut all = BTreeMap::from_iter(all);
     // A series begins only with a policy's first backup.
     for (id, volume) in &state.volumes {
-        if volume.history.population.is_none() && volume.primary.is_some_and(|primary| primary.node == local)
+        if !volume.contents.awaits_population() && volume.primary.is_some_and(|primary| primary.node == local)
         {
-            for target in volume.history.policies.iter().filter_map(|item| item.policy.target.clone()) {
+            for target in volume.policies.iter().filter_map(|item| item.policy.target.clone()) {
                 all.entry((id.to_string(), target)).or_default();
             }
         }
@@ -237,7 +237,7 @@ fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), BackupSum
 
 fn standbys(state: &State, local: NodeId) -> BTreeMap<String, u64> {
     let all = state.volumes.iter().filter_map(|(id, volume)| {
-        let restore = volume.history.restore()?;
+        let restore = volume.contents.restore()?;
         let is_standby = restore.poll_s.is_some();
         if !is_standby || volume.primary?.node != local {
             return None;

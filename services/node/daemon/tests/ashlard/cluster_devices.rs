@@ -8,7 +8,7 @@ use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, CancelDeviceRemovalRequest, Device, ListDevicesRequest, ListOperationsRequest,
-    Operation, RemoveDeviceRequest, UpdateVolumeRequest, Volume,
+    Operation, RemoveDeviceRequest, UpdateVolumeRequest, Volume, VolumeSpec,
 };
 use prost_types::FieldMask;
 use tonic::Status;
@@ -151,10 +151,14 @@ fn removal_is_canceled_through_another_node() {
         replica_nodes(&created).into_iter().find(|node| *node != primary).expect("find other replica");
     let device = device_of(&members[primary], other);
     // At one byte per second, the drain cannot finish.
-    let volume = Some(Volume { name: created.name.clone(), resync_limit: 1, ..Volume::default() });
+    let volume = Some(Volume {
+        name: created.name.clone(),
+        spec: Some(VolumeSpec { resync_limit: 1, ..VolumeSpec::default() }),
+        ..Volume::default()
+    });
     let request = UpdateVolumeRequest {
         volume,
-        update_mask: Some(FieldMask { paths: vec!["resync_limit".to_owned()] }),
+        update_mask: Some(FieldMask { paths: vec!["spec.resync_limit".to_owned()] }),
     };
     api(&members[primary].dir, async |channel| {
         VolumeServiceClient::new(channel).update_volume(request).await

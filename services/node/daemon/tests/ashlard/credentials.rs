@@ -13,7 +13,7 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CloneVolumeRequest, CreateCredentialRequest, CreateVolumeRequest, CredentialRole,
     DeleteCredentialRequest, DeleteVolumeRequest, GetVolumeRequest, ListNodesRequest, ListVolumesRequest,
-    UpdateVolumeRequest, Volume,
+    UpdateVolumeRequest, Volume, VolumeSpec,
 };
 use prost::Message as _;
 use prost_types::{FieldMask, FileDescriptorSet};
@@ -154,7 +154,7 @@ pub(crate) fn create_db(member: &Member, host_nqns: Vec<String>) {
     let request = CreateVolumeRequest {
         display_name: "db".to_owned(),
         size_bytes: 64 << 20,
-        replica_count: 1,
+        spec: Some(VolumeSpec { replica_count: 1, ..VolumeSpec::default() }),
         host_nqns,
         ..CreateVolumeRequest::default()
     };
@@ -208,14 +208,14 @@ fn csi_controller_cannot_widen_access() {
             let volume = Volume {
                 name: "volumes/db".to_owned(),
                 size_bytes: 128 << 20,
-                replica_count: 1,
+                spec: Some(VolumeSpec { replica_count: 1, ..VolumeSpec::default() }),
                 allow_any_host: true,
                 ..Volume::default()
             };
             let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
             volumes.update_volume(UpdateVolumeRequest { volume: Some(volume), update_mask }).await
         };
-        for path in ["size_bytes", "replica_count", "io_limits.iops"] {
+        for path in ["size_bytes", "spec.replica_count", "spec.io_limits.iops"] {
             update(path).await.expect(path);
         }
         let rejection = update("allow_any_host").await.expect_err("the role may not change access");

@@ -12,7 +12,7 @@ use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, DrainNodeRequest, GetVolumeRequest, MarkNodeLostRequest, MoveVolumeRequest, Node,
-    RecoverVolumeRequest, UpdateVolumeRequest, Volume, VolumeHealth,
+    RecoverVolumeRequest, UpdateVolumeRequest, Volume, VolumeHealth, VolumeSpec,
 };
 use ashlar_reactor::IoBuf;
 use prost_types::FieldMask;
@@ -58,7 +58,7 @@ pub(crate) fn create_named(member: &Member, name: &str, replica_count: u32) -> R
     let request = CreateVolumeRequest {
         display_name: name.to_owned(),
         size_bytes: 200 << 20,
-        replica_count,
+        spec: Some(VolumeSpec { replica_count, ..VolumeSpec::default() }),
         allow_any_host: true,
         ..CreateVolumeRequest::default()
     };

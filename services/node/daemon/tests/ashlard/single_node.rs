@@ -7,7 +7,7 @@ use std::rc::Rc;
 use ashlar_initiator::{HostError, IoQueue};
 use ashlar_nvme::ids::Lba;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CreateVolumeRequest, Volume, VolumeHealth};
+use ashlar_proto::v1::{CreateVolumeRequest, Volume, VolumeHealth, VolumeSpec};
 use ashlar_reactor::IoBuf;
 use tempfile::TempDir;
 use tonic::Status;
@@ -54,9 +54,12 @@ impl SingleNode {
         let request = CreateVolumeRequest {
             display_name: "db".to_owned(),
             size_bytes: 200 << 20,
-            replica_count: devices.len() as u32,
-            failure_domain: "device".to_owned(),
-            block_size,
+            spec: Some(VolumeSpec {
+                replica_count: devices.len() as u32,
+                failure_domain: "device".to_owned(),
+                block_size,
+                ..VolumeSpec::default()
+            }),
             allow_any_host: true,
             ..CreateVolumeRequest::default()
         };
@@ -101,8 +104,8 @@ impl SingleNode {
     /// Returns whether a host can read the last block. The path becomes accessible shortly after the volume opens.
     fn serves(&self, volume: &Volume) -> bool {
         let portal = self.member.daemon.as_ref().expect("daemon is running").portals()[0];
-        let last = Lba(volume.size_bytes / u64::from(volume.block_size) - 1);
-        let bytes = volume.block_size;
+        let last = Lba(volume.size_bytes / u64::from(volume.spec().block_size) - 1);
+        let bytes = volume.spec().block_size;
         let read = as_host_of(&self.subsystem, portal, move |queue| async move {
             queue.read(NSID, last, 1, IoBuf::heap(bytes as usize)).await.is_ok()
         });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_client::describe::volume as describe;
+use ashlar_client::describe::{spec as describe_spec, volume as describe};
 use ashlar_client::display::{counted, describe_population, percent};
 use ashlar_client::units::{format_bytes, format_count};
 use ashlar_proto::v1::Volume;
@@ -104,7 +104,8 @@ async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
 
 fn subtitle(volume: &Volume) -> Markup {
     html! {
-        "Volume of " (format_bytes(volume.size_bytes)) " with " (counted(volume.replica_count as usize, "replica"))
+        "Volume of " (format_bytes(volume.size_bytes))
+        " with " (counted(volume.spec().replica_count as usize, "replica"))
         @if let Some(claim) = describe::claim(volume) { " · claim " (claim) }
         @if let Some(activity) = describe::activity(volume) { " · " (activity) }
     }
@@ -127,13 +128,14 @@ pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
 }
 
 pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
+    let spec = volume.spec();
     let used = match volume.used_bytes {
         Some(bytes) => format!("{} per replica ({})", format_bytes(bytes), percent(bytes, volume.size_bytes)),
         None => "unknown".to_owned(),
     };
-    let mut placement = format!("{}, one per {}", volume.replica_count, volume.failure_domain);
-    if !volume.class.is_empty() {
-        placement += &format!(", in pools of class {}", volume.class);
+    let mut placement = format!("{}, one per {}", spec.replica_count, spec.failure_domain);
+    if !spec.class.is_empty() {
+        placement += &format!(", in pools of class {}", spec.class);
     }
     let encryption = volume.encrypted.then(|| format!("under master key {}", volume.master_key_id));
     let population = describe_population(volume);
@@ -145,18 +147,18 @@ pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
         ("Contents", population.map(|text| text.trim_end().to_owned())),
         ("Origin", describe::origin(volume)),
         ("Locality", Some(describe::locality(volume))),
-        ("Block size", Some(format!("{} bytes", volume.block_size))),
-        ("Write cache", Some(describe::write_cache(volume).to_owned())),
+        ("Block size", Some(format!("{} bytes", spec.block_size))),
+        ("Write cache", Some(describe_spec::write_cache(spec).to_owned())),
         ("File system", (!volume.filesystem.is_empty()).then(|| volume.filesystem.clone())),
-        ("I/O limit", describe::io_limits(volume.io_limits)),
+        ("I/O limit", describe_spec::io_limits(spec.io_limits)),
         ("Encryption", Some(encryption.unwrap_or_else(|| "off".to_owned()))),
-        ("Hosts must use", describe::required_security(volume.required_security).map(str::to_owned)),
-        ("Delete protection", volume.delete_protection.then(|| "on".to_owned())),
+        ("Hosts must use", describe_spec::required_security(spec.required_security).map(str::to_owned)),
+        ("Delete protection", spec.delete_protection.then(|| "on".to_owned())),
     ];
     let mut rows =
         Vec::from_iter(texts.into_iter().filter_map(|(label, text)| Some((label, view::prose(&text?)))));
     rows.push(("Last scrub", last_scrub(cx, volume)));
-    if !volume.labels.is_empty() {
+    if !spec.labels.is_empty() {
         rows.push(("Labels", labels(volume)));
     }
     rows.push(("ID", html! { span.mono { (volume.uid) } }));
@@ -181,7 +183,7 @@ fn last_scrub(cx: &Context, volume: &Volume) -> Markup {
 fn labels(volume: &Volume) -> Markup {
     html! {
         span.volume-labels {
-            @for (key, value) in BTreeMap::from_iter(&volume.labels) {
+            @for (key, value) in BTreeMap::from_iter(&volume.spec().labels) {
                 @let label = format!("{key}={value}");
                 a.tag href=(Selection::search_url(&label)) { (label) }
             }

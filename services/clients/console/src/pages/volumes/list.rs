@@ -89,7 +89,7 @@ pub(super) fn render(
                 td.num { (format_bytes(volume.size_bytes)) }
                 td.num.wide-only { (figure(volume.used_bytes.map(format_bytes))) }
                 td.num.wide-only { (figure(row.iops.map(format_rate))) }
-                td.num.wide-only { (volume.replica_count) }
+                td.num.wide-only { (volume.spec().replica_count) }
                 td.wide-only {
                     @if volume.primary_node.is_empty() { span.muted { "none" } } @else { (volume.primary_node) }
                 }

@@ -46,7 +46,7 @@ impl<'a> Row<'a> {
     fn search_text(&self) -> String {
         let volume = self.volume;
         let mut text = format!("{}/{} {} {}", volume.project, volume.display_name, volume.uid, self.title());
-        text.extend(volume.labels.iter().map(|(key, value)| format!(" {key}={value}")));
+        text.extend(volume.spec().labels.iter().map(|(key, value)| format!(" {key}={value}")));
         text.extend(volume.host_nqns.iter().chain(&volume.connected_host_nqns).map(|nqn| format!(" {nqn}")));
         text.to_lowercase()
     }
@@ -116,7 +116,7 @@ impl Column {
             Self::Size => a.volume.size_bytes.cmp(&b.volume.size_bytes),
             Self::Used => a.volume.used_bytes.cmp(&b.volume.used_bytes),
             Self::Iops => a.iops.unwrap_or_default().total_cmp(&b.iops.unwrap_or_default()),
-            Self::Replicas => a.volume.replica_count.cmp(&b.volume.replica_count),
+            Self::Replicas => a.volume.spec().replica_count.cmp(&b.volume.spec().replica_count),
             Self::Primary => a.volume.primary_node.cmp(&b.volume.primary_node),
         }
     }

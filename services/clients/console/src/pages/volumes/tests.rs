@@ -7,7 +7,7 @@ use ashlar_proto::v1::{
     Backup, BackupState, Connection, CredentialRole, Device, DeviceHealth, GetIoStatisticsResponse, IoRates,
     LatencyBreakdown, ListBackupsResponse, ListConnectionsResponse, ListTrashResponse,
     MeasureLatencyResponse, Node, PopulationType, Replica, Snapshot, SnapshotState, TrashedVolume, Volume,
-    VolumeHealth, VolumePopulation,
+    VolumeHealth, VolumePopulation, VolumeSpec,
 };
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use axum::http::Uri;
@@ -50,7 +50,7 @@ fn volume(name: &str) -> Volume {
 
 fn labeled(name: &str, labels: &[(&str, &str)]) -> Volume {
     let labels = labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
-    Volume { labels, ..volume(name) }
+    Volume { spec: Some(VolumeSpec { labels, ..VolumeSpec::default() }), ..volume(name) }
 }
 
 fn claimed(name: &str) -> Volume {
@@ -366,7 +366,7 @@ fn attach_commands_fit_the_volume() {
 fn text_from_hosts_and_users_is_escaped() {
     let attack = r#""><script>alert(1)</script>"#;
     let cx = context(CredentialRole::Admin);
-    let volume = Volume { labels: labeled("db", &[("note", attack)]).labels, ..with_host(attack) };
+    let volume = Volume { spec: labeled("db", &[("note", attack)]).spec, ..with_host(attack) };
     let parts = [
         render_list(std::slice::from_ref(&volume), "", Freshness::Fresh),
         render_list(&[], &format!("q={attack}&node={attack}"), Freshness::Fresh),

@@ -1,9 +1,10 @@
 //! Tests of adoptions, descriptions and recovered grants.
 
+use crate::apply::hosts;
 use ashlar_io::Bugs;
 
 use super::*;
-use crate::command::{BackupChange, DeletionCause, SeriesChange};
+use crate::command::{BackupChange, Deletion, DeletionCause, GrantHost, SeriesChange};
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::SeriesId;
 use crate::state::{
@@ -157,7 +158,7 @@ fn publish(state: &mut State) -> VolumeDescription {
 fn description_follows_revocations_and_deletion_but_not_attachments() {
     let mut state = new_cluster();
     let volume = VolumeId(id(1));
-    let grant = |host: &str| Command::GrantHost { volume, host: host.to_owned(), exclusive: false };
+    let grant = |host: &str| Command::GrantHost(GrantHost::new(volume, host));
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
     apply_ok(&mut state, grant(HOST));
     assert!(publish(&mut state).grants.contains_key(HOST));
@@ -165,13 +166,16 @@ fn description_follows_revocations_and_deletion_but_not_attachments() {
     assert_eq!(state.changed_description(&key(1, "a"), &state.backups.series[&key(1, "a")]), None);
     apply_ok(&mut state, Command::RevokeHost { volume, host: HOST.to_owned() });
     assert!(publish(&mut state).grants.is_empty());
-    apply_ok(&mut state, Command::DeleteVolume { volume });
+    apply_ok(&mut state, Command::DeleteVolume { volume, deletion: Deletion::Permanent });
     assert!(publish(&mut state).is_deleted);
 }
 
 fn recover_grant(state: &mut State, volume: u128, nqn: &str, keys: HostProtection) -> Result<(), Rejection> {
-    let grants = [(nqn.to_owned(), Grant { is_read_only: true, keys })].into();
-    change(state, BackupChange::RecoverGrants { volume: VolumeId(id(volume)), grants })
+    let grants = [(nqn.to_owned(), SavedGrant { is_read_only: true, keys })].into();
+    let volume = VolumeId(id(volume));
+    super::grant(state, volume, &grants)?;
+    hosts::update_key_versions(state, volume);
+    Ok(())
 }
 
 fn change_host(change: HostChange) -> Command {
@@ -186,7 +190,7 @@ fn volume_stays_closed_to_a_host_until_that_has_keys_again() {
     assert!(!admits(&state), "the host needs no key (B20)");
     apply_ok(&mut state, change_host(HostChange::Rotate([(KeyType::Host, Secret("new".to_owned()))].into())));
     assert!(admits(&state));
-    assert!(state.volumes[&VolumeId(id(1))].read_only_hosts.contains(HOST));
+    assert!(state.volumes[&VolumeId(id(1))].grants.is_read_only(HOST));
     assert!(recover_grant(&mut state, 2, HOST, HostProtection::Tls).is_err(), "the host has no TLS key");
 }
 

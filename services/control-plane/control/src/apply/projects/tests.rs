@@ -6,18 +6,19 @@ use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::command::{
-    ClusterUpdate, PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange, TrashUpdate, VolumeReport,
+    ClusterUpdate, Deletion, GrantHost, PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange,
+    TrashUpdate, VolumePatch, VolumeReport,
 };
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
 use crate::forecast::Relief;
 use crate::health::{Kind, projects as health};
 use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, SnapshotId};
-use crate::operator::{self, NewVolume, Request, VolumeUpdate};
+use crate::operator::{self, NewVolume, Request};
 use crate::revision::StateRevision;
 use crate::state::{
     Adoption, ClusterChange, ControlMember, Credential, CredentialRole, EVENTS_MAX, HostChange, KeySet,
     KeyType, Keys, PendingBackup, Primary, PrimaryChangeCause, Revision, Secret, Series, SeriesKey,
-    SnapshotRef, SnapshotUsage, VolumeBackup, VolumeChange, VolumeRecord,
+    SnapshotRef, SnapshotUsage, SpecPatch, VolumeBackup, VolumeChange, VolumeRecord,
 };
 use crate::{Command, Entry, apply};
 
@@ -62,11 +63,14 @@ fn tenants(volumes: u128) -> State {
 }
 
 fn rename(number: u128, name: &str) -> Command {
-    Command::RenameVolume { volume: volume(number), name: name.to_owned() }
+    Command::update_volume(
+        volume(number),
+        VolumePatch { name: Some(name.to_owned()), ..VolumePatch::default() },
+    )
 }
 
 fn trash(number: u128) -> Command {
-    Command::ChangeTrash { change: TrashChange::Delete { volume: volume(number) } }
+    Command::DeleteVolume { volume: volume(number), deletion: Deletion::ToTrash }
 }
 
 fn undelete(number: u128, name: &str) -> Command {
@@ -74,7 +78,7 @@ fn undelete(number: u128, name: &str) -> Command {
 }
 
 fn grant(number: u128, nqn: &str) -> Command {
-    Command::GrantHost { volume: volume(number), host: nqn.to_owned(), exclusive: false }
+    Command::GrantHost(GrantHost::new(volume(number), nqn))
 }
 
 fn keys() -> KeySet {
@@ -99,7 +103,7 @@ fn plan(state: &State, request: &Request) -> Command {
 
 fn create_volume(state: &State, name: &str) -> Command {
     let new = NewVolume { name: name.to_owned(), ..new_volume(0, SEGMENT_BYTES) };
-    plan(state, &Request::CreateVolume { volume: volume(100 + u128::from(state.revision.0)), spec: new })
+    plan(state, &Request::CreateVolume { volume: volume(100 + u128::from(state.revision.0)), new })
 }
 
 fn snapshot(number: u128, name: &str) -> Command {
@@ -130,7 +134,10 @@ fn names_are_unique_within_a_project_that_exists() {
     let unknown = create_volume(&state, "c/db");
     assert_eq!(submit(&mut state, unknown), Err(not_found("c")));
     let id = state.find_volume("a/db").expect("volume exists");
-    let taken = submit(&mut state, Command::RenameVolume { volume: id, name: "b/db".to_owned() });
+    let taken = submit(
+        &mut state,
+        Command::update_volume(id, VolumePatch { name: Some("b/db".to_owned()), ..VolumePatch::default() }),
+    );
     assert!(matches!(taken, Err(Rejection::AlreadyExists(_))), "{taken:?}");
 }
 
@@ -142,12 +149,12 @@ fn quota_limits_every_way_to_grow() {
     }
     set_quota(&mut state, "a", VOLUME_BYTES);
     assert_eq!(state.quota_left_bytes("a"), Some(0), "the trash does not count");
-    let update = VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() };
-    let grow = plan(&state, &Request::UpdateVolume { volume: volume(1), update });
+    let patch = VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() };
+    let grow = plan(&state, &Request::UpdateVolume { volume: volume(1), patch });
     for command in [
         create_volume(&state, "a/new"),
         grow,
-        Command::SetReplicaCount { volume: volume(1), replica_count: 3 },
+        Command::update_volume(volume(1), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
         undelete(2, "a/v2"),
         rename(3, "a/v3"),
         Command::Batch { commands: vec![rename(3, "a/v3")] },
@@ -178,7 +185,8 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
     };
     submit(&mut state, Command::ChangeSnapshots { change: seal }).expect("report what hosts have written");
     assert_eq!(state.project_usage("a").bytes, 2 * VOLUME_BYTES);
-    let shrink = Command::SetReplicaCount { volume: volume(1), replica_count: 1 };
+    let shrink =
+        Command::update_volume(volume(1), SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
     for command in [grant(1, NQN), rename(1, "a/other"), shrink, trash(1)] {
         submit(&mut state, command).expect("request needs no space");
     }
@@ -262,16 +270,15 @@ fn project_can_neither_change_nor_use_the_host_of_another() {
     for command in [rename(1, "a/v1"), rename(2, "b/v2"), grant(1, NQN)] {
         apply_ok(&mut state, command);
     }
-    let attach =
-        || HostChange::Attach { volume: volume(2), exclusive: false, read_only: false, keys: keys() };
-    for command in [change_host("b", HostChange::Create(keys())), change_host(DEFAULT_PROJECT, attach())] {
+    let attach = || Command::GrantHost(GrantHost { keys: keys(), ..GrantHost::new(volume(2), NQN) });
+    for command in [change_host("b", HostChange::Create(keys())), attach()] {
         assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN, "a")));
     }
     apply_ok(&mut state, change_host("a", HostChange::Create(keys())));
     for change in [HostChange::Rotate(keys()), HostChange::Revoke, HostChange::Delete] {
         assert!(matches!(submit(&mut state, change_host("b", change)), Err(Rejection::NotFound(_))));
     }
-    for command in [grant(2, NQN), change_host(DEFAULT_PROJECT, attach()), rename(1, "b/v1")] {
+    for command in [grant(2, NQN), attach(), rename(1, "b/v1")] {
         assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN, "a")));
     }
 }
@@ -294,7 +301,7 @@ fn undeleted_volume_drops_a_host_that_another_project_has_registered() {
     for command in [rename(1, "a/v1"), grant(1, NQN), trash(1), host, undelete(1, "a/v1")] {
         apply_ok(&mut state, command);
     }
-    assert!(state.volumes[&volume(1)].hosts.is_empty());
+    assert!(state.volumes[&volume(1)].grants.is_empty());
 }
 
 #[test]
@@ -323,7 +330,7 @@ fn share_of_grants_blocks_only_new_grants_of_that_project() {
     }
     // A volume that awaits adoption counts too, and the commands below do not copy it.
     let mut large = state.volumes.remove(&volume(1)).expect("volume exists");
-    large.hosts = (0..SharedTable::Grants.rows_max() / 2).map(|number| format!("{number:06}")).collect();
+    large.grants = (0..SharedTable::Grants.rows_max() / 2).map(|number| format!("{number:06}")).collect();
     let newest = VolumeRecord { as_of: Revision::default(), volume: large };
     let adoption =
         Adoption { newest, epoch: PrimaryEpoch::ZERO, fence: None, stored_replicas: BTreeMap::new() };

@@ -58,7 +58,7 @@ fn only_a_working_in_sync_replica_allows_a_stop() {
         defect(&mut seen);
         expect_blockers(&seen, [1], &["no other node has an in-sync replica of volume v1"]);
         expect_blockers(&seen, [2], &[]);
-        volume(&mut seen).replica_count = 1;
+        volume(&mut seen).spec.replica_count = 1;
         expect_blockers(&seen, [1], &["--replicas 2"]);
     }
 }
@@ -75,7 +75,7 @@ fn sole_voter_can_be_stopped_if_a_learner_is_up_to_date() {
 #[test]
 fn last_path_of_a_host_prevents_a_stop() {
     let mut seen = healthy();
-    volume(&mut seen).hosts = ["h".to_owned()].into();
+    volume(&mut seen).grants = ["h"].into_iter().collect();
     for (connected, expected) in [(&[1][..], &["no path to volume v1 on node n2"][..]), (&[1, 2], &[])] {
         let path = HostPath { state: PathState::Connected, since_ms: 0, origin: None };
         let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
@@ -91,7 +91,7 @@ fn with_hosts(hosts: &[&[u128]]) -> Observation {
     for (index, connected) in hosts.iter().enumerate() {
         let path = HostPath { state: PathState::Connected, since_ms: 0, origin: None };
         let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
-        volume(&mut seen).hosts.insert(format!("h{index}"));
+        volume(&mut seen).grants.add(&format!("h{index}"));
         seen.state.paths.get_or_default(VOLUME).hosts.insert(format!("h{index}"), paths);
     }
     seen.state.nodes.get_mut(&NodeId(id(2))).expect("node exists").addresses =
@@ -137,6 +137,6 @@ fn one_blocked_portal_of_three_is_reported() {
     let third =
         Replica { pool: PoolId(id(3)), in_sync: Some(Instance(id(3))), ..replicas[&ReplicaId(id(11))] };
     replicas.insert(ReplicaId(id(13)), third);
-    volume(&mut seen).replica_count = 3;
+    volume(&mut seen).spec.replica_count = 3;
     expect(&seen, VolumeHealth::Healthy, &["no path to node n2 at 10.0.0.2:4420, so a second failover"]);
 }

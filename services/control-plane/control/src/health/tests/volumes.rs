@@ -1,6 +1,7 @@
 //! Tests of the conditions of volumes.
 
 use super::*;
+use crate::state::Presence;
 
 #[test]
 fn silent_node_is_blamed_for_an_outage_before_it_is_declared_down() {
@@ -31,7 +32,7 @@ fn report_from_before_a_restart_proves_nothing() {
 #[test]
 fn replica_that_was_never_placed_is_not_said_to_have_failed() {
     let mut seen = healthy();
-    volume(&mut seen).replica_count = 3;
+    volume(&mut seen).spec.replica_count = 3;
     expect(&seen, VolumeHealth::Degraded, &["2 of 3 replicas are in sync; no other replica has been placed"]);
     assert!(find(&seen, Kind::VolumeDegraded).remedy.contains("maintenance"));
 }
@@ -43,7 +44,7 @@ fn redundancy_counts_reachable_replicas_against_the_requested_number() {
     let replicas = &mut volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas;
     replicas.insert(ReplicaId(id(13)), Replica { pool, in_sync: None, ..replicas[&ReplicaId(id(11))] });
     expect(&seen, VolumeHealth::Healthy, &[]);
-    volume(&mut seen).replica_count = 3;
+    volume(&mut seen).spec.replica_count = 3;
     expect(&seen, VolumeHealth::Degraded, &["2 of 3 replicas are in sync; pool n3/p3 is out of sync"]);
     symptom(&mut seen, |symptoms| symptoms.resyncing = [pool].into());
     expect(&seen, VolumeHealth::Resyncing, &["VolumeResyncing"]);
@@ -73,7 +74,7 @@ fn slow_replica_degrades_a_volume_only_if_io_waits_for_it() {
     expect(&seen, VolumeHealth::Degraded, &expected);
 
     let mut seen = slow_node(2);
-    volume(&mut seen).replica_count = 1;
+    volume(&mut seen).spec.replica_count = 1;
     volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.remove(&ReplicaId(id(11)));
     expect(&seen, VolumeHealth::Degraded, &expected);
     expect(&slow_node(1), VolumeHealth::Degraded, &["VolumeSlow volume v1", "NodeSlow node n1"]);
@@ -85,12 +86,12 @@ fn only_a_write_through_volume_is_slow_on_a_volatile_pool() {
     seen.state.pools.get_mut(&PoolId(id(2))).expect("pool exists").is_volatile = true;
     let is_slow =
         |seen: &Observation| seen.conditions().iter().any(|found| found.kind == Kind::WriteThroughSlow);
-    volume(&mut seen).write_cache = crate::state::WriteCache::WriteThrough;
+    volume(&mut seen).spec.write_cache = crate::state::WriteCache::WriteThrough;
     assert!(is_slow(&seen));
     assert!(seen.conditions().iter().any(|found| found.remedy.contains("`ashlar device replace OLD NEW`")));
     seen.state.pools.get_mut(&PoolId(id(1))).expect("pool exists").is_volatile = true;
     assert!(find(&seen, Kind::WriteThroughSlow).cause.contains("pools n1/p1 and n2/p2 have"));
-    volume(&mut seen).write_cache = crate::state::WriteCache::WriteBack;
+    volume(&mut seen).spec.write_cache = crate::state::WriteCache::WriteBack;
     assert!(!is_slow(&seen));
 }
 
@@ -247,10 +248,9 @@ fn each_step_in_removing_a_dead_node_names_the_next() {
         allows_any_host: false,
         policies: Vec::new(),
     };
-    volume(&mut seen).history.trash = Some(entry.into());
+    volume(&mut seen).presence = Presence::Trashed(entry.into());
     expect_step(&seen, "`ashlar trash purge v1~00000000 --yes`");
-    volume(&mut seen).history.trash = None;
-    volume(&mut seen).history.access = Access::Hidden;
+    volume(&mut seen).presence = Presence::Purged;
     expect_step(&seen, "delete the snapshots and clones");
 }
 
@@ -285,7 +285,7 @@ fn idle_volume_is_not_healthy_without_the_device_of_its_only_replica() {
     let row = serde_json::json!({ "pool": id(1), "path": "/x", "is_missing": true, "capacity_bytes": 0 });
     seen.state.devices.insert(device, serde_json::from_value(row).expect("valid device"));
     let record = volume(&mut seen);
-    record.replica_count = 1;
+    record.spec.replica_count = 1;
     let replicas = &mut record.segments.get_mut(0).expect("segment exists").replicas;
     replicas.retain(|_, replica| replica.pool == PoolId(id(1)));
     let missing = replicas.keys().copied().collect();
@@ -316,7 +316,7 @@ fn io_error_names_a_replica_that_was_evicted_since() {
 fn black_hole_names_the_host_and_the_node() {
     let black_hole = |node, state| {
         let mut seen = healthy();
-        volume(&mut seen).hosts.insert("a".to_owned());
+        volume(&mut seen).grants.add("a");
         let paths = [1, 2].map(|node| (NodeId(id(node)), HostPath { state, since_ms: 0, origin: None }));
         seen.state.paths.get_or_default(VOLUME).hosts.insert("a".to_owned(), paths.into());
         seen.now_ms = 10_000;

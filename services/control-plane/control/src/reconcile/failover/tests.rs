@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use super::*;
-use crate::command::PathChange;
+use crate::command::{GrantHost, PathChange};
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::gray_failure::Probe;
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId};
@@ -58,7 +58,8 @@ fn primary_selection_honors_preferred_topology() {
         state.nodes.get_mut(&NodeId(id(node))).expect("entry exists").topology = zone(name);
     }
     for volume in 1..=3 {
-        state.volumes.get_mut(&VolumeId(id(volume))).expect("entry exists").preferred_topology = zone("b");
+        state.volumes.get_mut(&VolumeId(id(volume))).expect("entry exists").spec.preferred_topology =
+            zone("b");
     }
     assert_eq!(reconcile(&mut state, &[]), [2, 2, 2]);
     assert_eq!(reconcile(&mut state, &[2]), [1, 1, 1]);
@@ -134,10 +135,7 @@ fn connected(paths: &[(&str, u128)]) -> State {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[]), [1]);
     for &(host, node) in paths {
-        apply_ok(
-            &mut state,
-            Command::GrantHost { volume: VolumeId(id(1)), host: host.to_owned(), exclusive: false },
-        );
+        apply_ok(&mut state, Command::GrantHost(GrantHost::new(VolumeId(id(1)), host)));
         report(&mut state, 0, host, node, Connected);
     }
     state

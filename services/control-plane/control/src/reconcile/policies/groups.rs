@@ -58,11 +58,11 @@ fn identity<'a>(policy: &'a Policy, volume: &'a Volume, value: &'a str) -> [&'a 
 pub(super) fn all(state: &State) -> Vec<Group<'_>> {
     let mut groups = Vec::<Group<'_>>::new();
     let mut positions = BTreeMap::new();
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.history.population.is_none()) {
-        for assignment in &volume.history.policies {
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.contents.awaits_population()) {
+        for assignment in &volume.policies {
             let policy = assignment.policy.as_ref();
             let member = Member { id, volume, last_ms: assignment.last_ms };
-            let position = match policy.group_of(&volume.labels) {
+            let position = match policy.group_of(&volume.spec.labels) {
                 Some(value) => *positions.entry(identity(policy, volume, value)).or_insert(groups.len()),
                 None => groups.len(),
             };
@@ -72,10 +72,10 @@ pub(super) fn all(state: &State) -> Vec<Group<'_>> {
             }
         }
     }
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.history.population.is_some()) {
-        for assignment in &volume.history.policies {
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.contents.awaits_population()) {
+        for assignment in &volume.policies {
             let policy = assignment.policy.as_ref();
-            if let Some(value) = policy.group_of(&volume.labels)
+            if let Some(value) = policy.group_of(&volume.spec.labels)
                 && let Some(&position) = positions.get(&identity(policy, volume, value))
             {
                 groups[position].incomplete.push(Member { id, volume, last_ms: assignment.last_ms });

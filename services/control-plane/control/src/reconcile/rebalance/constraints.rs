@@ -44,7 +44,7 @@ pub(super) fn is_filling(view: ClusterView<'_>, id: PoolId) -> bool {
 pub(super) fn is_healthy(view: ClusterView<'_>, volume: &Volume, segment: &Segment) -> bool {
     let is_in_sync = |replica: &Replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool);
     volume.primary.is_some()
-        && segment.replicas.len() == volume.replica_count as usize
+        && segment.replicas.len() == volume.spec.replica_count as usize
         && segment.replicas.values().all(is_in_sync)
 }
 
@@ -118,7 +118,7 @@ impl<'a> Constraints<'a> {
         from: PoolId,
     ) -> Option<Self> {
         let from = eligibility.location(from)?;
-        let affinity = |location: &&Location<'_>| location.node.affinity(&volume.preferred_topology);
+        let affinity = |location: &&Location<'_>| location.node.affinity(&volume.spec.preferred_topology);
         // Only one replica has to stay in the preferred location.
         let locations = segment.replicas.values().filter_map(|replica| eligibility.location(replica.pool));
         let closest = locations.max_by_key(affinity).filter(|closest| closest.id == from.id);
@@ -147,6 +147,6 @@ impl<'a> Constraints<'a> {
         let others = others.filter(|other| !self.ignores_domain || other.id == to.id);
         (self.from.pool.node == to.pool.node || !self.is_pinned)
             && !self.eligibility.verdict(&request, to, free_bytes, others).is_refused()
-            && to.node.affinity(&self.volume.preferred_topology) >= self.affinity_min
+            && to.node.affinity(&self.volume.spec.preferred_topology) >= self.affinity_min
     }
 }

@@ -259,7 +259,7 @@ impl<'a> Localities<'a> {
         let view = self.view;
         let state = view.state;
         let hosts = Connectivity::new(view, id, volume);
-        if volume.locality == Locality::Off {
+        if volume.spec.locality == Locality::Off {
             return Err(LocalityStatus::Remote(RemoteCause::Disabled));
         }
         if hosts.has_other_request(home.node) {

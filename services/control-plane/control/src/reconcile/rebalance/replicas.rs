@@ -310,7 +310,7 @@ fn is_valid(
         .replicas
         .values()
         .filter(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool));
-    if usable.count() < volume.replica_count as usize {
+    if usable.count() < volume.spec.replica_count as usize {
         return false;
     }
     let Some(constraints) =
@@ -343,7 +343,7 @@ fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
     let MoveStage::Copying(replica) = status.stage else { return None };
     let segment = status.plan.segment;
     let epoch = status.segment.membership_epoch;
-    (status.segment.in_sync().count() >= status.volume.replica_count as usize)
+    (status.segment.in_sync().count() >= status.volume.spec.replica_count as usize)
         .then_some(Command::RemoveReplica { segment, epoch, replica })
 }
 

@@ -19,7 +19,9 @@ use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
 use crate::report::Reports;
 use crate::scheduler::pending_segments;
-use crate::state::{EXTENT_BYTES, FailureDomain, PathPolicy, Pool, RebalanceUpdate, SchedulingState};
+use crate::state::{
+    EXTENT_BYTES, FailureDomain, PathPolicy, Pool, RebalanceUpdate, SchedulingState, SpecPatch,
+};
 use crate::{ClusterView, Command, State};
 
 /// Nodes with one pool each, numbered from 1.
@@ -94,9 +96,9 @@ impl Model {
 
     fn create(&mut self, edit: impl Fn(&mut NewVolume)) -> bool {
         let number = self.state.volumes.len() as u128 + 1;
-        let mut spec = crate::fixture::new_volume(number, SEGMENT_BYTES);
-        edit(&mut spec);
-        self.execute(&Request::CreateVolume { volume: VolumeId(id(number)), spec })
+        let mut new = crate::fixture::new_volume(number, SEGMENT_BYTES);
+        edit(&mut new);
+        self.execute(&Request::CreateVolume { volume: VolumeId(id(number)), new })
     }
 
     fn pause(&mut self, is_paused: bool) {
@@ -231,9 +233,9 @@ proptest! {
     ) {
         let mut model = Model::new(&old);
         for (extents, replicas) in volumes {
-            model.create(|spec| {
-                spec.bytes = extents * EXTENT_BYTES;
-                spec.replica_count = replicas;
+            model.create(|new| {
+                new.bytes = Some(extents * EXTENT_BYTES);
+                new.spec.replica_count = Some(replicas);
             });
         }
         for capacity in new.iter() {
@@ -260,10 +262,10 @@ proptest! {
         let domains = [FailureDomain::Device, FailureDomain::Node, FailureDomain::Topology("zone".to_owned())];
         let mut model = Model::new(&old);
         for (extents, replicas, domain) in volumes {
-            model.create(|spec| {
-                spec.bytes = extents * EXTENT_BYTES;
-                spec.replica_count = replicas;
-                spec.domain = Some(domains[domain].clone());
+            model.create(|new| {
+                new.bytes = Some(extents * EXTENT_BYTES);
+                new.spec.replica_count = Some(replicas);
+                new.spec.domain = Some(domains[domain].clone());
             });
         }
         for capacity in new.iter() {
@@ -340,7 +342,10 @@ fn moving_replica_stays_if_the_replica_count_rises() {
     model.add_node(20);
     model.reconcile(5);
     assert_eq!(model.segments(), [1, 1, 1]);
-    apply_ok(&mut model.state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
+    apply_ok(
+        &mut model.state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
+    );
     model.settle();
     assert_eq!(model.segments(), [1, 1, 1]);
     assert_eq!(model.copied_bytes, SEGMENT_BYTES);
@@ -360,7 +365,7 @@ fn cordoned_volatile_and_other_class_pools_get_nothing() {
 #[test]
 fn replicas_stay_in_the_preferred_topology() {
     let mut model = Model::new(&[5, 5]);
-    assert!((0..4).all(|_| model.create(|spec| spec.preferred_topology = zone(1))));
+    assert!((0..4).all(|_| model.create(|new| new.spec.preferred_topology = Some(zone(1)))));
     model.add_node(100);
     model.settle();
     assert_eq!(model.segments(), [4, 0, 4]);
@@ -371,7 +376,7 @@ fn moves_beyond_the_capacity_require_physical_space() {
     let mut model = Model::new(&[4]);
     apply_ok(&mut model.state, Command::SetOvercommit { pool: PoolId(id(1)), percent: 400 });
     model.reports = report_usage(&mut model.state, 1, 0);
-    assert!((0..16).all(|_| model.create(|spec| spec.replica_count = 1)));
+    assert!((0..16).all(|_| model.create(|new| new.spec.replica_count = Some(1))));
     model.add_node(4).overcommit_percent = Some(400);
     for (used_segments, expected) in [(3, [12, 4]), (0, [8, 8])] {
         model.reports = report_usage(&mut model.state, 2, used_segments * SEGMENT_BYTES);

@@ -8,14 +8,16 @@ use std::collections::BTreeSet;
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::command::{InSyncChange, PrimaryChange};
+use crate::command::{
+    CreateVolume, InSyncChange, IndependentSource, PrimaryChange, VolumePatch, VolumeSource,
+};
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
-use crate::operator::{self, PlanError, Request, VolumeUpdate};
+use crate::operator::{self, PlanError, Request};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::failover::tests::reconcile_at;
 use crate::report::{NodeReport, Reports};
-use crate::state::{FailureDomain, Impairment, Primary, PrimaryChangeCause, SchedulingState};
+use crate::state::{FailureDomain, Impairment, Primary, PrimaryChangeCause, SchedulingState, SpecPatch};
 use crate::{Entry, apply};
 
 fn set_primary(state: &mut State, volume: u128, node: u128) {
@@ -45,12 +47,8 @@ fn plan_pass(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOuta
         .commands
 }
 
-fn check_update(
-    state: &State,
-    live_nodes: &BTreeSet<NodeId>,
-    update: &VolumeUpdate,
-) -> Result<(), PlanError> {
-    let request = Request::UpdateVolume { volume: VolumeId(id(1)), update: update.clone() };
+fn check_update(state: &State, live_nodes: &BTreeSet<NodeId>, patch: &VolumePatch) -> Result<(), PlanError> {
+    let request = Request::UpdateVolume { volume: VolumeId(id(1)), patch: patch.clone() };
     operator::plan(view(state, live_nodes), &request, &mut IdGenerator::new(0)).map(drop)
 }
 
@@ -178,7 +176,7 @@ fn replica_on_a_node_that_is_given_up_is_replaced_before_one_that_may_return() {
         set_primary(&mut state, 1, 1);
         change(&mut state, 1, ReplicaId(id(12)), None);
         place_replica(&mut state, 1, 4, None);
-        state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").replica_count = 3;
+        state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").spec.replica_count = 3;
         give_up(&mut state, given_up);
         let expired = ExpiredOutages { nodes: nodes([2, 4]), ..ExpiredOutages::default() };
         let commands = plan_pass(&state, &nodes([1, 3]), &expired);
@@ -274,21 +272,15 @@ fn rebuilds_without_source_do_not_block_others() {
     let placement =
         |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
     let Some(template) = state.volumes.values().next().cloned() else { panic!("fixture has no volumes") };
-    let create = Command::CreateVolume {
+    let create = Command::CreateVolume(Box::new(CreateVolume {
         volume: VolumeId(id(volume)),
         name: "other".to_owned(),
         bytes: template.bytes,
-        segment_bytes: template.bytes,
-        shards: 1,
-        replica_count: 2,
-        domain: template.domain,
-        class: None,
-        block_size: template.block_size,
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
+        spec: template.spec,
         hosts: BTreeSet::new(),
+        source: VolumeSource::Independent(IndependentSource::empty(template.bytes, 1)),
         segments: vec![vec![placement(2), placement(3)]],
-    };
+    }));
     apply_ok(&mut state, create);
     set_primary(&mut state, volume, 3);
     change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
@@ -379,7 +371,10 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
 fn lost_replica_on_primary_is_removed_after_switchover() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
-    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
+    );
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     let Command::PlaceReplica { new, .. } = command else { panic!("{command:?}") };
     apply_ok(&mut state, command);
@@ -387,7 +382,10 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     change(&mut state, 1, ReplicaId(id(11)), None);
     let live_nodes = nodes([1, 2, 3]);
     let expired = ExpiredOutages { pools: [PoolId(id(1))].into(), ..ExpiredOutages::default() };
-    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(2), ..SpecPatch::default() }),
+    );
     assert_ne!(reconcile_at(&mut state, 0, &[]), [] as [u128; 0]);
     let commands = plan_pass(&state, &live_nodes, &expired);
     for command in commands {
@@ -408,7 +406,10 @@ fn concurrent_drains_respect_replica_limit() {
     set_primary(&mut state, 1, 1);
     let live_nodes = nodes([1, 2, 3, 4, 5]);
     let expired = ExpiredOutages::default();
-    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
+    );
     let mut placements = Vec::new();
     for pass in 0..12 {
         if pass == 2 {
@@ -520,22 +521,31 @@ fn replica_count_changes_are_reconciled() {
     set_primary(&mut state, 1, 1);
     let volume = VolumeId(id(1));
     let live_nodes = nodes([1, 2, 3]);
-    let desired = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
+    let desired = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
     assert_eq!(check_update(&state, &live_nodes, &desired), Ok(()));
     let rejection = check_update(&state, &nodes([1, 2]), &desired).expect_err("node 3 is unreachable");
     assert!(rejection.to_string().contains("need 3 nodes"), "{rejection}");
-    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
+    );
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     apply_ok(&mut state, command);
     assert_eq!(steps(&state), []);
     assert_eq!(pools(&state), [1, 2, 3].into());
-    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 2 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { replica_count: Some(2), ..SpecPatch::default() }),
+    );
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
     assert_eq!(steps(&state), [], "the blank replica is removed");
     assert_eq!(pools(&state), [1, 2].into(), "the blank replica is removed");
-    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
+    );
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
@@ -551,7 +561,7 @@ fn class_change_migrates_replicas() {
     let volume = VolumeId(id(1));
     let live_nodes = nodes([1, 2, 3]);
     let class = Some("archive".to_owned());
-    let desired = VolumeUpdate { class: Some(class.clone()), ..VolumeUpdate::default() };
+    let desired = VolumePatch::from(SpecPatch { class: Some(class.clone()), ..SpecPatch::default() });
     let rejection =
         check_update(&state, &live_nodes, &desired).expect_err("no pool has the class").to_string();
     assert!(rejection.contains("class archive"), "{rejection}");
@@ -568,7 +578,10 @@ fn class_change_migrates_replicas() {
         );
     }
     assert_eq!(check_update(&state, &live_nodes, &desired), Ok(()));
-    apply_ok(&mut state, Command::SetClass { volume, class });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { class: Some(class), ..SpecPatch::default() }),
+    );
     assert_eq!(converge(&mut state), [11, 13].into());
 }
 
@@ -577,7 +590,10 @@ fn sole_replica_moves_within_primary_node() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     let volume = VolumeId(id(1));
-    apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(volume, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
+    );
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
@@ -592,7 +608,13 @@ fn sole_replica_moves_within_primary_node() {
         let set = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
         apply_ok(&mut state, set);
     }
-    apply_ok(&mut state, Command::SetClass { volume, class: Some("archive".to_owned()) });
+    apply_ok(
+        &mut state,
+        Command::update_volume(
+            volume,
+            SpecPatch { class: Some(Some("archive".to_owned())), ..SpecPatch::default() },
+        ),
+    );
     assert_eq!(converge(&mut state), [11].into());
 }
 
@@ -600,7 +622,10 @@ fn sole_replica_moves_within_primary_node() {
 fn sole_remote_replica_can_move_to_primary_node() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
-    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
+    );
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
@@ -642,7 +667,10 @@ fn mirror() -> State {
     add_pool(&mut state, 11, 1);
     apply_ok(
         &mut state,
-        Command::SetFailureDomain { volume: VolumeId(id(1)), domain: FailureDomain::Device },
+        Command::update_volume(
+            VolumeId(id(1)),
+            SpecPatch { domain: Some(FailureDomain::Device), ..SpecPatch::default() },
+        ),
     );
     set_scheduling(&mut state, 2, SchedulingState::Draining);
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
@@ -656,7 +684,13 @@ fn failure_domain_change_spreads_a_mirror_over_nodes() {
     let volume = VolumeId(id(1));
     let before = state.volumes[&volume].clone();
     set_scheduling(&mut state, 3, SchedulingState::Ready);
-    apply_ok(&mut state, Command::SetFailureDomain { volume, domain: FailureDomain::Node });
+    apply_ok(
+        &mut state,
+        Command::update_volume(
+            volume,
+            SpecPatch { domain: Some(FailureDomain::Node), ..SpecPatch::default() },
+        ),
+    );
     assert_eq!(converge(&mut state), [1, 3].into());
     let after = &state.volumes[&volume];
     assert_eq!(after.primary, before.primary, "the primary reopens the volume without its second replica");
@@ -687,7 +721,10 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
     );
     apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) });
     assert_eq!(converge(&mut state), [11, 21].into());
-    apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
+    );
     assert_eq!(converge(&mut state).len(), 1);
 }
 
@@ -700,6 +737,9 @@ fn replica_and_primary_leave_a_node_without_the_topology_label() {
         state.nodes.get_mut(&NodeId(id(node))).expect("node exists").topology = topology;
     }
     let domain = FailureDomain::Topology("zone".to_owned());
-    apply_ok(&mut state, Command::SetFailureDomain { volume: VolumeId(id(1)), domain });
+    apply_ok(
+        &mut state,
+        Command::update_volume(VolumeId(id(1)), SpecPatch { domain: Some(domain), ..SpecPatch::default() }),
+    );
     assert_eq!(converge(&mut state), [2, 3].into());
 }

@@ -3,12 +3,14 @@
 use super::model::Model;
 use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
-use crate::command::{BackupChange, DeletionCause, IntegrityChange, SeriesChange, SnapshotChange};
+use crate::command::{
+    BackupChange, DeletionCause, IntegrityChange, SeriesChange, SnapshotChange, VolumePatch,
+};
 use crate::fixture::{SEGMENT_BYTES, id, view};
 use crate::ids::{Layer, NodeId, PoolId, SegmentId, SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
 use crate::state::{
-    BackupTarget, Chain, JobFailure, Population, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
+    BackupTarget, Chain, Contents, JobFailure, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
     SnapshotRef, TargetSecrets, Upload,
 };
 use crate::{ClusterView, Command, Rejection};
@@ -165,8 +167,8 @@ fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
         ClusterView { reports: &full, ..view(&model.state, &model.live_nodes) }.check_backup_space(volume)
     };
     assert!(check(&model).is_err());
-    let standby = Population::Restore(Box::new(Restore { poll_s: Some(1), ..restore() }));
-    model.state.volumes.get_mut(&volume).expect("the volume exists").history.population = Some(standby);
+    let standby = Contents::Restoring(Box::new(Restore { poll_s: Some(1), ..restore() }));
+    model.state.volumes.get_mut(&volume).expect("the volume exists").contents = standby;
     assert_eq!(check(&model), Ok(()));
     let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
     assert_eq!(release(&mut model, volume, &full), [snapshot]);
@@ -207,13 +209,21 @@ fn restore_in_place_needs_a_detached_volume_and_keeps_the_way_back() {
     let older = model.snapshot(volume);
     let previous = model.snapshot(volume);
     let set_hosts = |model: &mut Model, hosts: &[&str]| {
-        model
-            .apply(Command::SetHosts { volume, hosts: hosts.iter().map(|host| (*host).to_owned()).collect() })
+        model.apply(Command::update_volume(
+            volume,
+            VolumePatch {
+                hosts: Some(hosts.iter().map(|host| (*host).to_owned()).collect()),
+                ..VolumePatch::default()
+            },
+        ))
     };
     set_hosts(&mut model, &["host"]).expect("grant access");
     let refused = restore_in_place(&mut model, previous, 10);
     assert!(matches!(refused, Err(Rejection::Snapshot(SnapshotError::Attached { .. }))), "{refused:?}");
     set_hosts(&mut model, &[]).expect("revoke access");
+    assert!(restore_in_place(&mut model, previous, 10).is_err(), "the host may still have writes in flight");
+    let revoked = Command::CompleteRevocation { volume, host: "host".to_owned() };
+    model.apply(revoked).expect("complete revocation");
     assert!(restore_in_place(&mut model, previous, 11).is_err(), "the backup is too large");
     restore_in_place(&mut model, previous, 10).expect("start restore");
 
@@ -277,11 +287,10 @@ fn expect_refusal(model: &mut Model, volume: VolumeId, pool: PoolId) {
 
 #[test]
 fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_restore_or_import() {
-    for population in [Population::Import, Population::Restore(Box::new(restore()))] {
+    for population in [Contents::Importing, Contents::Restoring(Box::new(restore()))] {
         let (mut model, volume, stale) = mirror();
         let segment = SegmentId { volume, index: 0 };
-        model.state.volumes.get_mut(&volume).expect("the volume exists").history.population =
-            Some(population);
+        model.state.volumes.get_mut(&volume).expect("the volume exists").contents = population;
         model.set_in_sync(segment, stale, false).expect("remove replica");
         let epoch = model.state.volumes[&volume].primary_epoch;
         change(&mut model, BackupChange::FinishPopulation { volume, epoch }).expect("finish population");
@@ -297,7 +306,7 @@ fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_restore_or_import() {
 fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_revert_until_that_is_repeated() {
     let (mut model, volume, stale) = mirror();
     let finish_revert = |model: &mut Model| {
-        while let Some(revert) = model.state.volumes[&volume].history.reverting {
+        while let Some(revert) = model.state.volumes[&volume].contents.revert() {
             let proposer = model.proposer(volume).expect("the volume has a primary");
             model
                 .change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
@@ -314,7 +323,7 @@ fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_revert_until_that_is_
     expect_refusal(&mut model, volume, stale);
     model.revert(earlier).expect("replace revert");
     recover_from(&mut model, volume, stale).expect("recover volume");
-    assert!(model.state.volumes[&volume].history.reverting.is_some());
+    assert!(model.state.volumes[&volume].contents.revert().is_some());
 }
 
 /// Loses a block in the oldest layer, and requests its acceptance.
@@ -349,15 +358,15 @@ fn acceptance_restarts_an_upload_unless_only_its_manifest_is_missing() {
 #[test]
 fn acceptance_keeps_a_restore_or_import_from_finishing() {
     let applied = Restore { applied: Some(run()), ..restore() };
-    for population in [Population::Import, Population::Restore(Box::new(applied))] {
+    for population in [Contents::Importing, Contents::Restoring(Box::new(applied))] {
         let (mut model, volume) = cluster_with_target();
         let record = model.state.volumes.get_mut(&volume).expect("the volume exists");
-        record.history.population = Some(population);
+        record.contents = population;
         let epoch = record.primary_epoch;
         accept_lost_block(&mut model, volume);
         assert!(change(&mut model, BackupChange::FinishPopulation { volume, epoch }).is_err());
         assert!(
-            model.state.volumes[&volume].history.restore().is_none_or(|restore| restore.applied.is_none())
+            model.state.volumes[&volume].contents.restore().is_none_or(|restore| restore.applied.is_none())
         );
     }
 }

@@ -38,7 +38,7 @@ fn segments(state: &State) -> impl Iterator<Item = (SegmentId, &Segment)> {
 /// Checks that a pass of the leader has left each policy as many ready snapshots as it had, up to those it keeps.
 pub(super) fn check_retention(before: &State, after: &State) -> Result<(), String> {
     for (&id, volume) in &before.volumes {
-        let policies = volume.history.policies.iter().map(|assignment| &assignment.policy);
+        let policies = volume.policies.iter().map(|assignment| &assignment.policy);
         for policy in policies.filter(|policy| policy.target.is_none()) {
             let name = &policy.name;
             let ready = |state: &State| {
@@ -63,7 +63,7 @@ impl Checker {
         self.check_data(after)?;
         if let Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } } = command {
             let volume = &before.volumes[&source.volume];
-            if !volume.hosts.is_empty() || !volume.revoking_hosts.is_empty() {
+            if !volume.grants.is_empty() {
                 return Err(format!("volume {} was reverted while a host could use it (C36)", source.volume));
             }
         }

@@ -8,14 +8,14 @@ use super::checker::{Checker, check_retention};
 use crate::command::{InSyncChange, Proposer, SealStage, SnapshotChange, VolumeReport};
 use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
 use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
-use crate::operator::{self, NewClone, NewVolume, PlanError, Request};
+use crate::operator::{self, NewVolume, PlanError, Request, Source};
 use crate::reconcile::failover::Failover;
 use crate::reconcile::policies::Policies;
 use crate::reconcile::rebalance::ReplicaBalancer;
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
 use crate::state::{
-    Access, ClusterChange, ControlMember, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
+    Access, ClusterChange, ControlMember, Revision, SnapshotRef, SnapshotUsage, SpecPatch, VolumeRecord,
 };
 use crate::{ClusterView, Command, Entry, Outcome, Rejection, State, apply};
 
@@ -130,42 +130,33 @@ impl Model {
 
     pub(super) fn create(&mut self, segments: u64, replica_count: u32) -> Result<VolumeId, PlanError> {
         let volume = VolumeId(self.ids.generate());
-        let spec = NewVolume {
+        let new = NewVolume {
+            spec: SpecPatch {
+                replica_count: Some(replica_count),
+                has_thick_snapshots: Some(self.has_thick_snapshots),
+                ..SpecPatch::default()
+            },
             name: volume.to_string(),
-            replica_count,
-            has_thick_snapshots: self.has_thick_snapshots,
             ..new_volume(0, segments * SEGMENT_BYTES)
         };
-        self.execute(&Request::CreateVolume { volume, spec }).map(|()| volume)
+        self.execute(&Request::CreateVolume { volume, new }).map(|()| volume)
     }
 
     pub(super) fn clone_snapshot(
         &mut self,
         source: SnapshotRef,
-        edit: impl FnOnce(&mut NewClone),
+        edit: impl FnOnce(&mut NewVolume),
     ) -> Result<VolumeId, PlanError> {
         let volume = VolumeId(self.ids.generate());
-        let mut spec = NewClone {
+        let mut new = NewVolume {
             name: volume.to_string(),
-            source,
-            access: Access::ReadWrite,
             bytes: None,
-            write_cache: None,
-            replica_count: None,
-            domain: None,
-            class: None,
-            node: None,
-            labels: BTreeMap::new(),
-            is_protected: false,
-            preferred_topology: BTreeMap::new(),
-            locality: Default::default(),
-            io_limits: Default::default(),
-            hosts: BTreeSet::new(),
-            required_security: BTreeSet::new(),
-            has_thick_snapshots: self.has_thick_snapshots,
+            spec: SpecPatch { has_thick_snapshots: Some(self.has_thick_snapshots), ..SpecPatch::default() },
+            source: Source::Snapshot { snapshot: source, access: Access::ReadWrite },
+            ..new_volume(0, 0)
         };
-        edit(&mut spec);
-        self.execute(&Request::CloneSnapshot { volume, spec }).map(|()| volume)
+        edit(&mut new);
+        self.execute(&Request::CreateVolume { volume, new }).map(|()| volume)
     }
 
     /// Starts a revert, which [`Self::serve`] carries out.
@@ -198,7 +189,7 @@ impl Model {
     fn usage(&self, volume: VolumeId) -> BTreeMap<u32, SnapshotUsage> {
         let record = &self.state.volumes[&volume];
         let held_bytes = if record.history.snapshots.is_empty() { 0 } else { HELD_BYTES };
-        let allocated_bytes = if record.history.is_thin() { SEGMENT_BYTES + held_bytes } else { 0 };
+        let allocated_bytes = if record.spec.has_thick_snapshots { 0 } else { SEGMENT_BYTES + held_bytes };
         let all = (0..).take(record.segments.len());
         let written = all.filter(|index| !self.unwritten.contains(&SegmentId { volume, index: *index }));
         written.map(|index| (index, SnapshotUsage { held_bytes, cells: 0, allocated_bytes })).collect()
@@ -252,14 +243,14 @@ impl Model {
             }
         }
         self.seal(id);
-        if let Some(revert) = volume.history.reverting {
+        if let Some(revert) = volume.contents.revert() {
             self.change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
                 .expect("advance revert");
         }
         let history = &self.state.volumes[&id].history;
         let segments = self.usage(id);
         let is_due = history.revision != history.reported_revision && history.cut.is_none();
-        let next = match history.flatten {
+        let next = match self.state.volumes[&id].flatten_stage() {
             Some(completed) => Some(SnapshotChange::AdvanceFlatten { proposer, completed }),
             None => is_due.then_some(SnapshotChange::ReportUsage {
                 proposer,

@@ -6,10 +6,10 @@ use super::model::{HELD_BYTES, Model};
 use super::tests::{PACKED_BYTES, cluster, refusal, update};
 use crate::Command;
 use crate::apply::SnapshotError;
-use crate::command::{PathChange, ReplicaLoss, SnapshotChange, UnwrittenSet};
+use crate::command::{PathChange, ReplicaLoss, SnapshotChange, UnwrittenSet, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id, set_scheduling, view};
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId, VolumeId};
-use crate::operator::{PlanError, Request};
+use crate::operator::{PlanError, Request, Source};
 use crate::reconcile::rebalance::{Localities, LocalityObstacle, LocalityStatus};
 use crate::state::{Access, FailureDomain, Impairment, PathPolicy, PathState, SchedulingState};
 
@@ -22,22 +22,26 @@ fn read_only_clone_and_source_need_compatible_placement() {
     let (mut model, root) = cluster(&[20, 20, 20], 2);
     let source = model.snapshot(root);
     // A writable clone would be flattened instead.
-    let clone = model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly).expect("clone snapshot");
-    let with_more_replicas = model.clone_snapshot(source, |spec| {
-        spec.access = Access::ReadOnly;
-        spec.replica_count = Some(3);
+    let clone = model
+        .clone_snapshot(source, |new| {
+            new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly }
+        })
+        .expect("clone snapshot");
+    let with_more_replicas = model.clone_snapshot(source, |new| {
+        new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly };
+        new.spec.replica_count = Some(3);
     });
     for result in [
         with_more_replicas.map(drop),
-        update(&mut model, clone, |update| update.replica_count = Some(3)),
-        update(&mut model, root, |update| update.replica_count = Some(1)),
-        update(&mut model, root, |update| update.domain = Some(FailureDomain::Device)),
-        update(&mut model, clone, |update| update.class = Some(Some("nvme".to_owned()))),
+        update(&mut model, clone, |patch| patch.spec.replica_count = Some(3)),
+        update(&mut model, root, |patch| patch.spec.replica_count = Some(1)),
+        update(&mut model, root, |patch| patch.spec.domain = Some(FailureDomain::Device)),
+        update(&mut model, clone, |patch| patch.spec.class = Some(Some("nvme".to_owned()))),
     ] {
         assert!(matches!(refusal(result), SnapshotError::SharedPlacement { .. }));
     }
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
-    update(&mut model, clone, |update| update.replica_count = Some(3)).expect("a hidden source follows");
+    update(&mut model, clone, |patch| patch.spec.replica_count = Some(3)).expect("a hidden source follows");
     assert!(model.settle());
     assert_eq!(model.pools(clone).len(), 3);
 }
@@ -178,7 +182,7 @@ fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
             set_scheduling(&mut model.state, node, scheduling);
         }
         let clone =
-            model.clone_snapshot(source, |spec| spec.replica_count = Some(2)).expect("clone snapshot");
+            model.clone_snapshot(source, |new| new.spec.replica_count = Some(2)).expect("clone snapshot");
         assert_eq!(model.pools(clone), [pool, 4].into());
         clone
     });
@@ -241,7 +245,7 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
 fn source_is_rebuilt_while_a_clone_has_its_only_data_on_the_lost_node() {
     let (mut model, root) = cluster(&[20, 20, 20], 2);
     let source = model.snapshot(root);
-    let clone = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    let clone = model.clone_snapshot(source, |new| new.spec.replica_count = Some(1)).expect("clone snapshot");
     assert_eq!(model.pools(clone), [1].into());
     let before = model.state.clone();
     let lost = NodeId(id(1));
@@ -261,10 +265,10 @@ fn surplus_replica_is_the_one_that_clones_do_not_use() {
     let (mut model, root) = cluster(&[20, 20], 2);
     let source = model.snapshot(root);
     set_scheduling(&mut model.state, 1, SchedulingState::Cordoned);
-    let clone = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    let clone = model.clone_snapshot(source, |new| new.spec.replica_count = Some(1)).expect("clone snapshot");
     set_scheduling(&mut model.state, 1, SchedulingState::Ready);
     assert_eq!(model.proposer(root).map(|proposer| proposer.primary.node), Some(NodeId(id(1))));
-    update(&mut model, root, |update| update.replica_count = Some(1)).expect("reduce replica count");
+    update(&mut model, root, |patch| patch.spec.replica_count = Some(1)).expect("reduce replica count");
     assert!(model.settle());
     assert_eq!([root, clone].map(|volume| model.pools(volume)), [[2].into(), [2].into()]);
 }
@@ -293,7 +297,12 @@ fn rebalancing_moves_families_together() {
 /// Connects a host that runs on the node `origin` to all nodes.
 fn connect_from(model: &mut Model, volume: VolumeId, origin: u128) {
     let host = "a".to_owned();
-    model.apply(Command::SetHosts { volume, hosts: [host.clone()].into() }).expect("allow host");
+    model
+        .apply(Command::update_volume(
+            volume,
+            VolumePatch { hosts: Some([host.clone()].into()), ..VolumePatch::default() },
+        ))
+        .expect("allow host");
     let change =
         PathChange { volume, host, state: Some(PathState::Connected), origin: Some(NodeId(id(origin))) };
     for node in model.live_nodes.clone() {

@@ -6,14 +6,16 @@ use std::time::Duration;
 use ashlar_io::Bugs;
 
 use super::model::Model;
-use crate::command::{BackupChange, DeletionCause, PolicyChange, PolicyRef, ProjectChange, SeriesChange};
+use crate::command::{
+    BackupChange, DeletionCause, PolicyChange, PolicyRef, ProjectChange, SeriesChange, VolumePatch,
+};
 use crate::fixture::{id, minutely_policy, set_own_policy};
 use crate::health::{Condition, Kind, policy_condition};
 use crate::ids::{NodeId, SeriesId, VolumeId};
 use crate::operator::Request;
 use crate::state::{
-    BackupTarget, Chain, DamagedPart, Policy, PolicyScope, Population, Restore, RestoreGoal, Retention,
-    RunLink, SeriesKey, Timing, Upload,
+    BackupTarget, Chain, Contents, DamagedPart, Policy, PolicyScope, Restore, RestoreGoal, Retention,
+    RunLink, SeriesKey, SpecPatch, Timing, Upload,
 };
 use crate::{Command, Rejection, State, calendar};
 
@@ -68,7 +70,11 @@ impl Model {
     }
 
     fn label(&mut self, volume: VolumeId, pairs: &[(&str, &str)]) {
-        self.apply(Command::SetLabels { volume, labels: labels(pairs) }).expect("set labels");
+        self.apply(Command::update_volume(
+            volume,
+            SpecPatch { labels: Some(labels(pairs)), ..SpecPatch::default() },
+        ))
+        .expect("set labels");
     }
 
     fn create_project(&mut self, name: &str) {
@@ -77,7 +83,11 @@ impl Model {
     }
 
     fn rename(&mut self, volume: VolumeId, name: &str) {
-        self.apply(Command::RenameVolume { volume, name: name.to_owned() }).expect("rename volume");
+        self.apply(Command::update_volume(
+            volume,
+            VolumePatch { name: Some(name.to_owned()), ..VolumePatch::default() },
+        ))
+        .expect("rename volume");
     }
 
     fn change_series(&mut self, volume: VolumeId, change: SeriesChange) {
@@ -110,7 +120,7 @@ impl Model {
 
     fn policies_of(&self, volume: VolumeId) -> Vec<String> {
         let volume = &self.state.volumes[&volume];
-        volume.history.policies.iter().map(|item| item.policy.full_name(&volume.name)).collect()
+        volume.policies.iter().map(|item| item.policy.full_name(&volume.name)).collect()
     }
 
     fn snapshot_count(&self, policy: &str) -> usize {
@@ -125,7 +135,7 @@ impl Model {
     fn condition(&self, id: VolumeId) -> Option<Condition> {
         let mut calendar = calendar::Calendar::new(self.elapsed.as_secs() * 1000);
         let volume = &self.state.volumes[&id];
-        let mut policies = volume.history.policies.iter();
+        let mut policies = volume.policies.iter();
         policies.find_map(|assignment| policy_condition(&self.state, &mut calendar, id, volume, assignment))
     }
 }
@@ -140,7 +150,12 @@ fn default_yields_to_other_policies_for_the_same_target_and_covers_future_volume
     model.set_policy(minutely("gold", Some(TARGET), PolicyScope::Labels(labels(&[("tier", "gold")]))));
     model.set_policy(minutely("named", None, PolicyScope::Volumes(names.into())));
     let future = model.create(1, 1).expect("create volume");
-    model.apply(Command::RenameVolume { volume: named, name: "new".to_owned() }).expect("rename volume");
+    model
+        .apply(Command::update_volume(
+            named,
+            VolumePatch { name: Some("new".to_owned()), ..VolumePatch::default() },
+        ))
+        .expect("rename volume");
     assert_eq!(model.policies_of(plain), ["all"]);
     assert_eq!(model.policies_of(future), ["all"]);
     assert_eq!(model.policies_of(gold), ["gold"]);
@@ -312,8 +327,8 @@ fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
             "target": TARGET, "source": "data", "series": series, "goal": goal, "applied_bytes": 0, "is_blank": true,
         });
         let restore: Restore = serde_json::from_value(restore).expect("valid restore");
-        let history = &mut model.state.volumes.get_mut(&copy).expect("volume exists").history;
-        history.population = Some(Population::Restore(Box::new(restore)));
+        model.state.volumes.get_mut(&copy).expect("volume exists").contents =
+            Contents::Restoring(Box::new(restore));
     };
     restore_from(&mut model, SeriesId(id(1)));
     model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
@@ -336,14 +351,14 @@ fn group_keeps_its_common_run_while_a_member_is_being_restored() {
         "target": TARGET, "source": "log", "series": series, "applied_bytes": 0, "is_blank": false,
     });
     let restore: Restore = serde_json::from_value(restore).expect("valid restore");
-    let set_population = |model: &mut Model, population: Option<Population>| {
-        model.state.volumes.get_mut(&log).expect("volume exists").history.population = population;
+    let set_contents = |model: &mut Model, contents: Contents| {
+        model.state.volumes.get_mut(&log).expect("volume exists").contents = contents;
     };
-    set_population(&mut model, Some(Population::Restore(Box::new(restore))));
+    set_contents(&mut model, Contents::Restoring(Box::new(restore)));
     model.policies = Default::default();
     model.run(2, &[]);
     assert_eq!(model.backups(data), [1, 2]);
-    set_population(&mut model, None);
+    set_contents(&mut model, Contents::Complete);
     model.run(6, &[data, log]);
     assert_eq!([data, log].map(|volume| model.backups(volume)), [[3], [3]]);
 }
@@ -456,7 +471,7 @@ fn each_volume_has_its_own_names_and_limit() {
     assert!(model.state.policies.is_empty(), "the limit of the cluster is untouched");
     model.delete_policy(PolicyRef::Own { volume: first, name: "p0".to_owned(), target: None });
     assert_eq!([first, second].map(|volume| model.policies_of(volume).len()), [15, 16]);
-    assert!(model.state.volumes[&first].history.policies[0].policy.is("p0", Some(TARGET)));
+    assert!(model.state.volumes[&first].policies[0].policy.is("p0", Some(TARGET)));
 }
 
 #[test]

@@ -9,13 +9,15 @@ use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::model::Model;
-use crate::command::{PolicyChange, PolicyRef, ReplicaLoss, SnapshotChange};
+use crate::command::{
+    Deletion, GrantHost, PolicyChange, PolicyRef, ReplicaLoss, SnapshotChange, VolumePatch,
+};
 use crate::fixture::{SEGMENT_BYTES, id, minutely_policy, set_own_policy, view};
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
-use crate::operator::{Request, VolumeUpdate, layout_copy};
+use crate::operator::{Request, Source, layout_copy};
 use crate::scheduler::pending_segments;
 use crate::state::{
-    AbortCause, Access, PathPolicy, Policy, Provisioning, Retention, Row, SchedulingState, SnapshotRef,
+    AbortCause, Access, PathPolicy, Policy, Retention, Row, SchedulingState, SnapshotRef, SpecPatch,
 };
 use crate::{Command, State};
 
@@ -85,10 +87,10 @@ impl Run {
             4..8 if has_room => {
                 let source = self.snapshot()?;
                 let variant = self.below(6);
-                let clone = self.model.clone_snapshot(source, |spec| match variant {
-                    0 => spec.access = Access::ReadOnly,
-                    1 => spec.bytes = Some(segments * SEGMENT_BYTES),
-                    2 | 3 => spec.replica_count = Some(count),
+                let clone = self.model.clone_snapshot(source, |new| match variant {
+                    0 => new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly },
+                    1 => new.bytes = Some(segments * SEGMENT_BYTES),
+                    2 | 3 => new.spec.replica_count = Some(count),
                     _ => {}
                 });
                 self.add(clone.ok()?);
@@ -101,13 +103,13 @@ impl Run {
             9 => self.model.change(SnapshotChange::Flatten { volume }).ok(),
             10 | 11 => self.delete(),
             12 => {
-                let update = VolumeUpdate { replica_count: Some(count), ..VolumeUpdate::default() };
-                self.model.execute(&Request::UpdateVolume { volume, update }).ok()
+                let patch =
+                    VolumePatch::from(SpecPatch { replica_count: Some(count), ..SpecPatch::default() });
+                self.model.execute(&Request::UpdateVolume { volume, patch }).ok()
             }
             13 => {
-                let update =
-                    VolumeUpdate { bytes: Some(segments * SEGMENT_BYTES), ..VolumeUpdate::default() };
-                self.model.execute(&Request::UpdateVolume { volume, update }).ok()
+                let patch = VolumePatch { bytes: Some(segments * SEGMENT_BYTES), ..VolumePatch::default() };
+                self.model.execute(&Request::UpdateVolume { volume, patch }).ok()
             }
             14 => {
                 let layer = self.model.state.volumes[&volume].history.cut.as_ref()?.layer;
@@ -115,10 +117,13 @@ impl Run {
             }
             15 => self.set_policy(volume, 1 + count % 2),
             16 => self.advance_host(volume),
-            17 => {
-                let provisioning = if segments == 1 { Provisioning::Thin } else { Provisioning::Thick };
-                self.model.change(SnapshotChange::SetProvisioning { volume, provisioning }).ok()
-            }
+            17 => self
+                .model
+                .apply(Command::update_volume(
+                    volume,
+                    SpecPatch { has_thick_snapshots: Some(segments != 1), ..SpecPatch::default() },
+                ))
+                .ok(),
             18 | 19 if has_room => {
                 let source = self.snapshot()?;
                 let mut ids = IdGenerator::new(self.rng.next_u64());
@@ -149,12 +154,12 @@ impl Run {
     fn advance_host(&mut self, volume: VolumeId) -> Option<()> {
         let record = &self.model.state.volumes[&volume];
         let host = "h".to_owned();
-        let command = if record.hosts.contains(&host) {
+        let command = if record.grants.lists(&host) {
             Command::RevokeHost { volume, host }
-        } else if record.revoking_hosts.contains(&host) {
+        } else if record.grants.is_revoking(&host) {
             Command::CompleteRevocation { volume, host }
         } else {
-            Command::GrantHost { volume, host, exclusive: false }
+            Command::GrantHost(GrantHost::new(volume, host))
         };
         self.model.apply(command).ok()
     }
@@ -231,7 +236,9 @@ impl Run {
         self.model.restore(&self.backup, |_| last.clone());
         for volume in Vec::from_iter(self.model.state.adoptions.keys().copied()) {
             assert!(!last.volumes.contains_key(&volume), "only deleted volumes cannot be adopted");
-            self.model.apply(Command::DeleteVolume { volume }).expect("delete volume");
+            self.model
+                .apply(Command::DeleteVolume { volume, deletion: Deletion::Permanent })
+                .expect("delete volume");
         }
         self.model.state.take_changes().expect("serialize rows");
         let rows = self.model.state.rows().expect("serialize rows");
@@ -284,8 +291,8 @@ impl Run {
                 || volume.primary.is_none_or(|primary| empty.contains(&primary.node))
                 || empty.iter().any(|node| volume.pools().contains(&PoolId(node.0)))
                 || volume.history.cut.is_some()
-                || volume.history.flatten.is_some()
-                || volume.history.reverting.is_some()
+                || volume.is_flattening()
+                || volume.contents.revert().is_some()
         });
         match unsettled {
             None if has_settled => Ok(()),
@@ -374,10 +381,10 @@ fn random_operations_keep_the_rules_and_converge() {
             let depth = volume.depth();
             for (feature, is_present) in [
                 ("nested", depth > 1),
-                ("copied", volume.history.snapshot_copy.is_some()),
+                ("copied", volume.is_snapshot_copy()),
                 ("hidden", volume.is_hidden()),
-                ("reverting", volume.history.reverting.is_some()),
-                ("flattened", volume.history.origin.is_some() && depth == 0),
+                ("reverting", volume.contents.revert().is_some()),
+                ("flattened", volume.origin.is_some() && depth == 0),
             ] {
                 if is_present {
                     seen.insert(feature);

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use super::model::Model;
 use crate::Command;
-use crate::command::SnapshotChange;
+use crate::command::{SnapshotChange, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id};
 use crate::ids::{NodeId, PoolId, VolumeId};
-use crate::operator::{Request, VolumeUpdate};
+use crate::operator::{Request, Source};
 use crate::reconcile::failover::Failover;
 use crate::reconcile::runner::Reconciler;
 use crate::scheduler::pending_segments;
-use crate::state::{Access, PathPolicy, SnapshotRef, WriteCache};
+use crate::state::{Access, PathPolicy, SnapshotRef, SpecPatch, WriteCache};
 
 /// Returns a cluster with a snapshot of a volume with one segment and two replicas, in the first pools.
 fn cluster(capacities: &[u64]) -> (Model, SnapshotRef) {
@@ -51,12 +51,13 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
     }
     model.set_capacity(5, 20);
     let larger =
-        model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).expect("clone with 3 replicas");
-    let other =
-        model.clone_snapshot(source, |spec| spec.class = Some("ssd".to_owned())).expect("clone to ssd");
+        model.clone_snapshot(source, |new| new.spec.replica_count = Some(3)).expect("clone with 3 replicas");
+    let other = model
+        .clone_snapshot(source, |new| new.spec.class = Some(Some("ssd".to_owned())))
+        .expect("clone to ssd");
     let later = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
-    let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
-    model.execute(&Request::UpdateVolume { volume: later, update }).expect("add a replica");
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+    model.execute(&Request::UpdateVolume { volume: later, patch }).expect("add a replica");
     let record = &model.state.volumes[&larger];
     assert_eq!(record.requested_placement().replica_count, 3);
     assert_eq!(pending_segments(&model.state, record), 1);
@@ -65,10 +66,10 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
     assert_eq!(pools, [vec![1, 2], vec![1, 2, 5], vec![3, 4], vec![1, 2, 5]]);
 
     let before = model.state.volumes.len();
-    assert!(model.clone_snapshot(source, |spec| spec.class = Some("tape".to_owned())).is_err());
-    let read_only = model.clone_snapshot(source, |spec| {
-        spec.access = Access::ReadOnly;
-        spec.replica_count = Some(3);
+    assert!(model.clone_snapshot(source, |new| new.spec.class = Some(Some("tape".to_owned()))).is_err());
+    let read_only = model.clone_snapshot(source, |new| {
+        new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly };
+        new.spec.replica_count = Some(3);
     });
     assert!(read_only.is_err());
     assert_eq!(model.state.volumes.len(), before);
@@ -78,9 +79,10 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
 fn clone_is_write_through_by_default_only_if_it_stays_in_the_pools_of_its_source() {
     let (mut model, source) = cluster(&[20; 3]);
     let staying = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
-    let leaving = model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).expect("clone snapshot");
-    assert_eq!(model.state.volumes[&staying].write_cache, WriteCache::WriteThrough);
-    assert_eq!(model.state.volumes[&leaving].write_cache, WriteCache::WriteBack);
+    let leaving =
+        model.clone_snapshot(source, |new| new.spec.replica_count = Some(3)).expect("clone snapshot");
+    assert_eq!(model.state.volumes[&staying].spec.write_cache, WriteCache::WriteThrough);
+    assert_eq!(model.state.volumes[&leaving].spec.write_cache, WriteCache::WriteBack);
 }
 
 #[test]
@@ -193,8 +195,8 @@ fn pinned_volumes_and_their_clones_end_on_their_nodes() {
     let mut model = Model::thin(&[20; 3]);
     let name = |model: &Model, number| Some(model.state.nodes[&NodeId(id(number))].name.clone());
     let pin = |model: &mut Model, volume, node| {
-        let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
-        model.execute(&Request::UpdateVolume { volume, update })
+        let patch = VolumePatch::from(SpecPatch { node: Some(node), ..SpecPatch::default() });
+        model.execute(&Request::UpdateVolume { volume, patch })
     };
     let [second, third] = [2, 3].map(|number| name(&model, number));
     let original = model.create(1, 1).expect("create volume");
@@ -203,14 +205,16 @@ fn pinned_volumes_and_their_clones_end_on_their_nodes() {
     assert!(model.settle());
     let source = model.snapshot(original);
     let free = model.clone_snapshot(source, |_| {}).expect("clone without a pin");
-    let beside = model.clone_snapshot(source, |spec| spec.node = second).expect("clone on the same node");
-    let away = model.clone_snapshot(source, |spec| spec.node = third).expect("clone on another node");
+    let beside =
+        model.clone_snapshot(source, |new| new.spec.node = Some(second)).expect("clone on the same node");
+    let away =
+        model.clone_snapshot(source, |new| new.spec.node = Some(third)).expect("clone on another node");
     assert!(model.settle());
     let volumes = [original, free, beside, away];
     assert_eq!(volumes.map(|volume| Vec::from_iter(model.pools(volume))), [[2], [2], [2], [3]]);
     let depths = volumes.map(|volume| model.state.volumes[&volume].depth());
     assert_eq!(depths, [0, 1, 1, 0], "only the clone on another node is flattened");
-    assert_eq!(model.state.volumes[&free].node, None);
+    assert_eq!(model.state.volumes[&free].spec.node, None);
 
     let drain = Request::DrainNode { node: NodeId(id(3)), paths: PathPolicy::Preserve };
     let refusal = model.execute(&drain).expect_err("the clone cannot leave").to_string();
@@ -226,17 +230,18 @@ fn pinned_volumes_and_their_clones_end_on_their_nodes() {
 fn source_is_unpinned_after_the_clones_that_the_refusal_names() {
     let mut model = Model::thin(&[20; 3]);
     let pin = |model: &mut Model, volume, node| {
-        let update = VolumeUpdate { node: Some(node), ..VolumeUpdate::default() };
-        model.execute(&Request::UpdateVolume { volume, update })
+        let patch = VolumePatch::from(SpecPatch { node: Some(node), ..SpecPatch::default() });
+        model.execute(&Request::UpdateVolume { volume, patch })
     };
     let node = Some(model.state.nodes[&NodeId(id(2))].name.clone());
     let original = model.create(1, 1).expect("create volume");
     pin(&mut model, original, node.clone()).expect("pin volume");
     assert!(model.settle());
     let source = model.snapshot(original);
-    let child = model.clone_snapshot(source, |spec| spec.node.clone_from(&node)).expect("clone the original");
+    let child =
+        model.clone_snapshot(source, |new| new.spec.node = Some(node.clone())).expect("clone the original");
     let source = model.snapshot(child);
-    let grandchild = model.clone_snapshot(source, |spec| spec.node = node).expect("clone the clone");
+    let grandchild = model.clone_snapshot(source, |new| new.spec.node = Some(node)).expect("clone the clone");
 
     let refusal = pin(&mut model, original, None).expect_err("the clones are pinned").to_string();
     let [first, second] = [grandchild, child].map(|volume| model.state.volume_name(volume));
@@ -246,5 +251,5 @@ fn source_is_unpinned_after_the_clones_that_the_refusal_names() {
     pin(&mut model, grandchild, None).expect("unpin the last clone");
     model.execute(&Request::DeleteVolume { volume: child }).expect("delete the other clone");
     pin(&mut model, original, None).expect("a deleted clone is no obstacle");
-    assert_eq!(model.state.volumes[&child].node, None);
+    assert_eq!(model.state.volumes[&child].spec.node, None);
 }

@@ -7,16 +7,16 @@ use ashlar_io::PrimaryEpoch;
 use super::model::{HELD_BYTES, Model};
 use super::*;
 use crate::apply::SnapshotError;
-use crate::command::{PrimaryChange, SealStage};
+use crate::command::{Deletion, GrantHost, PrimaryChange, SealStage, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, minutely_policy, new_volume, set_own_policy, view};
 use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId, SnapshotId};
-use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
+use crate::operator::{NewVolume, PlanError, Request, Source};
 use crate::revision::HistoryRevision;
 use crate::state::{
     ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, CopyStage, FailureDomain, Policy,
-    PrimaryChangeCause, Retention, SNAPSHOTS_MAX, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, Timing,
-    VolumeRecord,
+    PrimaryChangeCause, Retention, SNAPSHOTS_MAX, SnapshotRef, SnapshotUsage, SpecPatch, TEMPORARY_PREFIX,
+    Timing, VolumeRecord,
 };
 use crate::{Entry, Rejection, apply};
 
@@ -60,11 +60,11 @@ fn delete(model: &mut Model, source: SnapshotRef) {
 pub(super) fn update(
     model: &mut Model,
     volume: VolumeId,
-    edit: impl FnOnce(&mut VolumeUpdate),
+    edit: impl FnOnce(&mut VolumePatch),
 ) -> Result<(), PlanError> {
-    let mut update = VolumeUpdate::default();
-    edit(&mut update);
-    model.execute(&Request::UpdateVolume { volume, update })
+    let mut patch = VolumePatch::default();
+    edit(&mut patch);
+    model.execute(&Request::UpdateVolume { volume, patch })
 }
 
 #[test]
@@ -183,14 +183,13 @@ fn limits_are_enforced() {
 /// Creates a volume with one replica, and 32 shards per segment of 1 GiB.
 fn create_sharded(model: &mut Model, number: u128, bytes: u64) -> VolumeId {
     let volume = VolumeId(id(number));
-    let spec = NewVolume {
+    let new = NewVolume {
+        spec: SpecPatch { replica_count: Some(1), has_thick_snapshots: Some(true), ..SpecPatch::default() },
         segment_bytes: 1 << 30,
         shards: 32,
-        replica_count: 1,
-        has_thick_snapshots: true,
         ..new_volume(number, bytes)
     };
-    model.execute(&Request::CreateVolume { volume, spec }).expect("create volume");
+    model.execute(&Request::CreateVolume { volume, new }).expect("create volume");
     volume
 }
 
@@ -237,7 +236,7 @@ fn families_must_fit_the_devices_of_their_pool() {
     ] {
         assert!(error.to_string().contains("needs 2 x 44 MiB, each on a single device"), "{error}");
     }
-    let grow = update(&mut model, clone, |update| update.bytes = Some(256 << 20));
+    let grow = update(&mut model, clone, |patch| patch.bytes = Some(256 << 20));
     assert!(matches!(refusal(grow), SnapshotError::FamilyTooLarge { .. }));
     model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
     assert!(model.settle());
@@ -256,7 +255,11 @@ fn capacity_of_a_pool_limits_the_shards_of_its_clones() {
     let root = create_sharded(&mut model, 1, 17 << 30);
     model.unwritten.insert(SegmentId { volume: root, index: 16 });
     let source = model.snapshot(root);
-    let attach = |model: &mut Model| model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly);
+    let attach = |model: &mut Model| {
+        model.clone_snapshot(source, |new| {
+            new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly }
+        })
+    };
     let clones: [_; 16] = std::array::from_fn(|count| {
         let mut found = Vec::new();
         health::snapshots::check(view(&model.state, &model.live_nodes), &mut found);
@@ -274,23 +277,26 @@ fn capacity_of_a_pool_limits_the_shards_of_its_clones() {
 #[test]
 fn remedy_for_a_dependency_suits_the_kind_of_clone() {
     for (access, remedy) in [
-        (Access::ReadWrite, "flatten or delete the clone"),
-        (Access::ReadOnly, "delete the clone"),
-        (Access::Hidden, "delete the snapshots from before"),
+        (Some(Access::ReadWrite), "flatten or delete the clone"),
+        (Some(Access::ReadOnly), "delete the clone"),
+        (None, "delete the snapshots from before"),
     ] {
         let (mut model, root) = cluster(&[20, 20], 2);
         let source = model.snapshot(root);
         let volume = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
         let source = model.snapshot(volume);
-        let initial = if access == Access::Hidden { Access::ReadWrite } else { access };
-        let leaf = model.clone_snapshot(source, |spec| spec.access = initial).expect("clone snapshot");
-        if access == Access::Hidden {
+        let initial = access.unwrap_or(Access::ReadWrite);
+        let leaf = model
+            .clone_snapshot(source, |new| new.source = Source::Snapshot { snapshot: source, access: initial })
+            .expect("clone snapshot");
+        if access.is_none() {
             model.snapshot(leaf);
             model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
         }
         let text = refusal(model.change(SnapshotChange::Flatten { volume })).to_string();
         assert!(text.contains(&format!("; first {remedy}")), "{text}");
-        let text = refusal(update(&mut model, volume, |update| update.replica_count = Some(1))).to_string();
+        let text =
+            refusal(update(&mut model, volume, |patch| patch.spec.replica_count = Some(1))).to_string();
         assert!(text.contains(&format!(", or {remedy}")), "{text}");
     }
 }
@@ -303,18 +309,22 @@ fn clone_inherits_only_where_a_snapshot_had_shards() {
     let source = model.snapshot(root);
     model.unwritten.clear();
     model.snapshot(root);
-    assert!(model.clone_snapshot(source, |spec| spec.bytes = Some(SEGMENT_BYTES)).is_err());
+    assert!(model.clone_snapshot(source, |new| new.bytes = Some(SEGMENT_BYTES)).is_err());
     let child =
-        model.clone_snapshot(source, |spec| spec.bytes = Some(4 * SEGMENT_BYTES)).expect("clone snapshot");
+        model.clone_snapshot(source, |new| new.bytes = Some(4 * SEGMENT_BYTES)).expect("clone snapshot");
     model.unwritten.extend([1, 3].map(|index| SegmentId { volume: child, index }));
     let source = model.snapshot(child);
-    let reader = model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly).expect("clone snapshot");
+    let reader = model
+        .clone_snapshot(source, |new| {
+            new.source = Source::Snapshot { snapshot: source, access: Access::ReadOnly }
+        })
+        .expect("clone snapshot");
     let segments = model.state.volumes[&reader].segments.iter();
     let ancestors =
         segments.map(|segment| Vec::from_iter(segment.history.ancestors.iter().map(|item| item.volume)));
     assert_eq!(Vec::from_iter(ancestors), [vec![child, root], vec![root], vec![child], vec![]]);
     assert!(matches!(refusal(model.request(&[reader])), SnapshotError::ReadOnly(_)));
-    let grow = update(&mut model, reader, |update| update.bytes = Some(5 * SEGMENT_BYTES));
+    let grow = update(&mut model, reader, |patch| patch.bytes = Some(5 * SEGMENT_BYTES));
     assert!(matches!(refusal(grow), SnapshotError::ReadOnly(_)));
 }
 
@@ -326,10 +336,8 @@ fn flatten_releases_a_deleted_source() {
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
     assert_eq!(model.state.find_volume(&name), None);
     assert_eq!(model.state.find_volume(&root.to_string()), None);
-    assert!(
-        model.apply(Command::GrantHost { volume: root, host: "h".to_owned(), exclusive: false }).is_err()
-    );
-    let clone = model.clone_snapshot(source, |spec| spec.name = name).expect("reuse the name");
+    assert!(model.apply(Command::GrantHost(GrantHost::new(root, "h"))).is_err());
+    let clone = model.clone_snapshot(source, |new| new.name = name).expect("reuse the name");
     delete(&mut model, source);
     assert_eq!(states(&model, root), [(0, SnapshotState::Hidden)]);
     let own = model.snapshot(clone);
@@ -359,9 +367,9 @@ fn revert_needs_a_detached_volume_and_keeps_its_size_and_snapshots() {
     let (mut model, volume) = cluster(&[20, 20, 20], 2);
     let older = model.snapshot(volume);
     let newer = model.snapshot(volume);
-    update(&mut model, volume, |update| {
-        update.bytes = Some(2 * SEGMENT_BYTES);
-        update.hosts = Some(["h".to_owned()].into());
+    update(&mut model, volume, |patch| {
+        patch.bytes = Some(2 * SEGMENT_BYTES);
+        patch.hosts = Some(["h".to_owned()].into());
     })
     .expect("update volume");
     let host = "h".to_owned();
@@ -374,7 +382,7 @@ fn revert_needs_a_detached_volume_and_keeps_its_size_and_snapshots() {
     for source in [older, newer] {
         model.revert(source).expect("start revert");
         assert!(model.settle());
-        assert_eq!(model.state.volumes[&volume].history.reverting, None);
+        assert_eq!(model.state.volumes[&volume].contents.revert(), None);
     }
     assert_eq!(model.state.volumes[&volume].bytes, 2 * SEGMENT_BYTES);
     assert_eq!(states(&model, volume), [(0, SnapshotState::Ready), (1, SnapshotState::Ready)]);
@@ -439,7 +447,8 @@ fn adoption_reconciles_records_of_different_ages() {
 fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     let (mut model, root) = cluster(&[20, 20, 20], 2);
     let source = model.snapshot(root);
-    let volume = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
+    let volume =
+        model.clone_snapshot(source, |new| new.spec.replica_count = Some(1)).expect("clone snapshot");
     assert_eq!([volume, root].map(|id| model.pools(id)), [[1].into(), [1, 2].into()]);
     let mut state = model.state.clone();
     let member = ControlMember::new(DiskId(id(1)), String::new());
@@ -451,7 +460,11 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
         );
         let condition = adoption_condition(&state, volume).expect("the clone awaits adoption");
         assert!(condition.cause.ends_with(cause), "{condition:?}");
-        let delete = Entry { now_ms: 0, request: None, command: Command::DeleteVolume { volume } };
+        let delete = Entry {
+            now_ms: 0,
+            request: None,
+            command: Command::DeleteVolume { volume, deletion: Deletion::Permanent },
+        };
         assert_eq!(apply(&mut state, &delete).is_ok(), node == 3);
     }
 }
@@ -463,11 +476,11 @@ fn clone_whose_deletion_is_undone_follows_the_settings_of_its_source() {
     let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     let backup = model.state.clone();
     model.execute(&Request::DeleteVolume { volume: clone }).expect("delete clone");
-    update(&mut model, root, |update| update.replica_count = Some(2)).expect("set replica count");
-    update(&mut model, root, |update| update.domain = Some(FailureDomain::Device)).expect("set domain");
+    update(&mut model, root, |patch| patch.spec.replica_count = Some(2)).expect("set replica count");
+    update(&mut model, root, |patch| patch.spec.domain = Some(FailureDomain::Device)).expect("set domain");
     let last = std::mem::replace(&mut model.state, backup.clone());
     model.restore(&backup, |id| if id == root { last.clone() } else { backup.clone() });
-    assert_eq!(model.state.volumes[&clone].domain, FailureDomain::Device);
+    assert_eq!(model.state.volumes[&clone].spec.domain, FailureDomain::Device);
     assert!(model.settle());
     assert_eq!([root, clone].map(|id| model.pools(id).len()), [2, 2]);
 }
@@ -491,7 +504,9 @@ fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
         let last = std::mem::replace(&mut model.state, backup.clone());
         model.restore(&backup, |id| if id == leaf { backup.clone() } else { last.clone() });
         assert_eq!(model.state.volumes.contains_key(&leaf), stages == 0);
-        model.apply(Command::DeleteVolume { volume: leaf }).expect("delete clone again");
+        model
+            .apply(Command::DeleteVolume { volume: leaf, deletion: Deletion::Permanent })
+            .expect("delete clone again");
         assert!(model.settle());
     }
 }
@@ -552,7 +567,7 @@ fn remedy_for_a_lost_hidden_volume_does_not_name_its_namesake() {
     let source = model.snapshot(root);
     let name = model.state.volumes[&root].name.clone();
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
-    model.clone_snapshot(source, |spec| spec.name = name).expect("reuse the name");
+    model.clone_snapshot(source, |new| new.name = name).expect("reuse the name");
     let mut state = model.state.clone();
     let volume = state.volumes[&root].clone();
     state.volumes.remove(&root);

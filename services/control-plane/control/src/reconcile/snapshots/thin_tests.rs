@@ -2,13 +2,13 @@
 
 use super::model::{HELD_BYTES, Model};
 use crate::apply::SnapshotError;
-use crate::command::SnapshotChange;
+use crate::command::{SnapshotChange, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
 use crate::health::{self, Kind};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::operator::Request;
 use crate::report::{Reports, SharedSpace};
-use crate::state::{CopyStage, Provisioning, SnapshotRef};
+use crate::state::{CopyStage, SnapshotRef, SpecPatch};
 use crate::{ClusterView, Command, Rejection};
 
 pub(super) fn pool() -> PoolId {
@@ -47,8 +47,9 @@ fn thin_snapshot_is_charged_for_what_it_holds_until_it_becomes_thick() {
     assert_eq!(provisioned(&model), 3 * SEGMENT_BYTES);
     model.seal(volume);
     assert_eq!(provisioned(&model), 3 * (SEGMENT_BYTES + HELD_BYTES));
-    let thick = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
-    model.change(thick).expect("reserve a rewrite");
+    let thick =
+        Command::update_volume(volume, SpecPatch { has_thick_snapshots: Some(true), ..SpecPatch::default() });
+    model.apply(thick).expect("reserve a rewrite");
     assert!(model.request(&[volume]).is_err(), "a thick snapshot needs the size once more");
 }
 
@@ -135,7 +136,10 @@ fn revert_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
         .expect("delete snapshot");
     let stale = SnapshotChange::AdvanceRevert { proposer: old_primary, completed: CopyStage::Copying };
     assert_eq!(model.change(stale), Err(Rejection::NotPrimary(volume)));
-    let grant = Command::SetHosts { volume, hosts: ["h".to_owned()].into() };
+    let grant = Command::update_volume(
+        volume,
+        VolumePatch { hosts: Some(["h".to_owned()].into()), ..VolumePatch::default() },
+    );
     for completed in [CopyStage::Copying, CopyStage::Copying, CopyStage::Copied] {
         for refused in [model.apply(grant.clone()), model.request(&[volume]).map(drop)] {
             assert!(matches!(refused, Err(Rejection::Snapshot(SnapshotError::Reverting(_)))), "{refused:?}");

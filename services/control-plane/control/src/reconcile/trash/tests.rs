@@ -1,9 +1,7 @@
 //! Tests of the trash: its commands, its expiry, and the choice of what is purged early (CONTROL C62, C64).
 
-use std::collections::BTreeSet;
-
 use super::*;
-use crate::command::{ClusterUpdate, PrimaryChange, SnapshotChange, TrashUpdate};
+use crate::command::{ClusterUpdate, Deletion, PrimaryChange, SnapshotChange, TrashUpdate, VolumePatch};
 use crate::fixture::{
     SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, report_usage, set_scheduling, view,
 };
@@ -12,7 +10,7 @@ use crate::operator::{self, NewVolume, Request};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::rebuild::Rebuild;
 use crate::report::{Reports, VolumeReport};
-use crate::state::{Primary, PrimaryChangeCause, SchedulingState, State, Volume};
+use crate::state::{Primary, PrimaryChangeCause, SchedulingState, SpecPatch, State, Volume};
 use crate::{Entry, Outcome, Rejection, apply};
 
 const HOUR_S: u64 = 3600;
@@ -37,7 +35,7 @@ fn change(state: &mut State, change: TrashChange) -> Result<Outcome, Rejection> 
 }
 
 fn delete(state: &mut State, number: u128) {
-    change(state, TrashChange::Delete { volume: volume(number) }).expect("delete volume");
+    apply_ok(state, Command::DeleteVolume { volume: volume(number), deletion: Deletion::ToTrash });
 }
 
 fn undelete(state: &mut State, number: u128, name: &str) -> Result<Outcome, Rejection> {
@@ -49,8 +47,11 @@ fn trashed(state: &State) -> Vec<u128> {
 }
 
 fn plan_creation(view: ClusterView<'_>, number: u128, segments: u64, replica_count: u32) -> Option<Command> {
-    let spec = NewVolume { replica_count, ..new_volume(number, segments * SEGMENT_BYTES) };
-    let request = Request::CreateVolume { volume: volume(number), spec };
+    let new = NewVolume {
+        spec: SpecPatch { replica_count: Some(replica_count), ..SpecPatch::default() },
+        ..new_volume(number, segments * SEGMENT_BYTES)
+    };
+    let request = Request::CreateVolume { volume: volume(number), new };
     operator::plan(view, &request, &mut IdGenerator::new(number as u64)).ok()
 }
 
@@ -98,17 +99,23 @@ fn undeleted_volume_has_its_replicas_and_grants_but_no_attachment() {
     let mut state = new_cluster(1);
     let granted = "nqn.2014-08.org.example:web".to_owned();
     let attached = format!("nqn.2026-01.io.ashlar:host.web.0000000000000000.{}", id(7));
-    apply_ok(&mut state, Command::SetHosts { volume: volume(1), hosts: [granted.clone(), attached].into() });
+    apply_ok(
+        &mut state,
+        Command::update_volume(
+            volume(1),
+            VolumePatch { hosts: Some([granted.clone(), attached].into()), ..VolumePatch::default() },
+        ),
+    );
     let before = state.volumes[&volume(1)].clone();
 
     delete(&mut state, 1);
     assert!(state.find_volume("v1").is_none());
-    assert!(state.volumes[&volume(1)].hosts.is_empty());
+    assert!(state.volumes[&volume(1)].grants.is_empty());
     undelete(&mut state, 1, "v1").expect("undelete volume");
 
     let after = &state.volumes[&volume(1)];
     assert_eq!(after.segments, before.segments);
-    assert_eq!(after.hosts, BTreeSet::from([granted]));
+    assert!(after.grants.all_hosts().eq([&granted]));
 }
 
 #[test]
@@ -126,13 +133,18 @@ fn name_is_free_while_its_volumes_are_in_the_trash() {
 #[test]
 fn protected_volume_is_not_deleted_in_any_way() {
     let mut state = new_cluster(1);
-    let protect = |is_protected| TrashChange::Protect { volume: volume(1), is_protected };
-    change(&mut state, protect(true)).expect("protect volume");
-    let to_trash = Command::ChangeTrash { change: TrashChange::Delete { volume: volume(1) } };
-    for command in [Command::DeleteVolume { volume: volume(1) }, to_trash] {
+    let protect = |is_protected| {
+        Command::update_volume(
+            volume(1),
+            SpecPatch { is_protected: Some(is_protected), ..SpecPatch::default() },
+        )
+    };
+    apply_ok(&mut state, protect(true));
+    let to_trash = Command::DeleteVolume { volume: volume(1), deletion: Deletion::ToTrash };
+    for command in [Command::DeleteVolume { volume: volume(1), deletion: Deletion::Permanent }, to_trash] {
         assert!(matches!(try_apply(&mut state, command), Err(Rejection::Protected(_))));
     }
-    change(&mut state, protect(false)).expect("unprotect volume");
+    apply_ok(&mut state, protect(false));
     delete(&mut state, 1);
 }
 
@@ -218,7 +230,7 @@ fn request_purges_the_oldest_volumes_that_it_needs_and_none_if_it_fails_anyway()
 fn request_waits_for_space_that_is_being_freed() {
     let mut state = cluster_with(&[50, 50], 3);
     delete(&mut state, 1);
-    apply_ok(&mut state, Command::DeleteVolume { volume: volume(2) });
+    apply_ok(&mut state, Command::DeleteVolume { volume: volume(2), deletion: Deletion::Permanent });
     let live = nodes([1, 2, 3]);
     let relief = view(&state, &live).relief_for_request(|view| plan_creation(view, 99, 50, 3).is_some());
     assert_eq!(relief, Relief::Pending);

@@ -38,7 +38,7 @@ impl State {
             restore.series == series && restore.goal.as_ref().is_some_and(|goal| goal.number == number)
         };
         let mut volumes = self.known_volumes_with([VolumeKey::Restore(series)]).map(|(_, volume)| volume);
-        volumes.find(|volume| volume.history.restore().is_some_and(needs))
+        volumes.find(|volume| volume.contents.restore().is_some_and(needs))
     }
 
     /// Returns whether this cluster has deleted a backup, whose manifest stays until a collection succeeds. Numbers
@@ -52,7 +52,7 @@ impl State {
     /// Returns the targets of a volume that a recovery of the control plane has lost, unless others have replaced them.
     pub(crate) fn lost_backup_targets(&self, id: VolumeId) -> Vec<&str> {
         let Some(volume) = self.visible_volume(id) else { return Vec::new() };
-        let noted = &volume.history.backup_targets;
+        let noted = &volume.backup_targets;
         if noted.is_empty() || self.backups.series_of(id).count() >= noted.len() {
             return Vec::new();
         }
@@ -78,14 +78,14 @@ impl State {
     }
 
     pub(crate) fn is_standby_volume(&self, id: VolumeId) -> bool {
-        let restore = self.volumes.get(&id).and_then(|volume| volume.history.restore());
+        let restore = self.volumes.get(&id).and_then(|volume| volume.contents.restore());
         restore.is_some_and(|restore| restore.poll_s.is_some())
     }
 
     /// Returns whether a pending backup or a standby needs a snapshot.
     pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
         let standby =
-            self.volumes.get(&snapshot.volume).and_then(|volume| volume.history.restore()?.reached.as_ref());
+            self.volumes.get(&snapshot.volume).and_then(|volume| volume.contents.restore()?.reached.as_ref());
         standby.is_some_and(|(_, kept)| *kept == snapshot.snapshot)
             || self.backups.series_of(snapshot.volume).any(|(_, series)| {
                 series.pending.iter().any(|PendingBackup { backup, .. }| backup.reads(snapshot))

@@ -27,50 +27,16 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 
     use super::*;
-    use crate::state::{Adoption, BlockSize, FailureDomain, List, Revision, Volume, VolumeRecord};
+    use crate::state::{Adoption, Revision, Volume, VolumeRecord, VolumeSpec};
 
     #[test]
     fn diff_reports_added_modified_and_removed_volumes() {
-        let volume = Volume {
-            name: "db".to_owned(),
-            bytes: 1,
-            segment_bytes: 1,
-            shards: 1,
-            replica_count: 1,
-            domain: FailureDomain::Node,
-            class: None,
-            node: None,
-            block_size: BlockSize::default(),
-            write_cache: Default::default(),
-            encryption: None,
-            preferred_topology: BTreeMap::new(),
-            resync_limit: None,
-            locality: Default::default(),
-            io_limits: Default::default(),
-            hosts: BTreeSet::new(),
-            read_only_hosts: BTreeSet::new(),
-            revoking_hosts: BTreeSet::new(),
-            keyed_hosts: BTreeMap::new(),
-            host_bindings: BTreeMap::new(),
-            required_security: BTreeSet::new(),
-            labels: BTreeMap::new(),
-            is_protected: false,
-            format: None,
-            primary_epoch: PrimaryEpoch(1),
-            primary: None,
-            blocked_nodes: BTreeSet::new(),
-            reservations: Default::default(),
-            integrity: Default::default(),
-            unflushed: Default::default(),
-            history: Default::default(),
-            segments: List::default(),
-        };
+        let volume = Volume::new("db".to_owned(), 1, 1, 1, VolumeSpec::default());
         let id = |number| VolumeId(Uuid::from_u128(number));
         let mut before = State::new(Uuid::nil());
         for number in 1..=100 {

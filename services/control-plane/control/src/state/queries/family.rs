@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, State, Volume, VolumeKey};
+use crate::state::{Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, State, Volume, VolumeKey};
 
 impl Segment {
     /// Returns the replica in a pool.
@@ -43,22 +43,21 @@ impl State {
 
     /// Returns all clones, including those awaiting adoption.
     pub fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        self.known_volumes_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
+        self.known_volumes_with([VolumeKey::Clone]).filter(|(_, volume)| volume.origin.is_some())
     }
 
     /// Returns whether a volume may be flattened without an operator: it is a writable clone without clones of its
     /// own (CONTROL C48).
     pub(crate) fn can_flatten(&self, id: VolumeId) -> bool {
-        self.volumes.get(&id).is_some_and(|item| item.history.access == Access::ReadWrite && item.depth() > 0)
+        self.volumes.get(&id).is_some_and(|item| item.is_writable() && item.depth() > 0)
             && self.cloned_layers(id).is_empty()
     }
 
     /// Returns the copies of a snapshot, including those that are not ready (CONTROL C48).
     pub(crate) fn copies_of(&self, source: SnapshotRef) -> impl Iterator<Item = (VolumeId, &Volume)> {
         let key = VolumeKey::Snapshot(SnapshotKey::Id(source.snapshot));
-        self.volumes_with([key]).filter(move |(_, item)| {
-            item.history.snapshot_copy.is_some() && item.history.origin == Some(source)
-        })
+        self.volumes_with([key])
+            .filter(move |(_, item)| item.is_snapshot_copy() && item.source() == Some(source))
     }
 
     /// Returns the segments that have an ancestor in the segment `id`, including those awaiting adoption.
@@ -68,7 +67,7 @@ impl State {
         }
         let segments = self
             .known_volumes_with([VolumeKey::Ancestor(id.volume)])
-            .filter(|(_, volume)| volume.history.origin.is_some())
+            .filter(|(_, volume)| volume.origin.is_some())
             .filter_map(|(clone, volume)| Some((clone, volume, volume.segments.get(id.index as usize)?)));
         let is_ancestor = |ancestor: &Ancestor| ancestor.volume == id.volume;
         segments.filter(|(.., segment)| segment.history.ancestors.iter().any(is_ancestor)).collect()

@@ -82,7 +82,7 @@ impl State {
 
     /// Returns the node that a volume follows.
     pub fn followed_node(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        match volume.locality {
+        match volume.spec.locality {
             Locality::Follow => self.home(id).map(|home| home.node),
             Locality::Off => None,
         }
@@ -91,7 +91,7 @@ impl State {
     /// Returns the node from which rebalancing takes neither the primary nor a replica of a volume. Without a home,
     /// that is the primary if a host is or recently was there, so that a restart or live migration moves nothing.
     pub fn local_node(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        if volume.locality == Locality::Off {
+        if volume.spec.locality == Locality::Off {
             return None;
         }
         if let Some(home) = self.home(id) {

@@ -16,7 +16,6 @@ mod objects;
 mod paths;
 mod pki;
 mod policies;
-mod population;
 mod projects;
 mod rebalance;
 mod registrations;

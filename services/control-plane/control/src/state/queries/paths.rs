@@ -3,14 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{NodeId, VolumeId};
-use crate::state::{ANY_HOST, HostPath, State, Volume};
-
-impl Volume {
-    /// Returns whether the host with this NQN may connect.
-    pub fn allows(&self, host: &str) -> bool {
-        self.hosts.contains(ANY_HOST) || self.hosts.contains(host)
-    }
-}
+use crate::state::{HostPath, State, Volume};
 
 impl State {
     /// Returns the nodes that hosts should connect to: those with replicas, the primary, the requested primary and
@@ -35,6 +28,10 @@ impl State {
         id: VolumeId,
         volume: &'a Volume,
     ) -> impl Iterator<Item = (&'a String, &'a BTreeMap<NodeId, HostPath>)> {
-        self.paths.get(&id).into_iter().flat_map(|paths| &paths.hosts).filter(|(host, _)| volume.allows(host))
+        self.paths
+            .get(&id)
+            .into_iter()
+            .flat_map(|paths| &paths.hosts)
+            .filter(|(host, _)| volume.grants.allows(host))
     }
 }

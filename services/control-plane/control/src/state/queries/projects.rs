@@ -24,7 +24,7 @@ impl Volume {
     /// Returns what the volume adds to the usage of its project.
     pub(crate) fn usage(&self) -> ProjectUsage {
         // The cluster decides whether to copy a snapshot, as it does whether to move a replica (CONTROL C48).
-        if self.history.snapshot_copy.is_some() {
+        if self.is_snapshot_copy() {
             return ProjectUsage::default();
         }
         let bytes = self.quota_bytes();
@@ -33,7 +33,7 @@ impl Volume {
             return ProjectUsage { bytes, snapshots, ..ProjectUsage::default() };
         }
         let segments = self.segments.len() as u64;
-        let grants = (self.hosts.len() + self.revoking_hosts.len()) as u64;
+        let grants = self.grants.all_hosts().count() as u64;
         ProjectUsage { bytes, volumes: 1, segments, snapshots, grants }
     }
 }

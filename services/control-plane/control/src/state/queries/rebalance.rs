@@ -13,7 +13,7 @@ impl State {
         let stage = match segment.replicas.iter().find(|(_, other)| other.pool == plan.to) {
             None => MoveStage::Planned,
             // The segment now needs both replicas.
-            Some(_) if segment.replicas.len() <= volume.replica_count as usize => return None,
+            Some(_) if segment.replicas.len() <= volume.spec.replica_count as usize => return None,
             Some((id, new)) if new.in_sync.is_none() => MoveStage::Copying(*id),
             Some(_) => MoveStage::Copied,
         };

@@ -16,25 +16,24 @@ impl Segment {
 }
 
 impl Volume {
-    /// Returns whether the volume was deleted. It is then in the trash, or remains only for its snapshots.
-    pub fn is_hidden(&self) -> bool {
-        self.is_trashed() || !self.has_head()
+    /// Returns whether the volume has or had thin snapshots, and so writes to its pools' shared space (SNAPSHOTS F9).
+    pub fn uses_shared_space(&self) -> bool {
+        !self.spec.has_thick_snapshots && self.history.head > Layer(0)
     }
 
-    /// Returns whether the volume has contents of its own, besides those of its snapshots.
-    pub fn has_head(&self) -> bool {
-        self.history.access != Access::Hidden
+    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C33).
+    pub fn has_thin_snapshots(&self) -> bool {
+        !self.spec.has_thick_snapshots && !self.history.snapshots.is_empty()
     }
 
-    /// Returns the name under which operators see the volume `id`. That of a hidden one ends with the start of its ID,
-    /// because another volume may have taken its name.
-    pub fn display_name(&self, id: VolumeId) -> String {
-        if self.is_hidden() { format!("{}~{:08x}", self.name, id.0.as_fields().0) } else { self.name.clone() }
+    /// Returns whether a pending thick snapshot has reserved space that its seal may release.
+    pub fn reserves_for_seal(&self) -> bool {
+        self.spec.has_thick_snapshots && self.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
     }
 
     /// Returns the ancestors of all segments.
     pub fn ancestors(&self) -> BTreeSet<Ancestor> {
-        if self.history.origin.is_none() {
+        if self.origin.is_none() {
             return BTreeSet::new();
         }
         self.segments.iter().flat_map(|segment| &segment.history.ancestors).copied().collect()
@@ -62,25 +61,25 @@ impl Volume {
     pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
         let history = &self.history;
         let whole = round_up_to_extents(bytes);
-        if history.is_plain() {
+        if self.is_plain() {
             return whole;
         }
         let inherits = segment.is_some_and(|segment| segment.parent().is_some());
         let has_snapshots = !history.snapshots.is_empty();
-        let head = match history.access {
-            Access::ReadWrite if history.has_thin_snapshots() && !inherits => whole,
+        let head = match self.access() {
+            Some(Access::ReadWrite) if self.has_thin_snapshots() && !inherits => whole,
             // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
-            Access::ReadWrite => self.packed_space(bytes),
-            Access::ReadOnly | Access::Hidden => 0,
+            Some(Access::ReadWrite) => self.packed_space(bytes),
+            Some(Access::ReadOnly) | None => 0,
         };
         // A flatten copies to the base delta, which the head does not own.
-        let is_copying = inherits && has_snapshots && history.flatten == Some(CopyStage::Copying);
+        let is_copying = inherits && has_snapshots && self.flatten_stage() == Some(CopyStage::Copying);
         let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
         let held = round_up_to_extents(usage.held_bytes);
-        let stored = if history.is_thin() {
-            head.max(held).max(round_up_to_extents(usage.allocated_bytes))
-        } else {
+        let stored = if self.spec.has_thick_snapshots {
             head.saturating_add(held)
+        } else {
+            head.max(held).max(round_up_to_extents(usage.allocated_bytes))
         };
         // Every replica counts, so that a pool with nothing provisioned is empty.
         stored.saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
@@ -137,6 +136,6 @@ impl State {
     pub fn awaits_seal(&self, volume: &Volume) -> bool {
         let pools = volume.pools();
         let mut others = self.volumes.values();
-        others.any(|other| other.history.reserves_for_seal() && !other.pools().is_disjoint(&pools))
+        others.any(|other| other.reserves_for_seal() && !other.pools().is_disjoint(&pools))
     }
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::ids::VolumeId;
-use crate::state::{State, TrashEntry, TrashRef, Volume, VolumeKey};
+use crate::state::{Presence, State, TrashEntry, TrashRef, Volume, VolumeKey};
 
 /// A volume in the trash.
 #[derive(Debug, Clone, Copy)]
@@ -22,15 +22,10 @@ impl TrashedVolume<'_> {
 }
 
 impl Volume {
-    /// Returns whether the volume is in the trash. It is then also [hidden](Self::is_hidden).
-    pub fn is_trashed(&self) -> bool {
-        self.history.trash.is_some()
-    }
-
     /// Returns whether the volume was purged, and its primary has yet to report what its snapshots still hold.
     pub fn is_reclaiming_head(&self) -> bool {
         let history = &self.history;
-        !self.has_head() && history.flatten.is_none() && history.reported_revision != history.revision
+        !self.has_head() && !self.is_flattening() && history.reported_revision != history.revision
     }
 }
 
@@ -62,7 +57,8 @@ impl State {
     /// Looks up a volume in the trash.
     pub fn trashed_volume(&self, id: VolumeId) -> Option<TrashedVolume<'_>> {
         let volume = self.volumes.get(&id)?;
-        Some(TrashedVolume { id, volume, entry: volume.history.trash.as_deref()? })
+        let Presence::Trashed(entry) = &volume.presence else { return None };
+        Some(TrashedVolume { id, volume, entry })
     }
 
     /// Returns the volumes whose conditions are those of the cluster. No host depends on the ones in the trash.

@@ -8,9 +8,12 @@ use std::num::NonZeroU64;
 
 use crate::apply;
 use crate::apply::{Outcome, Rejection};
-use crate::command::{InSyncChange, Placement, PrimaryChange, ReplicaLoss};
+use crate::command::{
+    CreateVolume, Deletion, GrantHost, InSyncChange, IndependentSource, Placement, PrimaryChange,
+    ReplicaLoss, UpdateVolume, VolumePatch, VolumeSource,
+};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{BlockSize, FailureDomain, Format, Primary, PrimaryChangeCause, SchedulingState};
+use crate::state::{Format, Primary, PrimaryChangeCause, SchedulingState, SpecPatch, VolumeSpec};
 use crate::{Command, Entry, State, takeover};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use proptest::prelude::*;
@@ -76,6 +79,23 @@ fn scheduling() -> impl Strategy<Value = SchedulingState> {
     ]
 }
 
+fn creation(volume: VolumeId, segment_count: u64, segments: Vec<Vec<Placement>>) -> Command {
+    Command::CreateVolume(Box::new(CreateVolume {
+        volume,
+        name: volume.to_string(),
+        bytes: segment_count * SEGMENT_BYTES,
+        spec: VolumeSpec::default(),
+        hosts: BTreeSet::new(),
+        source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 2)),
+        segments,
+    }))
+}
+
+fn expansion(volume: VolumeId, half_segments: u64, new_segments: Vec<Vec<Placement>>) -> Command {
+    let patch = VolumePatch { bytes: Some(half_segments * SEGMENT_BYTES / 2), ..VolumePatch::default() };
+    Command::UpdateVolume(Box::new(UpdateVolume { volume, patch, new_segments }))
+}
+
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
             3 => (node(), instance()).prop_map(|(node, instance)| Command::RegisterNode { member: MemberId(1),
@@ -103,63 +123,49 @@ fn command() -> impl Strategy<Value = Command> {
             2 => prop::collection::vec((segment(), replica()), 1..4)
                 .prop_map(|replicas| Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }),
             1 => node().prop_map(|node| Command::RemoveNode { node }),
-            4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, segments)| Command::CreateVolume {
-                volume,
-                name: volume.to_string(),
-                bytes: count * SEGMENT_BYTES,
-                segment_bytes: SEGMENT_BYTES,
-                shards: 2,
-                replica_count: 2,
-                domain: FailureDomain::Node,
-                class: None,
-                block_size: BlockSize::default(),
-    write_cache: Default::default(),
-                preferred_topology: BTreeMap::new(),
-                hosts: BTreeSet::new(),
-                segments,
+        4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, layout)| creation(volume, count, layout)),
+        2 => (volume(), 1..5u64, placements()).prop_map(|(volume, halves, layout)| expansion(volume, halves, layout)),
+        2 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_exclusive)| {
+            Command::GrantHost(GrantHost { is_exclusive, ..GrantHost::new(volume, host) })
+        }),
+        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::RevokeHost { volume, host }),
+        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::CompleteRevocation { volume, host }),
+        1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
+            Command::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
+        }),
+        1 => (volume(), prop::option::of("[a-b]")).prop_map(|(volume, class)| {
+            Command::update_volume(volume, SpecPatch { class: Some(class), ..SpecPatch::default() })
+        }),
+        1 => (volume(), 0..3u64).prop_map(|(volume, bytes)| {
+            let resync_limit = Some(NonZeroU64::new(bytes));
+            Command::update_volume(volume, SpecPatch { resync_limit, ..SpecPatch::default() })
+        }),
+        1 => volume().prop_map(|volume| Command::DeleteVolume { volume, deletion: Deletion::Permanent }),
+        4 => (volume(), primary_epoch(), prop::option::of(primary()))
+            .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
+                moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
             }),
-            2 => (volume(), 1..5u64, placements())
-                .prop_map(|(volume, halves, segments)| Command::GrowVolume {
-                    volume, bytes: halves * SEGMENT_BYTES / 2, segments,
-                }),
-            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: false }),
-            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: true }),
-            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::RevokeHost { volume, host }),
-            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::CompleteRevocation { volume, host }),
-            1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
-                Command::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
+        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
+            .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
+                let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
+                Command::ChangeInSyncSets { primary, changes: vec![change] }
             }),
-            1 => (volume(), prop::option::of("[a-b]"))
-                .prop_map(|(volume, class)| Command::SetClass { volume, class }),
-            1 => (volume(), 0..3u64).prop_map(|(volume, bytes)| {
-                Command::SetResyncLimit { volume, bytes_per_s: NonZeroU64::new(bytes) }
+        3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
+            |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
+                segment, epoch, new: Placement { replica, pool }, old,
+            }
+        ),
+        3 => (segment(), membership_epoch(), replica())
+            .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
+        1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
+        1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
+        1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
+            .prop_map(|(volume, epoch, from, lost)| {
+                Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
             }),
-            1 => volume().prop_map(|volume| Command::DeleteVolume { volume }),
-            4 => (volume(), primary_epoch(), prop::option::of(primary()))
-                .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
-                    moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
-                }),
-            6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
-                .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
-                    let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
-                    Command::ChangeInSyncSets { primary, changes: vec![change] }
-                }),
-            3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
-                |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
-                    segment, epoch, new: Placement { replica, pool }, old,
-                }
-            ),
-            3 => (segment(), membership_epoch(), replica())
-                .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
-            1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
-            1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
-            1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
-                .prop_map(|(volume, epoch, from, lost)| {
-                    Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
-                }),
-            2 => (pool(), prop::collection::btree_set(replica(), 0..20))
-                .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
-        ]
+        2 => (pool(), prop::collection::btree_set(replica(), 0..20))
+            .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
+    ]
 }
 
 fn entry(command: Command) -> Entry {
@@ -207,7 +213,7 @@ proptest! {
                 // Removal never takes the in-sync count below the desired count.
                 let count = |state: &State| {
                     let volume = state.volumes.get(&volume)?;
-                    Some((volume.segments.get(index as usize)?.in_sync().count(), volume.replica_count as usize))
+                    Some((volume.segments.get(index as usize)?.in_sync().count(), volume.spec.replica_count as usize))
                 };
                 let old = count(&before);
                 let new = count(&state);
@@ -242,14 +248,14 @@ proptest! {
 #[test]
 fn hosts_are_granted_and_revoked_individually() {
     let (mut state, volume, ..) = fixture();
-    let grant = |name: &str| Command::GrantHost { volume, host: name.to_owned(), exclusive: false };
+    let grant = |name: &str| Command::GrantHost(GrantHost::new(volume, name));
     let revoke = |name: &str| Command::RevokeHost { volume, host: name.to_owned() };
     for command in [grant("a"), grant("b"), revoke("a"), grant("c")] {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
     }
     let volume = &state.volumes[&volume];
-    assert_eq!(volume.hosts, ["b".to_owned(), "c".to_owned()].into());
-    assert_eq!(volume.revoking_hosts, ["a".to_owned()].into());
+    assert_eq!(Vec::from_iter(volume.grants.hosts()), ["b", "c"]);
+    assert_eq!(Vec::from_iter(volume.grants.revoking_hosts()), ["a"]);
 }
 
 /// Exclusive access is not granted while the previous host may have I/O in flight.
@@ -257,7 +263,7 @@ fn hosts_are_granted_and_revoked_individually() {
 fn exclusive_grant_waits_for_revocation() {
     let (mut state, volume, ..) = fixture();
     let grant = |state: &mut State, name: &str| {
-        let command = Command::GrantHost { volume, host: name.to_owned(), exclusive: true };
+        let command = Command::GrantHost(GrantHost { is_exclusive: true, ..GrantHost::new(volume, name) });
         apply(state, &entry(command)).map(drop)
     };
     assert_eq!(grant(&mut state, "a"), Ok(()));
@@ -283,8 +289,11 @@ fn a_volume_is_formatted_once() {
         matches!(record(&mut state, "ext4", false), Err(Rejection::NotFound(_))),
         "the host has no access"
     );
-    apply(&mut state, &entry(Command::GrantHost { volume, host: host(), exclusive: true }))
-        .expect("grant access");
+    apply(
+        &mut state,
+        &entry(Command::GrantHost(GrantHost { is_exclusive: true, ..GrantHost::new(volume, host()) })),
+    )
+    .expect("grant access");
     assert!(
         matches!(record(&mut state, "ext4", true), Err(Rejection::Invalid(_))),
         "the format was never started"
@@ -304,27 +313,24 @@ fn a_volume_is_formatted_once() {
 #[test]
 fn duplicate_replica_ids_are_rejected() {
     let (mut state, volume, [first, _], _) = fixture();
-    let create = |replica| Command::CreateVolume {
-        volume: VolumeId(uuid(3, 9)),
-        name: "other".to_owned(),
-        bytes: SEGMENT_BYTES,
-        segment_bytes: SEGMENT_BYTES,
-        shards: 1,
-        replica_count: 1,
-        domain: FailureDomain::Node,
-        class: None,
-        block_size: BlockSize::default(),
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
-        hosts: BTreeSet::new(),
-        segments: vec![vec![Placement { replica, pool: PoolId(uuid(2, 0)) }]],
+    let create = |replica| {
+        Command::CreateVolume(Box::new(CreateVolume {
+            volume: VolumeId(uuid(3, 9)),
+            name: "other".to_owned(),
+            bytes: SEGMENT_BYTES,
+            spec: VolumeSpec { replica_count: 1, ..VolumeSpec::default() },
+            hosts: BTreeSet::new(),
+            source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
+            segments: vec![vec![Placement { replica, pool: PoolId(uuid(2, 0)) }]],
+        }))
     };
     let known = Err(Rejection::AlreadyExists(format!("replica {first}")));
     assert_eq!(apply(&mut state, &entry(create(first))), known);
     let epoch = state.volumes[&volume].primary_epoch;
     let unassign = PrimaryChange { volume, epoch, primary: None, cause: PrimaryChangeCause::Requested };
     apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![unassign] })).expect("clear primary");
-    apply(&mut state, &entry(Command::DeleteVolume { volume })).expect("delete volume");
+    apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent }))
+        .expect("delete volume");
     assert_eq!(apply(&mut state, &entry(create(first))), known);
     let pool = PoolId(uuid(2, 0));
     let freed = Command::ClearTombstones { pool, replicas: BTreeSet::from([first]) };
@@ -360,21 +366,15 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
     let replicas = [ReplicaId(uuid(4, 0)), ReplicaId(uuid(4, 1))];
     let placed =
         |number: u8| Placement { replica: replicas[usize::from(number)], pool: PoolId(uuid(2, number)) };
-    apply_ok(Command::CreateVolume {
+    apply_ok(Command::CreateVolume(Box::new(CreateVolume {
         volume,
         name: "db".to_owned(),
         bytes: SEGMENT_BYTES,
-        segment_bytes: SEGMENT_BYTES,
-        shards: 2,
-        replica_count: 2,
-        domain: FailureDomain::Node,
-        class: None,
-        block_size: BlockSize::default(),
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
+        spec: VolumeSpec::default(),
         hosts: BTreeSet::new(),
+        source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 2)),
         segments: vec![vec![placed(0), placed(1)]],
-    });
+    })));
     let primary = Primary { node: NodeId(uuid(1, 0)), instance: Instance(uuid(5, 0)) };
     let moves = vec![PrimaryChange {
         volume,
@@ -488,8 +488,7 @@ fn retried_request_returns_cached_result() {
 #[test]
 fn deleted_volume_stays_provisioned_until_freed() {
     let (mut state, volume, [first, _], _) = fixture();
-    let delete = entry(Command::DeleteVolume { volume });
-    assert!(matches!(apply(&mut state, &delete), Err(Rejection::InUse(_))));
+    let delete = entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent });
     let moves = vec![PrimaryChange {
         volume,
         epoch: PrimaryEpoch(1),
@@ -514,20 +513,16 @@ fn capacity_is_provisioned_in_whole_extents() {
     let (mut state, ..) = fixture();
     let pool = PoolId(uuid(2, 0));
     let volume = VolumeId(uuid(3, 9));
-    let create = |volume, replica, bytes| Command::CreateVolume {
-        volume,
-        name: format!("{volume}"),
-        bytes,
-        segment_bytes: 2 * SEGMENT_BYTES,
-        shards: 1,
-        replica_count: 1,
-        domain: FailureDomain::Node,
-        class: None,
-        block_size: BlockSize::default(),
-        write_cache: Default::default(),
-        preferred_topology: BTreeMap::new(),
-        hosts: BTreeSet::new(),
-        segments: vec![vec![Placement { replica: ReplicaId(uuid(4, replica)), pool }]],
+    let create = |volume, replica, bytes| {
+        Command::CreateVolume(Box::new(CreateVolume {
+            volume,
+            name: format!("{volume}"),
+            bytes,
+            spec: VolumeSpec { replica_count: 1, ..VolumeSpec::default() },
+            hosts: BTreeSet::new(),
+            source: VolumeSource::Independent(IndependentSource::empty(2 * SEGMENT_BYTES, 1)),
+            segments: vec![vec![Placement { replica: ReplicaId(uuid(4, replica)), pool }]],
+        }))
     };
     let mut provisioned = |command| {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
@@ -535,7 +530,13 @@ fn capacity_is_provisioned_in_whole_extents() {
         state.pools[&pool].provisioned_bytes - SEGMENT_BYTES
     };
     assert_eq!(provisioned(create(volume, 9, 50 * MIB)), 52 * MIB);
-    let mut grow = |mib| provisioned(Command::GrowVolume { volume, bytes: mib * MIB, segments: Vec::new() });
+    let mut grow = |mib| {
+        provisioned(Command::UpdateVolume(Box::new(UpdateVolume {
+            volume,
+            patch: VolumePatch { bytes: Some(mib * MIB), ..VolumePatch::default() },
+            new_segments: Vec::new(),
+        })))
+    };
     assert_eq!(grow(52), 52 * MIB);
     assert_eq!(grow(53), 56 * MIB);
     // 136 MiB are left. Two 66 MiB volumes round up to 68 MiB each and fill the pool.
@@ -586,7 +587,13 @@ fn unknown_replica_can_leave_but_not_join_in_sync_set() {
 fn takeover_with_volatile_caches_requires_all_replicas() {
     for is_volatile in [false, true] {
         let (mut state, volume, [first, second], _) = fixture();
-        let grant = Command::SetHosts { volume, hosts: ["nqn.2014-08.org.example:host".to_owned()].into() };
+        let grant = Command::update_volume(
+            volume,
+            VolumePatch {
+                hosts: Some(["nqn.2014-08.org.example:host".to_owned()].into()),
+                ..VolumePatch::default()
+            },
+        );
         assert_eq!(apply(&mut state, &entry(grant)), Ok(Outcome::Done));
         for number in 0..2 {
             let node = NodeId(uuid(1, number));

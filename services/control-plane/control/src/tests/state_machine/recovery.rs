@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use crate::backup::{Backup, BackupError};
-use crate::command::VolumeReport;
+use crate::command::{Deletion, VolumeReport};
 use crate::feature_level::FeatureLevel;
 use crate::ids::DiskId;
 use crate::revision::StateRevision;
@@ -244,7 +244,7 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     assert_eq!(apply(&mut state, &entry(report(first))), Ok(Outcome::Done));
     assert!(state.volumes.is_empty());
     assert!(state.adoptions.contains_key(&volume));
-    let delete = apply(&mut state, &entry(Command::DeleteVolume { volume }));
+    let delete = apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent }));
     assert!(matches!(delete, Err(Rejection::InUse(_))), "{delete:?}");
     let remove = apply(&mut state, &entry(Command::RemoveNode { node: first }));
     assert!(matches!(remove, Err(Rejection::InUse(_))), "{remove:?}");
@@ -382,7 +382,10 @@ fn volume_without_replicas_is_not_recreated() {
     let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
     assert!(state.volumes.is_empty());
     assert!(state.pending_nodes().is_empty());
-    assert_eq!(apply(&mut state, &entry(Command::DeleteVolume { volume })), Ok(Outcome::Done));
+    assert_eq!(
+        apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent })),
+        Ok(Outcome::Done)
+    );
     assert_eq!(state.adoptions.len(), 0);
     assert_eq!(state.check_invariants(), Ok(()));
 }

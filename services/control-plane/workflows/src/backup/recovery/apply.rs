@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::READS_MAX;
 use super::choice::{Choice, first_intact};
-use super::entry::{self, Creation};
+use super::entry;
 use super::plan::stuck_restore;
 use super::sources::{Ownership, if_intact, remembered_volumes};
 use crate::backup::restore::restore_goal;
@@ -158,7 +158,7 @@ impl<B: Bucket> Application<'_, B> {
         let volume = self.key.volume;
         let Some(old) = stuck_restore(self.state, volume, SeriesId(self.series.id)) else { return Ok(None) };
         let existing = &self.state.volumes[&volume];
-        if choice.manifest.block_size != existing.block_size.bytes() {
+        if choice.manifest.block_size != existing.spec.block_size.bytes() {
             return Err(Reason::InvalidField.status(format!("backup {} has another block size", choice.name)));
         }
         let goal = restore_goal(&choice.name, choice.manifest);
@@ -223,9 +223,7 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             RecoveryAction::Create => {
                 let choice = application.choice().await?;
-                let Creation { request, commands: settings } =
-                    entry::creation(target, entry, &choice, volume)?;
-                commands.extend(settings);
+                let request = entry::creation(state, target, entry, &choice, volume)?;
                 // A volume that cannot be created must leave its series alone.
                 let name = entry.volume.as_ref().map_or("", |volume| &volume.display_name);
                 let mut trial = state.clone();

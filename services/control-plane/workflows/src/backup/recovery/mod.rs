@@ -57,3 +57,6 @@ struct Notes {
     /// What it should have recovered, and cannot.
     problems: NoteList,
 }
+
+#[cfg(test)]
+mod settings_tests;

@@ -14,13 +14,13 @@ use ashlar_control::state::{
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{
     CreateVolumeRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveredGrant, RecoveryAction,
-    VolumeRecovery,
+    VolumeRecovery, VolumeSpec,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::choice::{Choice, Groups, Restoration, first_intact};
-use super::entry::{self, Creation};
+use super::entry;
 use super::policies::{self, PolicyCatalog};
 use super::selection::{self, Selected, Selectors};
 use super::sources::{Ownership, Source, read_sources, remembered_volumes};
@@ -38,7 +38,7 @@ const RECENT_S: u64 = 15 * 60;
 
 /// Returns the restore of an earlier recovery of a volume, if it has found its backup damaged.
 pub(super) fn stuck_restore(state: &State, volume: VolumeId, series: SeriesId) -> Option<&Restore> {
-    state.volumes.get(&volume)?.history.restore().filter(|restore| {
+    state.volumes.get(&volume)?.contents.restore().filter(|restore| {
         restore.series == series
             && restore.poll_s.is_none()
             && restore.previous.is_none()
@@ -106,18 +106,13 @@ async fn choose_backups<'a, B: Bucket>(
 }
 
 /// Returns the settings to try for the placement, from the wanted ones to the least that a cluster can offer.
-fn placements(state: &State, wanted: &CreateVolumeRequest) -> Vec<CreateVolumeRequest> {
+fn placements(state: &State, wanted: &VolumeSpec) -> Vec<VolumeSpec> {
     let has_class = state.pools.values().any(|pool| pool.class == wanted.class);
     let class = if has_class { wanted.class.clone() } else { String::new() };
     let mut all = Vec::new();
     for replica_count in (1..=wanted.replica_count).rev() {
         for failure_domain in [wanted.failure_domain.clone(), String::new()] {
-            all.push(CreateVolumeRequest {
-                replica_count,
-                failure_domain,
-                class: class.clone(),
-                ..wanted.clone()
-            });
+            all.push(VolumeSpec { replica_count, failure_domain, class: class.clone(), ..wanted.clone() });
         }
     }
     all
@@ -148,12 +143,11 @@ impl<C: DataClient> Planner<'_, C> {
         validate_create(&Scope::Cluster, wanted.clone())?;
         let mut state = self.state.clone();
         self.workflows.simulate_project(&mut state, &wanted.display_name)?;
-        for settings in placements(self.state, &wanted) {
-            let spec = validate_create(
-                &Scope::Cluster,
-                CreateVolumeRequest { size_bytes: EXTENT_BYTES, ..settings.clone() },
-            )?;
-            let request = Request::CreateVolume { volume, spec };
+        for spec in placements(self.state, wanted.spec()) {
+            let settings = CreateVolumeRequest { spec: Some(spec), ..wanted.clone() };
+            let smallest = CreateVolumeRequest { size_bytes: EXTENT_BYTES, ..settings.clone() };
+            let new = validate_create(&Scope::Cluster, smallest)?;
+            let request = Request::CreateVolume { volume, new };
             match self.workflows.simulate(&mut state.clone(), &request, &[]).await {
                 Err(status) if Reason::from_status(&status) == Some(Reason::NoSpace) => {}
                 result => return result.map(|()| settings),
@@ -162,8 +156,7 @@ impl<C: DataClient> Planner<'_, C> {
         Ok(wanted)
     }
 
-    fn report_placement(&mut self, wanted: &CreateVolumeRequest, fitted: &CreateVolumeRequest) {
-        let name = &wanted.display_name;
+    fn report_placement(&mut self, name: &str, wanted: &VolumeSpec, fitted: &VolumeSpec) {
         let mut add = |what: String, option: String| {
             let message =
                 format!("{what}; once the cluster can meet that, run `ashlar volume set VOLUME {option}`");
@@ -216,7 +209,7 @@ impl<C: DataClient> Planner<'_, C> {
         for RecoveredGrant { host_nqn: nqn, .. } in grants {
             let command = match self.planned.host(nqn) {
                 Some(host) if host.keys.current().is_none() => "rotate",
-                None if !description.required_security.is_empty() => "create",
+                None if !description.spec.required_security.is_empty() => "create",
                 _ => continue,
             };
             let needs_tls = description.grants[nqn].keys == HostProtection::Tls;
@@ -252,14 +245,12 @@ impl<C: DataClient> Planner<'_, C> {
         let wanted = entry::settings(name, &choice.manifest, source.settings());
         let fitted = self.fit(wanted.clone(), volume).await?;
         entry.volume = Some(fitted.clone());
-        entry.resync_limit =
-            source.settings().and_then(|settings| settings.resync_limit).map_or(0, u64::from);
         entry.grants = self.grants(name, source);
-        let Creation { request, commands } = entry::creation(self.target, entry, choice, volume)?;
+        let request = entry::creation(self.state, self.target, entry, choice, volume)?;
         self.workflows.simulate_project(&mut self.planned, name)?;
-        self.workflows.simulate(&mut self.planned, &request, &commands).await?;
+        self.workflows.simulate(&mut self.planned, &request, &[]).await?;
 
-        self.report_placement(&wanted, &fitted);
+        self.report_placement(name, wanted.spec(), fitted.spec());
         let project = QualifiedName::parse(name).project;
         if self.state.project(project).is_none() && project != KUBERNETES_PROJECT {
             let message =
@@ -291,7 +282,7 @@ impl<C: DataClient> Planner<'_, C> {
     /// Returns the name of a policy that has made backups of a series, and keeps fewer in this cluster.
     fn stricter_policy(&self, source: &Source, volume: VolumeId) -> Option<String> {
         let description = source.settings()?;
-        let assigned = &self.planned.volumes.get(&volume)?.history.policies;
+        let assigned = &self.planned.volumes.get(&volume)?.policies;
         let mut former =
             description.policies.iter().filter_map(|old| self.catalog.translate(description, old));
         former.find(|old| policies::is_replaced_by_stricter(assigned, old)).map(|old| old.name)

@@ -50,7 +50,7 @@ impl PolicyCatalog {
 
 /// Returns whether a policy with this name and target covers a volume.
 pub(super) fn covers(state: &State, volume: VolumeId, policy: &Policy) -> bool {
-    let mut assigned = state.volumes.get(&volume).into_iter().flat_map(|volume| &volume.history.policies);
+    let mut assigned = state.volumes.get(&volume).into_iter().flat_map(|volume| &volume.policies);
     assigned.any(|assignment| assignment.policy.is(&policy.name, policy.target.as_deref()))
 }
 

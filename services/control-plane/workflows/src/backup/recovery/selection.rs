@@ -96,7 +96,7 @@ fn by_name<'a>(
 }
 
 fn has_labels(request: &PlanRecoveryRequest, source: &Source) -> bool {
-    let labels = source.settings().map_or(&source.newest.labels, |description| &description.labels);
+    let labels = source.settings().map_or(&source.newest.labels, |description| &description.spec.labels);
     request.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 

@@ -211,14 +211,15 @@ fn names_capacity_and_groups_are_per_project() {
     let red = fixture.limited("red", Role::Admin, "");
     let as_red = |method, request| fixture.call(&red, method, request);
     let reason = |result: Result<Value, Status>| Reason::from_status(&result.err()?);
+    let spec = json!({ "replica_count": 1 });
     let volume =
-        |name: &str, mib: u64| json!({ "display_name": name, "size_bytes": mib << 20, "replica_count": 1 });
+        |name: &str, mib: u64| json!({ "display_name": name, "size_bytes": mib << 20, "spec": spec });
 
     let created =
         as_red("VolumeService/CreateVolume", volume("db", 8)).expect("reuse a name of another project");
     assert_eq!(created["volume"]["displayName"], "db");
     assert_eq!(created["volume"]["project"], "red");
-    let capacity = as_red("VolumeService/GetCapacity", json!({ "replica_count": 1 })).expect("get capacity");
+    let capacity = as_red("VolumeService/GetCapacity", json!({ "spec": spec })).expect("get capacity");
     assert_eq!(capacity["maxVolumeBytes"], (24 << 20).to_string());
     assert_eq!(reason(as_red("VolumeService/CreateVolume", volume("big", 28))), Some(Reason::QuotaExceeded));
     as_red("VolumeService/CreateVolume", volume("logs", 4)).expect("create volume");
@@ -271,7 +272,8 @@ fn limited_administrator_can_lock_out_neither_other_projects_nor_itself() {
     fixture.call(&limited, "HostService/CreateHost", host.clone()).expect("create host");
     fixture.call(&limited, "HostService/GetHostKeys", host.clone()).expect("read keys that are not shared");
     let volume = json!({
-        "display_name": "red/db", "size_bytes": 8 << 20, "replica_count": 1, "host_nqns": [host["host_nqn"]]
+        "display_name": "red/db", "size_bytes": 8 << 20, "spec": { "replica_count": 1 },
+        "host_nqns": [host["host_nqn"]]
     });
     fixture.run("VolumeService/CreateVolume", volume);
     for method in ["GetHostKeys", "RotateHostKeys", "FinishKeyRotation", "RevokeHostKeys", "DeleteHost"] {

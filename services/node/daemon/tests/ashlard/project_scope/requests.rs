@@ -20,7 +20,7 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("ProjectService/GetProject", r#"{"name": "projects/$project"}"#),
     ("VolumeService/ListVolumes", r#"{"include_usage": true}"#),
     ("VolumeService/GetVolume", r#"{"name": "volumes/$db", "host_nqn": "$guest", "allow_stale": true}"#),
-    ("VolumeService/GetCapacity", r#"{"replica_count": 1}"#),
+    ("VolumeService/GetCapacity", r#"{"spec": {"replica_count": 1}}"#),
     ("VolumeService/MeasureLatency", r#"{"name": "volumes/$db", "interval": "0.1s"}"#),
     ("StatisticsService/GetIoStatistics", "{}"),
     ("StatisticsService/GetIoStatistics", r#"{"volume": "volumes/$db"}"#),
@@ -29,7 +29,7 @@ pub(super) const REQUESTS: &[(&str, &str)] = &[
     ("VolumeService/CloneVolume", r#"{"source": "volumes/$db", "volume": {"display_name": "a"}}"#),
     ("VolumeService/CloneVolume", r#"{"source": "volumes/-/snapshots/$snap", "volume": {"display_name": "b"}}"#),
     ("VolumeService/FlattenVolume", r#"{"name": "volumes/$db"}"#),
-    ("VolumeService/UpdateVolume", r#"{"volume": {"name": "volumes/$db"}, "update_mask": "ioLimits"}"#),
+    ("VolumeService/UpdateVolume", r#"{"volume": {"name": "volumes/$db"}, "update_mask": "spec.ioLimits"}"#),
     ("VolumeService/RegisterHost", r#"{"host": "worker"}"#),
     ("VolumeService/CheckHost", r#"{"host": "$node"}"#),
     ("VolumeService/BindHost", r#"{"name": "volumes/$db", "host_nqn": "$guest", "any_address": true}"#),
@@ -119,7 +119,7 @@ pub(super) const CLIENT_NQN: &str = "nqn.2026-01.test:client";
 /// Parts of requests that are the same for all tenants.
 const FRAGMENTS: [(&str, &str); 3] = [
     ("$client", CLIENT_NQN),
-    ("$small", r#""size_bytes": 4194304, "replica_count": 1"#),
+    ("$small", r#""size_bytes": 4194304, "spec": {"replica_count": 1}"#),
     ("$yearly", r#""cron": "0 0 1 1 *", "keep": {"last": 1}"#),
 ];
 

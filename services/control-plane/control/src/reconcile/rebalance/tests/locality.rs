@@ -3,24 +3,24 @@
 use super::*;
 use crate::command::{PathChange, PrimaryChange};
 use crate::scheduler::SPREAD_GROUP_LABEL;
-use crate::state::{ANY_HOST, Locality, PathState, PrimaryChangeCause, Volume};
+use crate::state::{ANY_HOST, Locality, PathState, PrimaryChangeCause, SpecPatch, Volume};
 
 /// The number of passes after which the default locality delay has passed and a copy has started.
 const DELAY_PASSES: u32 = 33;
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
-fn allow_any_host(spec: &mut NewVolume) {
-    spec.hosts = [ANY_HOST.to_owned()].into();
+fn allow_any_host(new: &mut NewVolume) {
+    new.hosts = [ANY_HOST.to_owned()].into();
 }
 
 impl Model {
     /// Four nodes, and a volume with replicas on the first two. The pools are too large to need rebalancing.
     fn with_volume(edit: impl Fn(&mut NewVolume)) -> Self {
         let mut model = Self::new(&[100, 100]);
-        assert!(model.create(|spec| {
-            allow_any_host(spec);
-            edit(spec);
+        assert!(model.create(|new| {
+            allow_any_host(new);
+            edit(new);
         }));
         model.add_node(100);
         model.add_node(100);
@@ -89,14 +89,17 @@ fn primary_follows_within_seconds_to_a_node_with_a_replica() {
 
 #[test]
 fn operator_and_maintenance_outrank_locality() {
-    let mut model = Model::with_volume(|spec| spec.locality = Locality::Off);
+    let mut model = Model::with_volume(|new| new.spec.locality = Some(Locality::Off));
     let primary = NodeId(id(model.primary()));
     let home = model.standby();
     model.connect(VOLUME, "a", home);
     model.settle();
     assert_eq!(model.status(VOLUME), LocalityStatus::Remote(RemoteCause::Disabled));
 
-    let follow = Command::SetLocality { volume: VOLUME, locality: Locality::Follow };
+    let follow = Command::update_volume(
+        VOLUME,
+        SpecPatch { locality: Some(Locality::Follow), ..SpecPatch::default() },
+    );
     model.apply_now(follow.clone());
     assert!(model.execute(&Request::MoveVolume { volume: VOLUME, to: primary, paths: PathPolicy::Preserve }));
     model.settle();
@@ -132,7 +135,7 @@ fn primary_returns_ever_later_to_a_node_that_fails_to_serve() {
 
 #[test]
 fn replica_follows_after_the_delay_and_is_added_first() {
-    let mut model = Model::with_volume(|spec| spec.bytes = 2 * SEGMENT_BYTES);
+    let mut model = Model::with_volume(|new| new.bytes = Some(2 * SEGMENT_BYTES));
     model.connect(VOLUME, "a", 3);
     model.reconcile(29);
     assert_eq!(model.status(VOLUME), LocalityStatus::Pending(LocalityWait::Delay { remaining_s: 10 }));
@@ -148,7 +151,7 @@ fn replica_follows_after_the_delay_and_is_added_first() {
 
 #[test]
 fn only_replica_follows_too() {
-    let mut model = Model::with_volume(|spec| spec.replica_count = 1);
+    let mut model = Model::with_volume(|new| new.spec.replica_count = Some(1));
     model.connect(VOLUME, "a", 3);
     model.reconcile(DELAY_PASSES);
     model.settle();
@@ -205,7 +208,7 @@ fn host_without_a_path_to_its_own_node_moves_nothing() {
 
 #[test]
 fn volume_moves_only_if_all_of_it_fits_a_suitable_pool() {
-    let mut model = Model::with_volume(|spec| spec.bytes = 3 * SEGMENT_BYTES);
+    let mut model = Model::with_volume(|new| new.bytes = Some(3 * SEGMENT_BYTES));
     model.add_node(3);
     model.add_node(100).is_volatile = true;
     for (origin, reason) in [(5, "has too little free capacity"), (6, "has a volatile write cache")] {
@@ -222,7 +225,8 @@ fn volume_moves_only_if_all_of_it_fits_a_suitable_pool() {
 
 #[test]
 fn replica_in_the_zone_of_the_host_is_the_one_that_moves() {
-    let mut model = Model::with_volume(|spec| spec.domain = Some(FailureDomain::Topology("zone".to_owned())));
+    let mut model =
+        Model::with_volume(|new| new.spec.domain = Some(FailureDomain::Topology("zone".to_owned())));
     let standby = model.standby();
     let primary_zone = zone(model.primary());
     model.state.nodes.get_mut(&NodeId(id(4))).expect("node exists").topology = primary_zone;
@@ -249,11 +253,11 @@ fn rebalancing_moves_only_what_is_not_local() {
     assert_eq!(volumes.map(|volume| model.status(volume)), [const { LocalityStatus::Local }; 4]);
 }
 
-fn in_group(spec: &mut NewVolume) {
-    allow_any_host(spec);
-    spec.replica_count = 1;
-    spec.bytes = 2 * SEGMENT_BYTES;
-    spec.labels.insert(SPREAD_GROUP_LABEL.to_owned(), "db".to_owned());
+fn in_group(new: &mut NewVolume) {
+    allow_any_host(new);
+    new.spec.replica_count = Some(1);
+    new.bytes = Some(2 * SEGMENT_BYTES);
+    new.spec.labels.get_or_insert_default().insert(SPREAD_GROUP_LABEL.to_owned(), "db".to_owned());
 }
 
 /// Returns the nodes of each volume, in the order of their IDs.
@@ -297,11 +301,11 @@ fn spread_group_follows_its_hosts_only_to_different_nodes() {
 fn pinned_volume_neither_follows_its_host_nor_is_rebalanced() {
     let mut model = Model::new(&[1000, 4]);
     let name = model.state.nodes[&NodeId(id(2))].name.clone();
-    let pin = |spec: &mut NewVolume| {
-        allow_any_host(spec);
-        spec.replica_count = 1;
-        spec.bytes = 3 * SEGMENT_BYTES;
-        spec.node = Some(name.clone());
+    let pin = |new: &mut NewVolume| {
+        allow_any_host(new);
+        new.spec.replica_count = Some(1);
+        new.bytes = Some(3 * SEGMENT_BYTES);
+        new.spec.node = Some(Some(name.clone()));
     };
     assert!(model.create(pin));
     assert!(!model.create(pin), "the node is full");

@@ -96,7 +96,7 @@ fn flapping_replica_is_replaced_at_once_only_where_it_is_needed() {
     let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
     let new = Placement { replica: ReplicaId(id(23)), pool: PoolId(id(3)) };
     apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
-    state.volumes.get_mut(&segment.volume).expect("volume exists").replica_count = 3;
+    state.volumes.get_mut(&segment.volume).expect("volume exists").spec.replica_count = 3;
     hold(&mut state, 2);
     let live_nodes = nodes([1, 2, 3, 4]);
     assert_eq!(early_replacements(view(&state, &live_nodes)), [1]);

@@ -11,7 +11,7 @@ fn with_spare_pools(mode: WriteCache) -> State {
     let volatile = state.pools.get_mut(&PoolId(id(4))).expect("pool exists");
     volatile.is_volatile = true;
     volatile.capacity_bytes *= 10;
-    state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").write_cache = mode;
+    state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").spec.write_cache = mode;
     set_primary(&mut state, 1, 1);
     state
 }

@@ -1,21 +1,9 @@
-//! Volumes whose initial contents are still being written: by an import, by a restore, or as a standby (BACKUP B8).
-//!
-//! This is part of the volume's record, so no recovery can mistake such a volume for a complete one.
+//! The progress of a restore or a standby (BACKUP B8, B9).
 
 use serde::{Deserialize, Serialize};
 
 use super::{JobFailure, RunLink, Unrestored};
 use crate::ids::{SeriesId, SnapshotId};
-
-/// Why a volume admits no host yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Population {
-    /// A client is sending an image.
-    Import,
-    /// The primary is reading a backup.
-    Restore(Box<Restore>),
-}
 
 /// A restore or a standby, and its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
