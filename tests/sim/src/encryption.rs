@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::KeyId;
 use ashlar_control::Command;
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::ClusterUpdate;
 use ashlar_proto::v1::MasterKeyState;
 use ashlar_workflows::Workflows;
@@ -18,7 +19,9 @@ impl Operator {
             self.cluster.supply_keys(process);
         }
         let update = ClusterUpdate { encrypts_by_default: Some(true), ..ClusterUpdate::default() };
-        while !self.activate(key).await || !self.propose(Command::UpdateCluster { update }).await {
+        while !self.activate(key).await
+            || !self.propose(Command::Cluster(ClusterCommand::Update { update })).await
+        {
             self.pause().await;
         }
     }

@@ -3,6 +3,8 @@
 //! Hardware that breaks stays broken. If it holds the only current data, the operator gives that up (see `remedies`).
 //! In runs without the fault class for dead hardware, it is repaired instead.
 
+use ashlar_control::command::ClusterCommand;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::command::VolumePatch;
 use ashlar_control::operator::Source;
 use ashlar_control::state::SpecPatch;
@@ -368,7 +370,7 @@ impl Operator {
 
     pub(crate) async fn update_rebalance(&self, update: RebalanceUpdate) -> bool {
         let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
-        self.propose(Command::UpdateCluster { update }).await
+        self.propose(Command::Cluster(ClusterCommand::Update { update })).await
     }
 
     /// Calls a node's agent. Returns whether the call is known to have succeeded.
@@ -457,7 +459,7 @@ impl Operator {
                         .await;
                 }
                 Ok(Some(RemovalStep::RemoveNode(node))) => {
-                    self.propose(Command::RemoveNode { node }).await;
+                    self.propose(Command::Node(NodeCommand::Remove { node })).await;
                 }
                 Ok(None) => break,
                 Err(_) if has_started => {}
@@ -469,7 +471,7 @@ impl Operator {
     }
 
     async fn set_scheduling(&self, node: NodeId, scheduling: SchedulingState) -> bool {
-        self.propose(Command::SetScheduling { node, scheduling }).await
+        self.propose(Command::Node(NodeCommand::SetScheduling { node, scheduling })).await
     }
 
     pub(crate) async fn add_drive(&self, machine: &Machine, pool: &str) {
@@ -551,7 +553,7 @@ impl Operator {
         }
         for (&device, _) in state.devices.iter().filter(|(_, device)| device.draining.is_some()) {
             if self.is_drain_blocked(device).await {
-                self.propose(Command::DrainDevice { device, replicas: None }).await;
+                self.propose(Command::Node(NodeCommand::DrainDevice { device, replicas: None })).await;
             }
         }
         let pools: BTreeSet<PoolId> = state.devices.values().map(|device| device.pool).collect();

@@ -19,7 +19,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{IntegrityChange, PastDropouts};
+use ashlar_control::command::GrayFailureCommand;
+use ashlar_control::command::NodeCommand;
+use ashlar_control::command::RecoveryCommand;
+use ashlar_control::command::{IntegrityCommand, PastDropouts};
 use ashlar_control::health::{Condition, Kind, Object, Severity};
 use ashlar_control::ids::{IdGenerator, NodeId, PoolId, VolumeId};
 use ashlar_control::operator::{Request, plan};
@@ -81,11 +84,11 @@ impl Operator {
                 && !state.nodes[&node].is_lost
                 && !state.awaits_report(node)
             {
-                self.propose(Command::MarkNodeLost { node }).await;
+                self.propose(Command::Recovery(RecoveryCommand::MarkNodeLost { node })).await;
             }
             for (&device, known) in &state.devices {
                 if known.pool == pool && known.is_missing && !known.is_lost {
-                    self.propose(Command::MarkDeviceLost { device }).await;
+                    self.propose(Command::Node(NodeCommand::MarkDeviceLost { device })).await;
                 }
             }
         }
@@ -137,8 +140,7 @@ impl Operator {
                 self.end_unlimited_wait(&state, id).await;
             } else if self.reports_lost_blocks(id) && replicas.all(|replica| replica.in_sync.is_some()) {
                 self.accept_lost_blocks(id).await;
-                self.propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume: id } })
-                    .await;
+                self.propose(Command::Integrity(IntegrityCommand::StartScrub { volume: id })).await;
             }
         }
     }
@@ -148,7 +150,11 @@ impl Operator {
         for (&node, _) in
             state.nodes.iter().filter(|(_, node)| node.dropouts.is_held && node.dropouts.holds > 2)
         {
-            self.propose(Command::ReleaseNode { node, dropouts: PastDropouts::Forget }).await;
+            self.propose(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
+                node,
+                dropouts: PastDropouts::Forget,
+            }))
+            .await;
         }
     }
 
@@ -160,7 +166,7 @@ impl Operator {
             };
             if self.cluster.machines().iter().all(|machine| machine.drives.borrow().iter().all(is_elsewhere))
             {
-                self.propose(Command::MarkNodeLost { node: NodeId(pool) }).await;
+                self.propose(Command::Recovery(RecoveryCommand::MarkNodeLost { node: NodeId(pool) })).await;
             }
         }
     }
@@ -255,8 +261,8 @@ impl Operator {
         for lost in lost {
             self.note(format!("accept {:?} of {}", lost.range, lost.owner));
         }
-        let change = IntegrityChange::AcceptLost { volume, blocks: 0..u64::MAX, sources: BTreeSet::new() };
-        if self.propose(Command::ChangeIntegrity { change }).await {
+        let change = IntegrityCommand::AcceptLost { volume, blocks: 0..u64::MAX, sources: BTreeSet::new() };
+        if self.propose(Command::Integrity(change)).await {
             self.cluster.simulation.cover("acceptances of lost blocks");
         }
     }
@@ -370,8 +376,8 @@ impl Harness {
         };
         let before = epochs(cluster.state());
         for &volume in cluster.state().volumes.keys() {
-            let change = IntegrityChange::StartScrub { volume };
-            if !operator.propose(Command::ChangeIntegrity { change }).await {
+            let change = IntegrityCommand::StartScrub { volume };
+            if !operator.propose(Command::Integrity(change)).await {
                 problem = Some(format!("failed to start a scrub of {volume}"));
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{PolicyRef, SnapshotChange};
+use ashlar_control::command::{PolicyRef, SnapshotCommand};
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{Request, layout_copy};
 use ashlar_control::report::Reports;
@@ -75,7 +75,7 @@ impl Operator {
         let clones = Vec::from_iter(clones.map(|(id, _)| *id));
         match random.below(16) {
             0..3 if !clones.is_empty() => {
-                let change = SnapshotChange::Flatten { volume: *random.pick(&clones) };
+                let change = SnapshotCommand::Flatten { volume: *random.pick(&clones) };
                 self.spawn(format!("{change:?}"), async move |operator| {
                     operator.change(change).await;
                 });
@@ -197,8 +197,8 @@ impl Operator {
         world.sleep(Duration::from_millis(interval_ms - now_ms(world) % interval_ms)).await;
     }
 
-    pub(crate) async fn change(&self, change: SnapshotChange) -> bool {
-        self.propose(Command::ChangeSnapshots { change }).await
+    pub(crate) async fn change(&self, change: SnapshotCommand) -> bool {
+        self.propose(Command::Snapshot(change)).await
     }
 
     /// Waits until primaries are about to act on the next change, which nodes must first back up (SNAPSHOTS A1).
@@ -275,7 +275,7 @@ impl Operator {
         let volume = layout.volume;
         let leaving = placements.map(|placement| placement.replica).collect();
         self.cluster.history(volume).may_be_deleted = true;
-        self.change(SnapshotChange::CreateCopy { layout, leaving }).await.then_some(volume)
+        self.change(SnapshotCommand::CreateCopy { layout, leaving }).await.then_some(volume)
     }
 
     /// Reads and checks all used blocks of a volume, retrying until that succeeds.

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{EventKind, Segment, State, VolumeChange};
 use ashlar_io::{Instant, World};
@@ -57,10 +58,10 @@ impl WaitChecker {
     pub(crate) fn note_proposal(&self, command: &Command) {
         let mut excused = self.excused.borrow_mut();
         match command {
-            Command::AcceptDataLoss { volume, .. } => {
+            Command::Replica(ReplicaCommand::AcceptDataLoss { volume, .. }) => {
                 excused.insert(*volume);
             }
-            Command::ChangeInSyncSets { changes, .. } => excused.extend(
+            Command::Replica(ReplicaCommand::ChangeInSyncSets { changes, .. }) => excused.extend(
                 changes.iter().filter(|change| change.is_incomplete).map(|change| change.segment.volume),
             ),
             _ => {}

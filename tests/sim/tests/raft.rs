@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_cluster_sim::RaftDatabase;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{
@@ -123,7 +124,7 @@ fn leader_removed_by_predecessor_steps_down() {
     fixture.process(2);
     fixture.process(3);
     // Member 2 is elected and applies its own removal when its first entry commits, with more entries pending.
-    let command = Command::RemoveNode { node: NodeId(Uuid::nil()) };
+    let command = Command::Node(NodeCommand::Remove { node: NodeId(Uuid::nil()) });
     let entry = Entry { now_ms: 0, request: None, command };
     let mut is_elected = false;
     for _ in 0..60 {
@@ -156,14 +157,14 @@ fn leader_without_a_quorum_marks_no_node_down() {
         let mut reconcilers = Reconcilers::new(None, 1);
         fixture.elect(1, &[1, 2, 3]);
         for id in 1..=3 {
-            let command = Command::RegisterNode {
+            let command = Command::Node(NodeCommand::Register {
                 member: MemberId(id),
                 node: node(id),
                 name: format!("n{id}"),
                 instance: Instance(Uuid::nil()),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            };
+            });
             fixture.member(1).propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
         }
         let run = |fixture: &mut Fixture, among: &[u64], ticks| {
@@ -216,14 +217,14 @@ fn diverged_member_is_detected() {
         let entry = Entry {
             now_ms: 0,
             request: None,
-            command: Command::RegisterNode {
+            command: Command::Node(NodeCommand::Register {
                 member: MemberId(1),
                 node: NodeId(Uuid::from_u128(number)),
                 name: format!("node-{number}"),
                 instance: Instance(Uuid::nil()),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            },
+            }),
         };
         fixture.member(1).propose(&entry).expect("member is the leader");
         fixture.exchange(&[1, 2, 3]);
@@ -345,14 +346,14 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
         let mut fixture = Fixture::new();
         fixture.elect(1, &[1, 2, 3]);
         for number in 0..40 {
-            let command = Command::RegisterNode {
+            let command = Command::Node(NodeCommand::Register {
                 member: MemberId(1),
                 node: NodeId(Uuid::from_u128(number)),
                 name: format!("n{number}"),
                 instance: Instance(Uuid::nil()),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            };
+            });
             let entry = Entry { now_ms: 0, request: None, command };
             fixture.member(1).propose(&entry).expect("member is the leader");
             fixture.exchange(&[1, 2]);

@@ -10,6 +10,7 @@
 //! A takeover enforces the committed version before it admits I/O. A version that no command has enforced, because an
 //! operator made it or its proposal timed out, is enforced in the background.
 
+use ashlar_control::command::VolumeCommand;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -144,7 +145,14 @@ impl<E: Environment> ReservationExecutor<E> {
             let primary = self.node.as_primary();
             let primary_epoch = session.epoch;
             let record = before.next(state);
-            self.node.commit(Command::SetReservations { volume: id, primary, primary_epoch, record }).await?;
+            self.node
+                .commit(Command::Volume(VolumeCommand::SetReservations {
+                    volume: id,
+                    primary,
+                    primary_epoch,
+                    record,
+                }))
+                .await?;
             let versioned = self.node.env().read().await?;
             if !self.node.bug(Bug::AcknowledgeReservationEarly) {
                 self.enforce(session, &versioned, Some(effects)).await?;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{Command, IntegrityChange, Proposer, SnapshotChange};
+use ashlar_control::command::{Command, IntegrityCommand, Proposer, SnapshotCommand};
 use ashlar_control::ids::VolumeId;
 use ashlar_replication::SnapshotError;
 use ashlar_volume::Platform;
@@ -113,12 +113,12 @@ impl<'a, E: Environment> Session<'a, E> {
         Proposer { volume: self.id, primary: self.node.as_primary(), epoch: self.history.epoch() }
     }
 
-    pub(crate) async fn commit_snapshots(&self, change: SnapshotChange) -> Result<(), AgentError> {
-        self.node.commit(Command::ChangeSnapshots { change }).await
+    pub(crate) async fn commit_snapshots(&self, change: SnapshotCommand) -> Result<(), AgentError> {
+        self.node.commit(Command::Snapshot(change)).await
     }
 
-    pub(crate) async fn commit_integrity(&self, change: IntegrityChange) -> Result<(), AgentError> {
-        self.node.commit(Command::ChangeIntegrity { change }).await
+    pub(crate) async fn commit_integrity(&self, change: IntegrityCommand) -> Result<(), AgentError> {
+        self.node.commit(Command::Integrity(change)).await
     }
 
     /// Waits until the record shows the effect of a commit. A restore of the control plane can undo that first.

@@ -1,5 +1,6 @@
 //! Withdraws the replicas of a node that is stopping, and switches its volumes over to other nodes.
 
+use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -104,7 +105,7 @@ impl<E: Environment> Shutdown<E> {
         if self.volumes.ids().is_empty() || self.node.env().read_local().await?.state.nodes.len() < 2 {
             return Ok(());
         }
-        self.node.commit(Command::AnnounceShutdown { node, instance }).await?;
+        self.node.commit(Command::Node(NodeCommand::AnnounceShutdown { node, instance })).await?;
         let mut versioned = self.node.env().read().await?;
         while awaits_removal(&versioned.state, node) {
             versioned = self.node.env().wait_for_change(Some(versioned.revision)).await;

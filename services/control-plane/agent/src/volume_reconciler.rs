@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionChange;
+use ashlar_control::command::EncryptionCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
 use ashlar_control::state::{Volume, WriteCache};
@@ -206,8 +206,8 @@ impl<E: Environment> Reconciler<'_, E> {
             self.update_export(volume).await?;
         }
         if self.lock == LockState::Unlocked && !encryption.is_stored {
-            let change = EncryptionChange::MarkStored { volume: self.id };
-            self.node.commit(Command::ChangeEncryption { change }).await?;
+            let change = EncryptionCommand::MarkStored { volume: self.id };
+            self.node.commit(Command::Encryption(change)).await?;
         }
         Ok(())
     }

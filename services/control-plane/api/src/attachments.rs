@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_control::Command;
+use ashlar_control::command::HostCommand;
 use ashlar_control::command::NewAttachment;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{HostAttachment, KeySet, Sharing, State, is_attachment};
@@ -245,7 +246,7 @@ impl AttachmentService for Api {
             keys: if needs_keys { generate_keys(DEFAULT_KEY_TYPES)? } else { KeySet::new() },
             credential,
         };
-        self.workflows().submit(Command::AttachVolume { attachment }).await?;
+        self.workflows().submit(Command::Host(HostCommand::Attach { attachment })).await?;
 
         let state = self.plane.read(State::clone).await?;
         let attachment = state.visible_volume(id).and_then(|volume| volume.attachment_of(host_nqn));

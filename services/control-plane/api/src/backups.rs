@@ -1,6 +1,6 @@
 //! `BackupService` handlers.
 
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_proto::v1;
@@ -60,7 +60,7 @@ impl BackupService for Api {
     ) -> Reply<v1::DeleteBackupTargetResponse> {
         let v1::DeleteBackupTargetRequest { name, force } = request.into_inner();
         let name = resource_id("backupTargets", &name)?.to_owned();
-        self.workflows().change_backups(BackupChange::RemoveTarget { name, force }).await?;
+        self.workflows().change_backups(BackupCommand::RemoveTarget { name, force }).await?;
         Ok(Response::new(v1::DeleteBackupTargetResponse {}))
     }
 
@@ -150,7 +150,7 @@ impl BackupService for Api {
             (name, _) => vec![Some(resolve_in(&state, &self.scope, name)?)],
         };
         for volume in selected {
-            self.workflows().change_backups(BackupChange::DismissStopped { volume }).await?;
+            self.workflows().change_backups(BackupCommand::DismissStopped { volume }).await?;
         }
         Ok(Response::new(v1::DismissStoppedBackupsResponse {}))
     }

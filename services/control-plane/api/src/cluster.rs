@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::backup::Backup;
+use ashlar_control::command::ClusterCommand;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::health::{Condition, adoption_condition};
 use ashlar_control::ids::{DiskId, MemberId, NodeId, VolumeId};
 use ashlar_control::leader::voter_limit;
@@ -167,7 +169,11 @@ impl ClusterService for Api {
         }
         let secret = self.plane.generate_join_secret().await?;
         let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-        self.commit(Command::AddToken { hash: fingerprint(secret.as_bytes()), expires_at_ms }).await?;
+        self.commit(Command::Cluster(ClusterCommand::AddToken {
+            hash: fingerprint(secret.as_bytes()),
+            expires_at_ms,
+        }))
+        .await?;
         Ok(Response::new(CreateJoinTokenResponse {
             token: format!("{}/{secret}", self.plane.addresses().join(",")),
             expire_time: Some(Timestamp {
@@ -373,7 +379,8 @@ async fn remove(raft: &RaftHandle, id: MemberId) -> Result<(), Status> {
             None => return Ok(()),
         }
     };
-    let entry = Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } };
+    let entry =
+        Entry { now_ms: now_ms(), request: None, command: Command::Node(NodeCommand::Remove { node }) };
     match raft.propose(entry).await {
         Ok(Ok(_)) => {}
         Ok(Err(rejection)) => {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
+use ashlar_control::command::CredentialCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{self, CredentialRole, HostScope, State, is_project_name};
 use ashlar_control_server::clock::now_ms;
@@ -229,7 +230,7 @@ impl CredentialService for Api {
         self.plane.wait_for_certificate().await?;
         let name = stored_name(&state, &self.scope, &request.display_name, &credential)?;
         let created = to_proto(&state, &name, &credential);
-        self.workflows().submit(Command::AddCredential { name, credential }).await?;
+        self.workflows().submit(Command::Credential(CredentialCommand::Add { name, credential })).await?;
         let read = self.plane.read(|state| {
             (
                 state.ca_bundle(),
@@ -252,7 +253,9 @@ impl CredentialService for Api {
         let scope = volume_scope(&self.scope, credential.project.as_ref());
         let add = resolve_volumes(&state, &scope, add_volumes)?;
         let remove = resolve_removals(&state, &scope, remove_volumes)?;
-        self.workflows().submit(Command::UpdateCredential { name: name.clone(), add, remove }).await?;
+        self.workflows()
+            .submit(Command::Credential(CredentialCommand::Update { name: name.clone(), add, remove }))
+            .await?;
         let state = self.plane.read(State::clone).await?;
         let credential = state.credentials.get(&name).map(|credential| to_proto(&state, &name, credential));
         Ok(Response::new(UpdateCredentialResponse { credential }))
@@ -270,7 +273,7 @@ impl CredentialService for Api {
         if client_certificate(&request).is_some_and(|own| fingerprint(own) == credential.certificate) {
             self.scope.check_unlimited(&format!("delete credential {name} in a call that uses it"))?;
         }
-        self.commit(Command::RemoveCredential { name }).await?;
+        self.commit(Command::Credential(CredentialCommand::Remove { name })).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
 
@@ -294,6 +297,8 @@ mod tests {
     use ashlar_control::command::CreateVolume;
     use ashlar_control::command::Deletion;
     use ashlar_control::command::IndependentSource;
+    use ashlar_control::command::NodeCommand;
+    use ashlar_control::command::VolumeCommand;
     use ashlar_control::command::VolumeSource;
     use ashlar_control::state::VolumeSpec;
     use std::collections::BTreeMap;
@@ -313,7 +318,7 @@ mod tests {
     const VOLUME_BYTES: u64 = 64 << 20;
 
     fn create_db(volume: VolumeId) -> Command {
-        Command::CreateVolume(Box::new(CreateVolume {
+        Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
             volume,
             name: "db".to_owned(),
             bytes: VOLUME_BYTES,
@@ -321,31 +326,31 @@ mod tests {
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(VOLUME_BYTES, 1)),
             segments: vec![vec![Placement { replica: ReplicaId(Uuid::new_v4()), pool: POOL }]],
-        }))
+        })))
     }
 
     /// Returns a cluster in which a volume has taken the name `db` from one in the trash.
     fn cluster_with_reused_name() -> State {
         let node = NodeId(Uuid::from_u128(4));
         let commands = [
-            Command::RegisterNode {
+            Command::Node(NodeCommand::Register {
                 node,
                 name: "a".to_owned(),
                 instance: Instance(Uuid::from_u128(5)),
                 member: MemberId(1),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            },
-            Command::SetPool {
+            }),
+            Command::Node(NodeCommand::SetPool {
                 pool: POOL,
                 node,
                 name: "fast".to_owned(),
                 class: "nvme".to_owned(),
                 capacity_bytes: 100 * VOLUME_BYTES,
                 is_volatile: false,
-            },
+            }),
             create_db(DELETED),
-            Command::DeleteVolume { volume: DELETED, deletion: Deletion::ToTrash },
+            Command::Volume(VolumeCommand::Delete { volume: DELETED, deletion: Deletion::ToTrash }),
             create_db(LIVE),
         ];
         let mut state = State::new(Uuid::nil());

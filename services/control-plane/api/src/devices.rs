@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_agent::{AgentError, ImportOptions, device_warnings};
 use ashlar_control::Command;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
@@ -423,7 +424,7 @@ impl DeviceService for Api {
         if found.is_missing {
             return refusal("is missing; reattach it first");
         }
-        self.commit(Command::DrainDevice { device, replicas: None }).await?;
+        self.commit(Command::Node(NodeCommand::DrainDevice { device, replicas: None })).await?;
         Ok(Response::new(CancelDeviceRemovalResponse {}))
     }
 }

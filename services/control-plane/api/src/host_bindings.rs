@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ashlar_control::Command;
+use ashlar_control::command::HostCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{HostBinding, KeySet, Keys, State, Volume};
 use ashlar_proto::reason::Reason;
@@ -60,6 +61,6 @@ impl Api {
         if keys.is_empty() && current == Some(&binding) {
             return Ok(());
         }
-        self.workflows().submit(Command::BindHost { volume, host, binding, keys }).await
+        self.workflows().submit(Command::Host(HostCommand::Bind { volume, host, binding, keys })).await
     }
 }

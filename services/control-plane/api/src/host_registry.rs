@@ -1,5 +1,6 @@
 //! Registers, looks up and deletes the hosts that run a CSI node plugin. Each project has its own node IDs.
 
+use ashlar_control::command::HostCommand;
 use ashlar_control::state::{HostChange, QualifiedName};
 use ashlar_control::{Command, State};
 use ashlar_control_server::clock::now_ms;
@@ -18,7 +19,7 @@ impl Api {
         if !self.plane.read_local(State::clone).await?.needs_registration(node, now_ms()) {
             return Ok(());
         }
-        self.workflows().submit(Command::RegisterHost { name: node.to_string() }).await
+        self.workflows().submit(Command::Host(HostCommand::Register { name: node.to_string() })).await
     }
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
@@ -49,6 +50,6 @@ impl Api {
                 return Err(Reason::InvalidField.status(text));
             }
         };
-        self.workflows().submit(Command::ChangeHost { nqn, change: HostChange::Delete }).await
+        self.workflows().submit(Command::Host(HostCommand::Change { nqn, change: HostChange::Delete })).await
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use ashlar_auth::{DhchapKey, KeyError, TlsKey};
 use ashlar_control::Command;
+use ashlar_control::command::HostCommand;
 use ashlar_control::state::{
     self, CredentialRole, HostChange, KeySet, KeyType, Keys, QualifiedName, Secret, State,
 };
@@ -181,7 +182,7 @@ impl Api {
             None => self.scope.home(),
         };
         let nqn = QualifiedName::new(project, nqn).to_string();
-        let committed = self.workflows().submit(Command::ChangeHost { nqn, change }).await;
+        let committed = self.workflows().submit(Command::Host(HostCommand::Change { nqn, change })).await;
         committed.map_err(|status| match Reason::from_status(&status) {
             Some(Reason::VolumeInUse) => Reason::HostInUse.status(status.message()),
             _ => status,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{self, BLOCK_BYTES, LostData, State};
 use ashlar_proto::reason::Reason;
@@ -73,10 +73,10 @@ impl Api {
     pub(crate) async fn change_scrub(
         &self,
         name: &str,
-        change: fn(VolumeId) -> IntegrityChange,
+        change: fn(VolumeId) -> IntegrityCommand,
     ) -> Result<Vec<String>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", name)?).await?;
-        self.workflows().submit(Command::ChangeIntegrity { change: change(volume) }).await?;
+        self.workflows().submit(Command::Integrity(change(volume))).await?;
         // Operations are listed from local state, which this read brings up to date.
         let state = self.plane.read(State::clone).await?;
         let others = state
@@ -104,8 +104,8 @@ impl Api {
             self.scope.check_unlimited("accept lost blocks of a clone whose source is in another project")?;
         }
         let sources = source_pools(&state, source)?;
-        let change = IntegrityChange::AcceptLost { volume, blocks, sources };
-        self.workflows().submit(Command::ChangeIntegrity { change }).await?;
+        let change = IntegrityCommand::AcceptLost { volume, blocks, sources };
+        self.workflows().submit(Command::Integrity(change)).await?;
         let state = self.plane.read(State::clone).await?;
         let is_pending =
             |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.integrity.acceptance.is_some());

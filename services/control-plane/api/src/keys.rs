@@ -1,6 +1,7 @@
 //! `KeyService` handlers.
 
 use ashlar_control::Command;
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::ClusterUpdate;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::key_service_server::KeyService;
@@ -37,7 +38,7 @@ impl KeyService for Api {
     ) -> Result<Response<SetEncryptionDefaultResponse>, Status> {
         let encrypts_by_default = Some(request.get_ref().encrypt_by_default);
         let update = ClusterUpdate { encrypts_by_default, ..ClusterUpdate::default() };
-        self.workflows().submit(Command::UpdateCluster { update }).await?;
+        self.workflows().submit(Command::Cluster(ClusterCommand::Update { update })).await?;
         Ok(Response::new(SetEncryptionDefaultResponse {}))
     }
 }

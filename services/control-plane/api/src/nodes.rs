@@ -1,6 +1,9 @@
 //! Node API handlers: list, cordon, drain, maintenance, mark lost and remove.
 
+use ashlar_control::command::GrayFailureCommand;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::command::PastDropouts;
+use ashlar_control::command::RecoveryCommand;
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::{Adoption, PathPolicy, SchedulingState, State};
 use ashlar_control::{Command, operator};
@@ -33,7 +36,7 @@ impl Api {
 
     async fn set_scheduling(&self, name: &str, scheduling: SchedulingState) -> Result<(), Status> {
         let node = self.resolve_node(name).await?;
-        self.commit(Command::SetScheduling { node, scheduling }).await.map(drop)
+        self.commit(Command::Node(NodeCommand::SetScheduling { node, scheduling })).await.map(drop)
     }
 }
 
@@ -117,7 +120,7 @@ impl NodeService for Api {
     ) -> Result<Response<EndMaintenanceResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit(Command::SetMaintenance { node, start: None }).await?;
+        self.commit(Command::Node(NodeCommand::SetMaintenance { node, start: None })).await?;
         Ok(Response::new(EndMaintenanceResponse {}))
     }
 
@@ -127,7 +130,11 @@ impl NodeService for Api {
     ) -> Result<Response<ReleaseNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit(Command::ReleaseNode { node, dropouts: PastDropouts::Forget }).await?;
+        self.commit(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
+            node,
+            dropouts: PastDropouts::Forget,
+        }))
+        .await?;
         Ok(Response::new(ReleaseNodeResponse {}))
     }
 
@@ -137,7 +144,7 @@ impl NodeService for Api {
     ) -> Result<Response<RebuildNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        self.commit(Command::RebuildNode { node }).await?;
+        self.commit(Command::Node(NodeCommand::Rebuild { node })).await?;
         Ok(Response::new(RebuildNodeResponse {}))
     }
 
@@ -157,7 +164,8 @@ impl NodeService for Api {
             Reason::NoSuchResource
                 .status(format!("pool {name} not found; specify NODE/POOL, as in `ashlar pool list`"))
         })?;
-        self.commit(Command::SetOvercommit { pool, percent: desired.overcommit_percent }).await?;
+        self.commit(Command::Node(NodeCommand::SetOvercommit { pool, percent: desired.overcommit_percent }))
+            .await?;
         let mut pools = self.plane.nodes(Delivery::Direct).await?.into_iter().flat_map(|node| node.pools);
         Ok(Response::new(UpdatePoolResponse { pool: pools.find(|other| other.uid == pool.to_string()) }))
     }
@@ -183,7 +191,7 @@ impl NodeService for Api {
             );
             return Err(Reason::NodeInUse.status(text));
         }
-        self.commit(Command::MarkNodeLost { node }).await?;
+        self.commit(Command::Recovery(RecoveryCommand::MarkNodeLost { node })).await?;
         Ok(Response::new(MarkNodeLostResponse {}))
     }
 
@@ -217,7 +225,7 @@ impl NodeService for Api {
             );
             return Err(Reason::NodeInUse.status(text));
         }
-        self.commit(Command::RemoveNode { node }).await?;
+        self.commit(Command::Node(NodeCommand::Remove { node })).await?;
         Ok(Response::new(RemoveNodeResponse {}))
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::ClusterUpdate;
 use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
@@ -451,7 +452,7 @@ impl OperationService for Api {
             }
         };
         let update = ClusterUpdate { background_priority: Some(priority), ..ClusterUpdate::default() };
-        self.workflows().submit(Command::UpdateCluster { update }).await?;
+        self.workflows().submit(Command::Cluster(ClusterCommand::Update { update })).await?;
         Ok(Response::new(SetBackgroundPriorityResponse { priority: request.get_ref().priority }))
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::calendar::Calendar;
-use ashlar_control::command::{PolicyChange, PolicyRef};
+use ashlar_control::command::{PolicyCommand, PolicyRef};
 use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Assignment, Policy, PolicyScope, QualifiedName, State, Volume};
@@ -270,7 +270,7 @@ impl PolicyService for Api {
                  it without selecting a project"
             )));
         }
-        self.workflows().change_policies(PolicyChange::Delete { policy }).await?;
+        self.workflows().change_policies(PolicyCommand::Delete { policy }).await?;
         Ok(Response::new(v1::DeletePolicyResponse {}))
     }
 }

@@ -2,6 +2,7 @@
 
 use ashlar_control::Command;
 use ashlar_control::command::ProjectChange;
+use ashlar_control::command::ProjectCommand;
 use ashlar_control::state::{Project, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
@@ -35,7 +36,7 @@ impl Api {
     }
 
     async fn change_project(&self, name: &str, change: ProjectChange) -> Result<(), Status> {
-        self.workflows().submit(Command::ChangeProject { name: name.to_owned(), change }).await
+        self.workflows().submit(Command::Project(ProjectCommand { name: name.to_owned(), change })).await
     }
 }
 

@@ -1,5 +1,6 @@
 //! The settings and the operations of automatic rebalancing (CONTROL C22).
 
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::ClusterUpdate;
 use ashlar_control::reconcile::copy_estimate::{self, Resyncs};
 use ashlar_control::reconcile::drain::DrainSet;
@@ -88,6 +89,6 @@ impl Api {
             }
         }
         let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
-        self.workflows().submit(Command::UpdateCluster { update }).await
+        self.workflows().submit(Command::Cluster(ClusterCommand::Update { update })).await
     }
 }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::command::HostCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{HostAttachment, State};
 use ashlar_proto::control::v1::ConfirmRevokedRequest;
@@ -43,7 +44,9 @@ impl Api {
         // Continue if the client disconnects, because nothing else would complete the revocation.
         let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
             for host in &hosts {
-                api.workflows().submit(Command::RevokeHost { volume, host: host.clone() }).await?;
+                api.workflows()
+                    .submit(Command::Host(HostCommand::Revoke { volume, host: host.clone() }))
+                    .await?;
             }
             for host in hosts {
                 api.complete_revocation(volume, host).await?;
@@ -56,7 +59,7 @@ impl Api {
     /// Waits until a revoked host is fenced, and records that.
     pub(crate) async fn complete_revocation(&self, volume: VolumeId, host: String) -> Result<(), Status> {
         self.wait_for_revocation(volume, &host).await?;
-        self.workflows().submit(Command::CompleteRevocation { volume, host }).await
+        self.workflows().submit(Command::Host(HostCommand::CompleteRevocation { volume, host })).await
     }
 
     /// Waits until the volume's primary confirms that `host` is disconnected and has no writes in flight.

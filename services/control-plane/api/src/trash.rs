@@ -1,6 +1,7 @@
 //! `TrashService` handlers.
 
 use ashlar_control::Command;
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::{ClusterUpdate, TrashUpdate};
 use ashlar_control::health::VolumeHealth;
 use ashlar_control::state::{State, TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
@@ -113,7 +114,7 @@ impl TrashService for Api {
         }
         let trash = Some(TrashUpdate { retention_s, volumes_max });
         let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
-        self.workflows().submit(Command::UpdateCluster { update }).await?;
+        self.workflows().submit(Command::Cluster(ClusterCommand::Update { update })).await?;
         let settings = self.plane.read(|state| state.trash).await?;
         Ok(Response::new(v1::UpdateTrashSettingsResponse { settings: Some(settings_to_proto(settings)) }))
     }

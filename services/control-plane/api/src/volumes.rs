@@ -1,6 +1,8 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::{Deletion, GrantHost, IntegrityChange};
+use ashlar_control::command::HostCommand;
+use ashlar_control::command::VolumeCommand;
+use ashlar_control::command::{Deletion, GrantHost, IntegrityCommand};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, KeySet, PathPolicy, State};
 use ashlar_control::{Command, operator};
@@ -288,7 +290,7 @@ impl VolumeService for Api {
             keys,
             is_unbound: unbound,
         };
-        self.workflows().submit(Command::GrantHost(grant)).await?;
+        self.workflows().submit(Command::Host(HostCommand::Grant(grant))).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -355,7 +357,9 @@ impl VolumeService for Api {
         let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
         let volume = self.resolve_mutable(resource_id("volumes", &name)?).await?;
         let format = Format { filesystem, is_done: done };
-        self.workflows().submit(Command::RecordFormat { volume, host, format }).await?;
+        self.workflows()
+            .submit(Command::Volume(VolumeCommand::RecordFormat { volume, host, format }))
+            .await?;
         Ok(Response::new(RecordFormatResponse {}))
     }
 
@@ -398,7 +402,7 @@ impl VolumeService for Api {
         request: Request<ScrubVolumeRequest>,
     ) -> Result<Response<ScrubVolumeResponse>, Status> {
         let volumes = self
-            .change_scrub(&request.get_ref().name, |volume| IntegrityChange::StartScrub { volume })
+            .change_scrub(&request.get_ref().name, |volume| IntegrityCommand::StartScrub { volume })
             .await?;
         let operations = volumes.iter().map(|volume| scrub_operation_name(volume)).collect();
         Ok(Response::new(ScrubVolumeResponse { volumes, operations }))
@@ -408,7 +412,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CancelScrubRequest>,
     ) -> Result<Response<CancelScrubResponse>, Status> {
-        self.change_scrub(&request.get_ref().name, |volume| IntegrityChange::CancelScrub { volume }).await?;
+        self.change_scrub(&request.get_ref().name, |volume| IntegrityCommand::CancelScrub { volume }).await?;
         Ok(Response::new(CancelScrubResponse {}))
     }
 
@@ -426,7 +430,7 @@ impl VolumeService for Api {
         request: Request<ClearReservationRequest>,
     ) -> Result<Response<ClearReservationResponse>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
-        self.workflows().submit(Command::ClearReservations { volume }).await?;
+        self.workflows().submit(Command::Volume(VolumeCommand::ClearReservations { volume })).await?;
         Ok(Response::new(ClearReservationResponse {}))
     }
 

@@ -4,6 +4,7 @@
 //! each peer. A copy of the control directory looks like such a move. Two checks tell them apart: a probe of the old
 //! address finds an original that is running, and the start token finds one that has started since the copy was made.
 
+use ashlar_control::command::ClusterCommand;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
@@ -126,14 +127,14 @@ async fn register(
         }
     })
     .await?;
-    let command = Command::SetAddress {
+    let command = Command::Cluster(ClusterCommand::SetAddress {
         member: identity.id,
         disk: identity.disk,
         address: plane.address(),
         fallback_addresses,
         previous: tokens.committed,
         token: tokens.proposed?,
-    };
+    });
     let result =
         propose_anywhere(plane, raft, Entry { now_ms: now_ms(), request: None, command }, peers).await?;
     if result.is_ok() {

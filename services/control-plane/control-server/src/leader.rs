@@ -1,6 +1,7 @@
 //! Proposals, reads and leader forwarding. A request is forwarded at most one hop and waits for an election if there is
 //! no leader (CONTROL C9).
 
+use ashlar_control::command::ClusterCommand;
 use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -257,7 +258,7 @@ impl ControlPlane {
     ) -> Result<Result<Outcome, Rejection>, Status> {
         let sender = metadata.get(MEMBER_HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let raft = self.member()?;
-        if let Command::SetAddress { member, disk, .. } = &entry.command
+        if let Command::Cluster(ClusterCommand::SetAddress { member, disk, .. }) = &entry.command
             && sender.ends_with(&format!("/{member}/{disk}"))
             && raft.read_local(|local| local.status().leader.is_some()).await.map_err(raft_error_status)?
         {

@@ -1,5 +1,6 @@
 //! Feature level checks and upgrade finalization.
 
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::ids::MemberId;
 use ashlar_control::state::State;
 use ashlar_control::{Command, FeatureLevel};
@@ -60,7 +61,7 @@ impl ControlPlane {
         let checked = self.probe_members().await?;
         let state = self.read(State::clone).await?;
         let Some(level) = next_level(&state, &checked)? else { return Ok(state.feature_level) };
-        let set = self.propose(Command::SetFeatureLevel { level }).await?;
+        let set = self.propose(Command::Cluster(ClusterCommand::SetFeatureLevel { level })).await?;
         set.map_err(|rejection| Reason::InvalidField.status(rejection.to_string()))?;
         tracing::info!(%level, "upgrade finalized");
         Ok(level)
@@ -84,6 +85,8 @@ fn check_support(supported: FeatureLevel, needed: FeatureLevel) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
+    use ashlar_control::command::NodeCommand;
+    use ashlar_control::command::RecoveryCommand;
     use std::collections::BTreeMap;
 
     use ashlar_control::ids::{DiskId, Instance, NodeId};
@@ -127,14 +130,14 @@ mod tests {
         }
 
         fn register(&mut self, id: u64) {
-            self.apply(Command::RegisterNode {
+            self.apply(Command::Node(NodeCommand::Register {
                 node: NodeId(uuid(id)),
                 name: format!("n{id}"),
                 instance: Instance(uuid(id)),
                 member: MemberId(id),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            });
+            }));
         }
 
         fn next_level(&self) -> Result<Option<FeatureLevel>, String> {
@@ -175,7 +178,7 @@ mod tests {
         fixture.state.reset_for_recovery(1, MemberId(1), member(1), ClusterChange::Restored);
         fixture.register(1);
         fixture.assert_refused("node n2 has not rejoined");
-        fixture.apply(Command::MarkNodeLost { node: NodeId(uuid(2)) });
+        fixture.apply(Command::Recovery(RecoveryCommand::MarkNodeLost { node: NodeId(uuid(2)) }));
         assert_eq!(fixture.next_level(), Ok(Some(FeatureLevel::NEWEST)));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::ClusterView;
 use crate::apply::SnapshotError;
-use crate::command::BackupChange;
+use crate::command::BackupCommand;
 use crate::health::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{EXTENT_BYTES, SeriesJob, SnapshotRef, State};
@@ -70,7 +70,7 @@ impl ClusterView<'_> {
     }
 
     /// Returns the releases that are due.
-    pub(crate) fn backup_releases(&self) -> Vec<BackupChange> {
+    pub(crate) fn backup_releases(&self) -> Vec<BackupCommand> {
         let state = self.state;
         let short = state.pools.keys().filter_map(|pool| Some((*pool, self.shortage(*pool)?)));
         let short = BTreeMap::from_iter(short);
@@ -81,7 +81,7 @@ impl ClusterView<'_> {
             let threshold = Shortage::for_release(state, snapshot);
             let mut pools = state.volumes.get(&snapshot.volume)?.pools().into_iter();
             let pool = pools.find(|pool| short.get(pool).is_some_and(|shortage| *shortage >= threshold))?;
-            Some(BackupChange::ReleaseSnapshot { snapshot, pool })
+            Some(BackupCommand::ReleaseSnapshot { snapshot, pool })
         };
         state.releasable_snapshots().filter_map(release).collect()
     }

@@ -123,7 +123,7 @@ impl<'a> Calendar<'a> {
         intervals.min()
     }
 
-    /// Returns the intervals for [`BackupChange::Start`](crate::command::BackupChange::Start).
+    /// Returns the intervals for [`BackupCommand::Start`](crate::command::BackupCommand::Start).
     pub fn backup_intervals_s(
         &mut self,
         state: &'a State,

@@ -1,10 +1,12 @@
 //! A small cluster state for unit tests.
 
+use crate::command::NodeCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::command::{CreateVolume, IndependentSource, Placement, PolicyChange, VolumeSource};
+use crate::command::{CreateVolume, IndependentSource, Placement, PolicyCommand, VolumeSource};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::operator::{NewVolume, Source};
 use crate::report::{DeviceReport, NodeReport, Reports};
@@ -20,14 +22,14 @@ pub(crate) fn id(number: u128) -> Uuid {
 pub(crate) fn start(state: &mut State, node: u128, instance: u128) {
     apply_ok(
         state,
-        Command::RegisterNode {
+        Command::Node(NodeCommand::Register {
             node: NodeId(id(node)),
             name: format!("n{node}"),
             instance: Instance(id(instance)),
             member: MemberId(u64::try_from(node).expect("node number fits in u64")),
             addresses: Vec::new(),
             topology: BTreeMap::new(),
-        },
+        }),
     );
 }
 
@@ -45,7 +47,7 @@ pub(crate) fn cluster(volumes: u128) -> State {
     for volume in 1..=volumes {
         let placement =
             |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
-        let create = Command::CreateVolume(Box::new(CreateVolume {
+        let create = Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
             volume: VolumeId(id(volume)),
             name: format!("v{volume}"),
             bytes: SEGMENT_BYTES,
@@ -53,7 +55,7 @@ pub(crate) fn cluster(volumes: u128) -> State {
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
             segments: vec![vec![placement(1), placement(2)]],
-        }));
+        })));
         apply_ok(&mut state, create);
     }
     state
@@ -77,7 +79,7 @@ pub(crate) fn nodes<const N: usize>(numbers: [u128; N]) -> BTreeSet<NodeId> {
 }
 
 pub(crate) fn set_scheduling(state: &mut State, node: u128, scheduling: SchedulingState) {
-    apply_ok(state, Command::SetScheduling { node: NodeId(id(node)), scheduling });
+    apply_ok(state, Command::Node(NodeCommand::SetScheduling { node: NodeId(id(node)), scheduling }));
 }
 
 /// Gives a pool a device, and returns a report of its usage.
@@ -88,7 +90,7 @@ pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Re
     let capacity_bytes = state.pools[&pool].capacity_bytes;
     apply_ok(
         state,
-        Command::SetDevice {
+        Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path: String::new(),
@@ -96,7 +98,7 @@ pub(crate) fn report_usage(state: &mut State, pool: u128, used_bytes: u64) -> Re
             is_read_only: false,
             is_volatile: false,
             capacity_bytes,
-        },
+        }),
     );
     let mut report = NodeReport::default();
     let mut reports = Reports::default();
@@ -112,7 +114,10 @@ pub(crate) fn add_pool(state: &mut State, pool: u128, node: u128) {
     let capacity_bytes = 100 * SEGMENT_BYTES;
     let pool = PoolId(id(pool));
     let node = NodeId(id(node));
-    apply_ok(state, Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
+    apply_ok(
+        state,
+        Command::Node(NodeCommand::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false }),
+    );
 }
 
 pub(crate) fn view<'a>(state: &'a State, live_nodes: &'a BTreeSet<NodeId>) -> ClusterView<'a> {
@@ -137,5 +142,5 @@ pub(crate) fn minutely_policy(name: &str, target: Option<&str>) -> Policy {
 
 /// Returns the command that gives a volume a policy of its own.
 pub(crate) fn set_own_policy(volume: VolumeId, policy: Policy) -> Command {
-    Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy, volume: Some(volume) }) }
+    Command::Policy(Box::new(PolicyCommand::Set { policy, volume: Some(volume) }))
 }

@@ -4,12 +4,13 @@
 //! that remains for its snapshots. A [`Forecast`] is a copy of the state and the reports in which that has happened.
 //! A blocked caller runs its ordinary planning on forecasts, so there is no second definition of what fits.
 
+use crate::command::VolumeCommand;
 use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
 use crate::apply::{execute, snapshot_space, trash};
-use crate::command::TrashChange;
+use crate::command::TrashCommand;
 use crate::ids::{PoolId, VolumeId};
 use crate::report::Reports;
 use crate::state::{EXTENT_BYTES, PurgeCause, SnapshotUsage, State, TrashRef, Volume};
@@ -121,9 +122,11 @@ impl<'a> Forecast<'a> {
     fn clear_tombstones(&mut self) {
         let present = self.present;
         let freeing = self.state.tombstones.iter().filter(|(pool, _)| present.can_free(**pool));
-        let commands = Vec::from_iter(freeing.map(|(pool, tombstones)| Command::ClearTombstones {
-            pool: *pool,
-            replicas: tombstones.keys().copied().collect(),
+        let commands = Vec::from_iter(freeing.map(|(pool, tombstones)| {
+            Command::Volume(VolumeCommand::ClearTombstones {
+                pool: *pool,
+                replicas: tombstones.keys().copied().collect(),
+            })
         }));
         for command in commands {
             execute(&mut self.state, &command).expect("a pool that can free replicas exists");
@@ -263,7 +266,7 @@ impl<'a> ClusterView<'a> {
         if volumes.is_empty() {
             return Relief::Impossible;
         }
-        Relief::Purge(Box::new(Command::ChangeTrash { change: TrashChange::Purge { volumes, cause } }))
+        Relief::Purge(Box::new(Command::Trash(TrashCommand::Purge { volumes, cause })))
     }
 
     /// Like [`Self::relief`], for a request that either succeeds or is refused.

@@ -1,5 +1,6 @@
 //! Decides on requests to join and to leave the cluster (CONTROL C7, C13).
 
+use crate::command::ClusterCommand;
 use crate::ids::{DiskId, MemberId, NodeId};
 use crate::raft::{Member, Role, Storage};
 use crate::state::{State, Volume};
@@ -106,7 +107,7 @@ pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Com
         let member = state.members.contains_key(&other.member).then_some(other.member);
         return Err(MembershipError::NameTaken { name, member });
     }
-    Ok(Command::UseToken { hash, disk })
+    Ok(Command::Cluster(ClusterCommand::UseToken { hash, disk }))
 }
 
 /// Checks that a joining node may use its disk ID and key. A token can be redeemed again by the same disk, in case the
@@ -190,8 +191,10 @@ pub fn next_removal_step<S: Storage>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::ClusterCommand;
+    use crate::command::NodeCommand;
     use crate::fixture::{apply_ok, id};
-    use crate::pki::PkiChange;
+    use crate::pki::PkiCommand;
     use crate::state::ControlMember;
 
     #[test]
@@ -203,7 +206,10 @@ mod tests {
             let address = address.to_owned();
             state.members.insert(MemberId(member), ControlMember::new(disk, address));
         }
-        apply_ok(&mut state, Command::AddToken { hash: String::new(), expires_at_ms: 1 });
+        apply_ok(
+            &mut state,
+            Command::Cluster(ClusterCommand::AddToken { hash: String::new(), expires_at_ms: 1 }),
+        );
         let join = |state: &State, address: &str| {
             let name = "other".to_owned();
             let address = address.to_owned();
@@ -218,7 +224,7 @@ mod tests {
         };
         assert!(matches!(join(&state, "copy"), Err(MembershipError::Duplicate { .. })));
         assert!(join(&state, "original").is_ok(), "the node itself can join again");
-        apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
+        apply_ok(&mut state, Command::Node(NodeCommand::SetDown { node, is_down: true }));
         assert!(join(&state, "copy").is_ok(), "the node may have moved");
         let mut register = |member| {
             let name = "n2".to_owned();
@@ -226,7 +232,8 @@ mod tests {
             let member = MemberId(member);
             let addresses = Vec::new();
             let topology = Default::default();
-            let command = Command::RegisterNode { node, name, instance, member, addresses, topology };
+            let command =
+                Command::Node(NodeCommand::Register { node, name, instance, member, addresses, topology });
             crate::apply::execute(&mut state, &command).is_ok()
         };
         assert!(register(4));
@@ -239,8 +246,8 @@ mod tests {
         let disk = DiskId(id(1));
         assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
         state.members.insert(MemberId(1), ControlMember::new(disk, String::new()));
-        let change = PkiChange::RegisterKey { disk, fingerprint: "key".to_owned() };
-        apply_ok(&mut state, Command::ChangePki { change });
+        let change = PkiCommand::RegisterKey { disk, fingerprint: "key".to_owned() };
+        apply_ok(&mut state, Command::Pki(change));
         assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
         assert_eq!(check_join_key(&state, disk, "other"), Err(MembershipError::InvalidToken));
         assert_eq!(check_join_key(&state, DiskId(id(2)), "key"), Err(MembershipError::InvalidToken));

@@ -1,6 +1,6 @@
 //! Clones and reverts (CONTROL C34, C36).
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, Source};
 use ashlar_control::state::{Access, Authority, Protection, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
@@ -194,7 +194,7 @@ impl<C: Client> Workflows<'_, C> {
                 )));
             }
         };
-        self.change_snapshots(SnapshotChange::RevertInPlace { source }).await?;
+        self.change_snapshots(SnapshotCommand::RevertInPlace { source }).await?;
         Ok(volume)
     }
 }

@@ -1,9 +1,10 @@
 //! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E12).
 
+use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 
 use ashlar_cipher::{CipherError, DataKey, KeyId};
-use ashlar_control::command::{EncryptionChange, VolumeSource};
+use ashlar_control::command::{EncryptionCommand, VolumeSource};
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
 use ashlar_control::{Command, State};
@@ -86,7 +87,7 @@ impl<C: Client> Workflows<'_, C> {
         mut command: Command,
     ) -> Result<Command, Status> {
         let Request::CreateVolume { new, .. } = request else { return Ok(command) };
-        let Command::CreateVolume(create) = &mut command else { return Ok(command) };
+        let Command::Volume(VolumeCommand::Create(create)) = &mut command else { return Ok(command) };
         // A clone shares the key of its source.
         let VolumeSource::Independent(source) = &mut create.source else { return Ok(command) };
         let encrypts_by_default = state.encryption.is_some_and(|settings| settings.is_default);
@@ -144,6 +145,6 @@ impl<C: Client> Workflows<'_, C> {
                 Reason::MasterKeyMissing.status(format!("all nodes must have master key {key}; {problems}"))
             );
         }
-        self.submit(Command::ChangeEncryption { change: EncryptionChange::Activate { key } }).await
+        self.submit(Command::Encryption(EncryptionCommand::Activate { key })).await
     }
 }

@@ -7,7 +7,7 @@ use std::pin::pin;
 
 use ashlar_agent::DataRequest;
 use ashlar_control::State;
-use ashlar_control::command::{BackupChange, SnapshotChange};
+use ashlar_control::command::{BackupCommand, SnapshotCommand};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewVolume, Request, Source};
 use ashlar_control::state::{Authority, CopyDestination, Protection};
@@ -97,7 +97,7 @@ impl<C: DataClient> Workflows<'_, C> {
             if !current.contents.awaits_population() {
                 return Ok(());
             }
-            let change = BackupChange::FinishPopulation { volume: id, epoch: current.primary_epoch };
+            let change = BackupCommand::FinishPopulation { volume: id, epoch: current.primary_epoch };
             self.change_backups(change).await.map_err(|status| match Reason::from_status(&status) {
                 Some(Reason::VolumeIncomplete) => Reason::DataLost.status(status.message()),
                 _ => Reason::NotReady.status(status.message()),
@@ -148,7 +148,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let volume = id.to_string();
         let selector = Selector { volume: Some(&volume), snapshot: Some(&name) };
         let result = self.send_snapshot(&state, selector, authority, send).await;
-        let deletion = SnapshotChange::Delete {
+        let deletion = SnapshotCommand::Delete {
             snapshot: selector.one(&state, self.0.scope())?.snapshot.id,
             volume: None,
         };

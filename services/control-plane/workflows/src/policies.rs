@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::command::{PolicyChange, PolicyRef};
+use ashlar_control::command::{PolicyCommand, PolicyRef};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Policy, PolicyScope, QualifiedName, Retention, State, Timing, is_project_name};
 use ashlar_control::{Command, calendar};
@@ -164,8 +164,8 @@ impl<C: Client> Workflows<'_, C> {
     ///
     /// # Errors
     /// Fails if the change is rejected or there is no quorum.
-    pub async fn change_policies(&self, change: PolicyChange) -> Result<(), Status> {
-        self.submit(Command::ChangePolicies { change: Box::new(change) }).await
+    pub async fn change_policies(&self, change: PolicyCommand) -> Result<(), Status> {
+        self.submit(Command::Policy(Box::new(change))).await
     }
 
     /// Creates or replaces a policy.
@@ -180,7 +180,7 @@ impl<C: Client> Workflows<'_, C> {
             Some(volume) => PolicyRef::own(volume, &policy),
             None => PolicyRef::Shared(policy.key()),
         };
-        self.change_policies(PolicyChange::Set { policy, volume }).await?;
+        self.change_policies(PolicyCommand::Set { policy, volume }).await?;
         Ok(reference)
     }
 }

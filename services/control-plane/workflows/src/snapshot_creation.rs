@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::apply::SnapshotError;
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::state::{
@@ -114,8 +114,8 @@ fn backoff(name: &str, cause: AbortCause, attempts: u32) -> Result<Duration, Sta
 
 impl<C: Client> Workflows<'_, C> {
     /// Commits a change that needs no planning.
-    pub async fn change_snapshots(&self, change: SnapshotChange) -> Result<(), Status> {
-        self.submit(Command::ChangeSnapshots { change }).await
+    pub async fn change_snapshots(&self, change: SnapshotCommand) -> Result<(), Status> {
+        self.submit(Command::Snapshot(change)).await
     }
 
     /// Takes a snapshot of the volumes with these resource names, unless it exists.
@@ -150,11 +150,12 @@ impl<C: Client> Workflows<'_, C> {
         let snapshot = first.snapshot.id;
         let group = Selector::group(&snapshot.to_string()).all(&state, &Scope::Cluster);
         if selector.volume.is_none() && group.len() == entries.len() {
-            return self.change_snapshots(SnapshotChange::Delete { snapshot, volume: None }).await;
+            return self.change_snapshots(SnapshotCommand::Delete { snapshot, volume: None }).await;
         }
         // The other members were not selected, or are in another project.
         for entry in &entries {
-            self.change_snapshots(SnapshotChange::Delete { snapshot, volume: Some(entry.volume_id) }).await?;
+            self.change_snapshots(SnapshotCommand::Delete { snapshot, volume: Some(entry.volume_id) })
+                .await?;
         }
         Ok(())
     }
@@ -230,7 +231,7 @@ impl<C: Client> Workflows<'_, C> {
         if let Err(refusal) = check_space(view, &name, volumes) {
             return Ok(Proposal::Refused(refusal));
         }
-        let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), policy: None };
+        let create = SnapshotCommand::Create { snapshot, name, volumes: volumes.clone(), policy: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
         let awaits_seal = |state: &State| {
             volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))

@@ -1,5 +1,6 @@
 //! Moves a volume's primary once its hosts have a path to the destination (CONTROL C18).
 
+use ashlar_control::command::FailoverCommand;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -26,7 +27,8 @@ impl<C: Client> Workflows<'_, C> {
         let mut result = attempt().await;
         if result.as_ref().is_err_and(lacks_path) {
             // Hosts can connect only to a node that exports the volume.
-            self.submit(Command::RequestPrimary { volume, node: to, paths }).await?;
+            self.submit(Command::Failover(FailoverCommand::RequestPrimary { volume, node: to, paths }))
+                .await?;
         }
         while result.as_ref().is_err_and(lacks_path) && self.0.now().since(start) < CONNECT_TIMEOUT {
             self.0.sleep(RETRY_INTERVAL).await;

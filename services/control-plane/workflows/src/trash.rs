@@ -1,11 +1,12 @@
 //! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
 
 use ashlar_control::command::Deletion;
+use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::apply::assume_sealed;
-use ashlar_control::command::{SnapshotChange, TrashChange};
+use ashlar_control::command::{SnapshotCommand, TrashCommand};
 use ashlar_control::forecast::Relief;
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{self, Request};
@@ -139,7 +140,7 @@ impl<C: Client> Workflows<'_, C> {
                  clones",
             ));
         }
-        self.submit(Command::DeleteVolume { volume, deletion }).await?;
+        self.submit(Command::Volume(VolumeCommand::Delete { volume, deletion })).await?;
         let state = self.0.read().await?;
         Ok(state.trashed_volume(volume).map(|trashed| trashed.volume.display_name(volume)))
     }
@@ -162,7 +163,7 @@ impl<C: Client> Workflows<'_, C> {
             return Err(Reason::NameTaken
                 .status(format!("another volume is named {name}; choose a different name with --name")));
         }
-        self.change_trash(TrashChange::Undelete { volume, name }).await?;
+        self.change_trash(TrashCommand::Undelete { volume, name }).await?;
         Ok(volume)
     }
 
@@ -172,11 +173,11 @@ impl<C: Client> Workflows<'_, C> {
     /// Fails if it has left the trash meanwhile.
     pub async fn purge(&self, trashed: TrashedVolume<'_>) -> Result<(), Status> {
         let volumes = vec![trashed.reference()];
-        self.change_trash(TrashChange::Purge { volumes, cause: PurgeCause::Requested }).await
+        self.change_trash(TrashCommand::Purge { volumes, cause: PurgeCause::Requested }).await
     }
 
-    async fn change_trash(&self, change: TrashChange) -> Result<(), Status> {
-        self.submit(Command::ChangeTrash { change }).await
+    async fn change_trash(&self, change: TrashCommand) -> Result<(), Status> {
+        self.submit(Command::Trash(change)).await
     }
 
     /// Starts to flatten a clone.
@@ -184,7 +185,7 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if the volume has clones, or its pools lack the space.
     pub async fn flatten(&self, volume: VolumeId) -> Result<(), Status> {
-        let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume } };
+        let command = Command::Snapshot(SnapshotCommand::Flatten { volume });
         let mut waiting_since = None;
         loop {
             let Err(refusal) = self.submit(command.clone()).await else { return Ok(()) };
@@ -272,13 +273,13 @@ impl<C: Client> Workflows<'_, C> {
             Trial::Command(command) => self.simulate_command(&mut state, command.clone())?,
             Trial::Snapshot { name, volumes, clone } => {
                 check_space(view, name, volumes)?;
-                let change = SnapshotChange::Create {
+                let change = SnapshotCommand::Create {
                     snapshot: TRIAL_SNAPSHOT,
                     name: name.to_owned(),
                     volumes: volumes.clone(),
                     policy: None,
                 };
-                self.simulate_command(&mut state, Command::ChangeSnapshots { change })?;
+                self.simulate_command(&mut state, Command::Snapshot(change))?;
                 if let Some(request) = clone {
                     for volume in volumes {
                         assume_sealed(&mut state, *volume);

@@ -1,6 +1,7 @@
 //! Lets a process run backup jobs and the requests of the API, with the partitions that affect it.
 
 use ashlar_control::command::InitialContents;
+use ashlar_control::command::VolumeCommand;
 use ashlar_control::command::VolumeSource;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -87,7 +88,7 @@ impl Client for NodeClient {
             Command::Batch { commands } => commands.first_mut(),
             only => Some(only),
         };
-        if let Some(Command::CreateVolume(create)) = first
+        if let Some(Command::Volume(VolumeCommand::Create(create))) = first
             && let VolumeSource::Independent(source) = &mut create.source
             && source.contents != InitialContents::Empty
         {

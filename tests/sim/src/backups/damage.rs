@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{Authority, State, Volume};
 use ashlar_io::BLOCK_BYTES;
@@ -171,7 +171,7 @@ impl Operator {
     }
 
     async fn set_verify_interval(&self, interval_s: u32) {
-        self.change_backups(BackupChange::UpdateTarget {
+        self.change_backups(BackupCommand::UpdateTarget {
             name: TARGET.to_owned(),
             bandwidth_limit: None,
             verify_interval_s: Some(interval_s),
@@ -229,7 +229,7 @@ impl Harness {
             }
             self.verify_every(0).await;
             while let Some(volume) = incomplete_volume(&cluster.state()) {
-                self.operator.change_backups(BackupChange::AcknowledgeUnrestored { volume }).await;
+                self.operator.change_backups(BackupCommand::AcknowledgeUnrestored { volume }).await;
                 self.operator.pause().await;
             }
         };

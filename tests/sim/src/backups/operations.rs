@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
+use ashlar_control::command::{BackupCommand, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{Authority, Contents, EXTENT_BYTES, SnapshotRef, State};
 use ashlar_io::{BLOCK_BYTES, World};
@@ -161,7 +161,7 @@ impl Operator {
             14 if random.one_in(4) => self.spawn("remove the target by force".to_owned(), async |operator| {
                 operator.cluster.backups.model.borrow_mut().may_have_removed_target = true;
                 operator
-                    .change_backups(BackupChange::RemoveTarget { name: TARGET.to_owned(), force: true })
+                    .change_backups(BackupCommand::RemoveTarget { name: TARGET.to_owned(), force: true })
                     .await;
                 // Otherwise the end of the run adds it.
                 _ = operator.add_backup_target().await;
@@ -195,7 +195,7 @@ impl Operator {
         let Some(&pool) = state.pools.keys().next() else { return };
         self.spawn(format!("release {snapshot:?}"), async move |operator| {
             operator.cluster.simulation.cover("snapshots of backups released");
-            operator.change_backups(BackupChange::ReleaseSnapshot { snapshot, pool }).await;
+            operator.change_backups(BackupCommand::ReleaseSnapshot { snapshot, pool }).await;
         });
     }
 
@@ -251,7 +251,7 @@ impl Operator {
         });
     }
 
-    pub(super) async fn change_backups(&self, change: BackupChange) {
+    pub(super) async fn change_backups(&self, change: BackupCommand) {
         self.outcome(Workflows(self).change_backups(change).await);
     }
 
@@ -275,7 +275,7 @@ impl Operator {
             let problem = Some(format!("{series:?}"));
             if let Some(number) = unwanted {
                 self.cluster.backups.model.borrow_mut().unwanted.insert(format!("{id}.{number}"));
-                self.change_backups(BackupChange::Series {
+                self.change_backups(BackupCommand::Series {
                     key,
                     id,
                     change: SeriesChange::Delete { number, cause: DeletionCause::Requested },

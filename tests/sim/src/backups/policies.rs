@@ -4,7 +4,7 @@ use ashlar_control::state::SpecPatch;
 use std::collections::BTreeMap;
 
 use ashlar_control::Command;
-use ashlar_control::command::{PolicyChange, PolicyRef};
+use ashlar_control::command::{PolicyCommand, PolicyRef};
 use ashlar_control::state::{PolicyScope, State};
 use ashlar_proto::v1::{Policy, Retention};
 use ashlar_sim::Random;
@@ -52,7 +52,7 @@ impl Operator {
     }
 
     pub(crate) async fn delete_policy(&self, policy: PolicyRef) {
-        self.outcome(Workflows(self).change_policies(PolicyChange::Delete { policy }).await);
+        self.outcome(Workflows(self).change_policies(PolicyCommand::Delete { policy }).await);
     }
 
     /// Deletes one shared policy or one backup policy of a volume, and returns its description, if there is any.

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::{NodeId, SeriesId, VolumeId};
 use ashlar_control::state::{Authority, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_io::World;
@@ -102,7 +102,7 @@ impl Operator {
         let name = format!("volumes/{volume}");
         if self.on_node(async move |workflows| workflows.promote_standby(&name, false).await).await.is_none()
         {
-            return self.change_backups(BackupChange::Promote { volume, must_be_idle: false }).await;
+            return self.change_backups(BackupCommand::Promote { volume, must_be_idle: false }).await;
         }
         cluster.simulation.cover("promotions without force");
         let reached = cluster.backups.model.borrow().reached[&volume];

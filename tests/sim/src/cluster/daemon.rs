@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_agent::{Agent, Environment, LatencyLimits, NodeInfo, VersionedState};
 use ashlar_cipher::{Keyring, MasterKey};
 use ashlar_control::Command;
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::ids::{NodeId, StartToken};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{JoinRequest, plan_join};
@@ -188,7 +189,8 @@ impl Cluster {
             let environment = &leader.environment;
             let now_ms = now_ms(&leader.world);
             let identity = environment.identity()?;
-            let add_token = Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS };
+            let add_token =
+                Command::Cluster(ClusterCommand::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS });
             environment.propose(add_token).await.ok()?.ok()?;
             let current = environment.read().await.ok()?;
             let command = plan_join(&current.state, request, now_ms).ok()?;
@@ -226,14 +228,14 @@ impl Cluster {
                     environment.world.sleep(ANNOUNCE_DELAY).await;
                     let token = StartToken(disk.0);
                     _ = environment
-                        .propose(Command::SetAddress {
+                        .propose(Command::Cluster(ClusterCommand::SetAddress {
                             member,
                             disk,
                             address,
                             fallback_addresses,
                             previous: None,
                             token,
-                        })
+                        }))
                         .await;
                 }
                 None => seen = Some(revision),

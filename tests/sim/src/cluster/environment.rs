@@ -13,6 +13,7 @@ use ashlar_agent::{
 };
 use ashlar_cipher::Entropy;
 use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::raft::{Completion, Identity};
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
@@ -118,8 +119,8 @@ impl Environment for SimEnvironment {
         let id = self.world.random().to_string();
         let request = (!command.is_idempotent()).then_some(id);
         let incarnation = self.identity().ok_or(ControlError::NotInCluster)?.incarnation;
-        let is_duplicated =
-            matches!(command, Command::ChangeInSyncSets { .. }) && self.world.random().is_multiple_of(2);
+        let is_duplicated = matches!(command, Command::Replica(ReplicaCommand::ChangeInSyncSets { .. }))
+            && self.world.random().is_multiple_of(2);
         let handler = async move |leader: Rc<Process>| {
             // A restored control plane does not know the members of its predecessor.
             if leader.environment.identity()?.incarnation != incarnation {

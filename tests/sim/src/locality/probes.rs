@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::revision::StateRevision;
@@ -204,7 +205,8 @@ impl<'a> Probes<'a> {
         new.segment_bytes = bytes.next_multiple_of(new.segment_bytes);
         let set_others = |scheduling| {
             let others = state.nodes.keys().filter(|other| **other != node);
-            let commands = others.map(|&node| Command::SetScheduling { node, scheduling }).collect();
+            let commands =
+                others.map(|&node| Command::Node(NodeCommand::SetScheduling { node, scheduling })).collect();
             operator.propose(Command::Batch { commands })
         };
         let is_created = set_others(SchedulingState::Cordoned).await

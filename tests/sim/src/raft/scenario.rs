@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::command::CredentialCommand;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{RemovalStep, next_removal_step};
@@ -302,7 +304,11 @@ impl Group {
             let member = MemberId(1);
             let addresses = Vec::new();
             let topology = BTreeMap::new();
-            propose(None, Command::RegisterNode { member, node, name, instance, addresses, topology }).await;
+            propose(
+                None,
+                Command::Node(NodeCommand::Register { member, node, name, instance, addresses, topology }),
+            )
+            .await;
         } else {
             let number =
                 if random.one_in(3) { random.index(self.commands.get() + 1) } else { self.commands.get() };
@@ -318,8 +324,11 @@ impl Group {
                 host: None,
                 project: None,
             };
-            match propose(Some(number.to_string()), Command::AddCredential { name: name(number), credential })
-                .await
+            match propose(
+                Some(number.to_string()),
+                Command::Credential(CredentialCommand::Add { name: name(number), credential }),
+            )
+            .await
             {
                 Some(Completion::Applied(Ok(Outcome::Done))) => {
                     self.simulation.cover("acknowledged commands");

@@ -1,5 +1,6 @@
 //! Rebalancing between nodes, and overcommit (CONTROL C11, C22, C33).
 
+use ashlar_control::command::NodeCommand;
 use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 
@@ -97,7 +98,7 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     };
     h.ensure(!h.operator.execute(&grow(extents)).await, "a pool was overcommitted by default").await;
     for &pool in pools.keys() {
-        h.operator.propose(Command::SetOvercommit { pool, percent: 200 }).await;
+        h.operator.propose(Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 })).await;
     }
     h.execute(grow(extents)).await;
     h.settle().await;
@@ -140,7 +141,7 @@ async fn fill_pools(h: &Harness, volume: VolumeId, mut extent: u64) -> u64 {
 /// keep their data, and all space is returned (CONTROL C33, C35).
 pub(super) async fn deletions_in_full_pool(h: &Harness) {
     for &pool in h.cluster.state().pools.keys() {
-        h.operator.propose(Command::SetOvercommit { pool, percent: 400 }).await;
+        h.operator.propose(Command::Node(NodeCommand::SetOvercommit { pool, percent: 400 })).await;
     }
     // The second extent gets no home, so folding it needs space.
     h.write_block(0).await;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::Instance;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
@@ -147,14 +148,14 @@ async fn remove_and_grow(h: &Harness, drive: &Drive) {
 
 /// A segment is placed in a pool whose last drive is being removed (CONTROL C11).
 pub(super) async fn resize_races_drive_removal(h: &Harness) {
-    h.delay(|command| matches!(command, Command::SetPool { .. }));
+    h.delay(|command| matches!(command, Command::Node(NodeCommand::SetPool { .. })));
     remove_and_grow(h, &unused_drive(h)).await;
 }
 
 /// The same race with a drive that has failed and later recovers.
 pub(super) async fn resize_races_failed_drive_removal(h: &Harness) {
     let drive = unused_drive(h);
-    h.delay(|command| matches!(command, Command::SetPool { .. }));
+    h.delay(|command| matches!(command, Command::Node(NodeCommand::SetPool { .. })));
     drive.device.fail();
     h.wait_for_delayed().await;
     remove_and_grow(h, &drive).await;

@@ -1,7 +1,7 @@
 //! Missing keys, and rotations that meet the loss of the control plane (ENCRYPTION E8, E10–E12).
 
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionChange;
+use ashlar_control::command::EncryptionCommand;
 use ashlar_control::health::Kind;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
@@ -111,9 +111,7 @@ pub(super) async fn keys_wait_for_the_drives(h: &Harness) {
 pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
     set_up(h, 2).await;
     let old = h.volume_id();
-    h.delay(|command| {
-        matches!(command, Command::ChangeEncryption { change: EncryptionChange::Rewrap { .. } })
-    });
+    h.delay(|command| matches!(command, Command::Encryption(EncryptionCommand::Rewrap { .. })));
     let key = h.cluster.keys.add();
     h.retry("activate the key", async || h.operator.activate(key).await.then_some(())).await;
     h.wait_for_delayed().await;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::command::MaintenanceStart;
+use ashlar_control::command::NodeCommand;
 
 use crate::harness::Harness;
 
@@ -54,10 +55,12 @@ pub(super) async fn maintenance_needs_held_replica(h: &Harness) {
     h.flap(node, || h.isolate(node)).await;
     h.ensure(!h.is_in_sync(node), "a flapping replica has rejoined (C54)").await;
     let start = Some(MaintenanceStart { reason: "reboot".to_owned(), others: BTreeSet::new() });
-    h.operator.propose(Command::SetMaintenance { node: h.node_id(other), start }).await;
+    h.operator.propose(Command::Node(NodeCommand::SetMaintenance { node: h.node_id(other), start })).await;
     h.wait("the needed replica", || h.is_in_sync(node)).await;
     h.ensure(h.is_held(node), "a needed replica has waited for the end of the hold (C54)").await;
-    h.operator.propose(Command::SetMaintenance { node: h.node_id(other), start: None }).await;
+    h.operator
+        .propose(Command::Node(NodeCommand::SetMaintenance { node: h.node_id(other), start: None }))
+        .await;
 }
 
 /// Only the link between the primary and one replica flaps, so the leader never loses a node.

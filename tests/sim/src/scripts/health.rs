@@ -1,6 +1,7 @@
 //! Long outages and the conditions that they raise (CONTROL C16).
 
 use ashlar_control::Command;
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::health::{Kind, Object};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::network::{Bandwidth, Subnet};
@@ -38,7 +39,7 @@ pub(super) async fn load_raises_no_condition(h: &Harness) {
 
 pub(super) async fn blocked_eviction_is_explained(h: &Harness) {
     let [_, replica, observer] = h.roles().await;
-    h.delay(|command| matches!(command, Command::ChangeInSyncSets { .. }));
+    h.delay(|command| matches!(command, Command::Replica(ReplicaCommand::ChangeInSyncSets { .. })));
     h.drive(replica, 0).device.hang();
     expect(h, observer, Kind::VolumeStalled, Object::Device(h.drive(replica, 0).id)).await;
 }

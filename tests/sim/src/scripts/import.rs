@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
 use ashlar_control::Command;
+use ashlar_control::command::NodeCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::state::SchedulingState;
 use ashlar_sim::fault_matrix::Zone;
@@ -81,8 +82,9 @@ pub(super) async fn pool_is_imported_in_parts(h: &Harness) {
 /// The backup on the drive still lists a replica that has since been replaced by another in the same pool.
 pub(super) async fn import_with_outdated_backup(h: &Harness) {
     let [from, other, to] = h.roles().await;
-    let schedule =
-        |node, scheduling| h.operator.propose(Command::SetScheduling { node: h.node_id(node), scheduling });
+    let schedule = |node, scheduling| {
+        h.operator.propose(Command::Node(NodeCommand::SetScheduling { node: h.node_id(node), scheduling }))
+    };
     h.write(from, 0).await;
     h.sleep_ms(1_000).await;
     let drive = h.drive(from, 0);

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::IntegrityCommand;
+use ashlar_control::command::RecoveryCommand;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::state::{Access, EXTENT_BYTES, Scrub, ScrubCounts, ScrubStage};
 use ashlar_io::World;
@@ -26,8 +27,8 @@ pub(super) const SLOW_SCRUB: ScrubSettings = ScrubSettings { bytes_per_s: 1 << 2
 pub(super) const ENDLESS_SCRUB: ScrubSettings =
     ScrubSettings { interval: Some(Duration::ZERO), ..SLOW_SCRUB };
 
-async fn request(h: &Harness, change: IntegrityChange) {
-    let is_accepted = h.operator.propose(Command::ChangeIntegrity { change: change.clone() }).await;
+async fn request(h: &Harness, change: IntegrityCommand) {
+    let is_accepted = h.operator.propose(Command::Integrity(change.clone())).await;
     h.ensure(is_accepted, &format!("failed to commit {change:?}")).await;
 }
 
@@ -45,7 +46,7 @@ async fn scrub_results(h: &Harness) -> ScrubCounts {
 
 /// Scrubs the selected volume and its ancestors, and returns the findings.
 pub(super) async fn scrub(h: &Harness) -> ScrubCounts {
-    request(h, IntegrityChange::StartScrub { volume: h.volume_id() }).await;
+    request(h, IntegrityCommand::StartScrub { volume: h.volume_id() }).await;
     scrub_results(h).await
 }
 
@@ -115,7 +116,7 @@ pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     h.wait("an overwritten block to leave the record", || lost_blocks(h) == blocks[1..]).await;
     let volume = h.volume_id();
     let sources = BTreeSet::new();
-    request(h, IntegrityChange::AcceptLost { volume, blocks: 0..blocks[2], sources }).await;
+    request(h, IntegrityCommand::AcceptLost { volume, blocks: 0..blocks[2], sources }).await;
     h.wait("the acceptance", || h.volume().integrity.acceptance.is_none()).await;
     h.ensure(lost_blocks(h) == blocks[2..], "the wrong blocks were accepted (C43)").await;
     ensure_scrub_finds(h, 1).await;
@@ -140,8 +141,8 @@ async fn lose_block_during_outage(h: &Harness, block: u64) -> [usize; 2] {
     [primary, absent]
 }
 
-fn acceptance(h: &Harness) -> IntegrityChange {
-    IntegrityChange::AcceptLost { volume: h.volume_id(), blocks: 0..u64::MAX, sources: BTreeSet::new() }
+fn acceptance(h: &Harness) -> IntegrityCommand {
+    IntegrityCommand::AcceptLost { volume: h.volume_id(), blocks: 0..u64::MAX, sources: BTreeSet::new() }
 }
 
 fn is_acceptance_offered(h: &Harness) -> bool {
@@ -151,12 +152,13 @@ fn is_acceptance_offered(h: &Harness) -> bool {
 
 async fn ensure_acceptance_is_refused(h: &Harness) {
     h.ensure(!is_acceptance_offered(h), "an acceptance is offered before the resync (R38)").await;
-    let is_accepted = h.operator.propose(Command::ChangeIntegrity { change: acceptance(h) }).await;
+    let is_accepted = h.operator.propose(Command::Integrity(acceptance(h))).await;
     h.ensure(!is_accepted, "an acceptance was permitted before the resync (R38)").await;
 }
 
 async fn mark_lost(h: &Harness, node: usize) {
-    let is_marked = h.operator.propose(Command::MarkNodeLost { node: h.node_id(node) }).await;
+    let is_marked =
+        h.operator.propose(Command::Recovery(RecoveryCommand::MarkNodeLost { node: h.node_id(node) })).await;
     h.ensure(is_marked, "failed to declare a node lost").await;
 }
 
@@ -180,7 +182,7 @@ pub(super) async fn acceptance_ends_when_lost_node_returns(h: &Harness) {
     mark_lost(h, absent).await;
     h.kill(primary);
     h.retry("accept the block", async || {
-        h.operator.propose(Command::ChangeIntegrity { change: acceptance(h) }).await.then_some(())
+        h.operator.propose(Command::Integrity(acceptance(h))).await.then_some(())
     })
     .await;
     h.start(absent);
@@ -223,7 +225,7 @@ pub(super) async fn clone_inherits_lost_block(h: &Harness) {
     let is_named = |cause: String| cause.contains("4096-8191 inherited from snapshot");
     h.wait("the clone's condition", || loss_reported_by(h, observer).is_some_and(is_named)).await;
     let sources = h.volume().pools().into_iter().take(h.random().below(2) as usize).collect();
-    request(h, IntegrityChange::AcceptLost { volume: clone, blocks: 0..u64::MAX, sources }).await;
+    request(h, IntegrityCommand::AcceptLost { volume: clone, blocks: 0..u64::MAX, sources }).await;
     h.wait("the condition to clear", || loss_reported_by(h, observer).is_none()).await;
     ensure_scrub_finds(h, 0).await;
     // The model does not know the accepted contents.
@@ -243,11 +245,11 @@ pub(super) async fn scrub_resumes_on_new_primary(h: &Harness) {
     let stored = h.cluster.drives().into_iter().find_map(|drive| Some((drive.find(block, value)?, drive)));
     let (address, drive) = stored.expect("some drive has the block");
     drive.device.corrupt(address);
-    request(h, IntegrityChange::StartScrub { volume: h.volume_id() }).await;
+    request(h, IntegrityCommand::StartScrub { volume: h.volume_id() }).await;
     // The canceled pass must end before its successor starts, or both would be counted.
     h.sleep_ms(2000).await;
-    request(h, IntegrityChange::CancelScrub { volume: h.volume_id() }).await;
-    request(h, IntegrityChange::StartScrub { volume: h.volume_id() }).await;
+    request(h, IntegrityCommand::CancelScrub { volume: h.volume_id() }).await;
+    request(h, IntegrityCommand::StartScrub { volume: h.volume_id() }).await;
     h.wait("a checkpoint", || latest_scrub(h).offset > 0).await;
     h.ensure(latest_scrub(h).stage == ScrubStage::Running, "the scrub exceeded its rate").await;
     h.switch_over(second).await;

@@ -1,5 +1,6 @@
 //! Volumes that follow a host on a storage node, and the reasons not to (CONTROL C72, C73).
 
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
@@ -142,7 +143,7 @@ pub(super) async fn host_leaves_during_the_copy(h: &Harness) {
     let holders = h.volume().pools();
     let [first, _, third] = h.roles().await;
     let pod = start_pod(h, third);
-    h.delay(|command| matches!(command, Command::ChangeInSyncSets { .. }));
+    h.delay(|command| matches!(command, Command::Replica(ReplicaCommand::ChangeInSyncSets { .. })));
     h.wait_for_delayed().await;
     h.ensure(probes.checker.locality_moves(pod.volume) == 1, "no replica is moving to the host (C73)").await;
     pod.move_to(first);

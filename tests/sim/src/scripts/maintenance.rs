@@ -1,6 +1,7 @@
 //! Node maintenance (CONTROL C51).
 
 use ashlar_control::Command;
+use ashlar_control::command::NodeCommand;
 use futures_util::future::join_all;
 
 use super::setup::{PAIR, Setup};
@@ -40,7 +41,7 @@ pub(super) async fn concurrent_maintenance(h: &Harness) {
         h.crash(index);
         h.write(h.wait_for_failover(index).await, 0).await;
         h.start(index);
-        while !h.operator.propose(Command::SetMaintenance { node, start: None }).await {
+        while !h.operator.propose(Command::Node(NodeCommand::SetMaintenance { node, start: None })).await {
             h.sleep_ms(RETRY_INTERVAL_MS).await;
         }
     }))
@@ -62,7 +63,11 @@ pub(super) async fn volumes_change_during_maintenance(h: &Harness) {
     h.create_volume(Setup { replicas: 3, ..PAIR }).await;
     h.write(h.primary().await, 0).await;
     h.start(index);
-    while !h.operator.propose(Command::SetMaintenance { node: h.node_id(index), start: None }).await {
+    while !h
+        .operator
+        .propose(Command::Node(NodeCommand::SetMaintenance { node: h.node_id(index), start: None }))
+        .await
+    {
         h.sleep_ms(RETRY_INTERVAL_MS).await;
     }
 }

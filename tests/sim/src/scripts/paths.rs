@@ -1,5 +1,6 @@
 //! Host connectivity, and primaries without replicas (CONTROL C17, C18).
 
+use ashlar_control::command::NodeCommand;
 use ashlar_control::command::VolumePatch;
 use std::rc::Rc;
 use std::time::Duration;
@@ -143,7 +144,10 @@ pub(super) async fn host_outlives_replicas(h: &Harness) {
     ensure_progress(h).await;
     h.start(second);
     h.operator
-        .propose(Command::SetScheduling { node: h.node_id(first), scheduling: SchedulingState::Cordoned })
+        .propose(Command::Node(NodeCommand::SetScheduling {
+            node: h.node_id(first),
+            scheduling: SchedulingState::Cordoned,
+        }))
         .await;
     drain(h, second, PathPolicy::Preserve).await;
     h.crash(first);

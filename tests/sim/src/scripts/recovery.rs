@@ -3,6 +3,9 @@
 use ashlar_agent::VersionedState;
 use ashlar_control::Command;
 use ashlar_control::backup::Backup;
+use ashlar_control::command::NodeCommand;
+use ashlar_control::command::RecoveryCommand;
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::command::VolumePatch;
 use ashlar_control::operator::Request;
 use ashlar_control::state::Revision;
@@ -16,7 +19,7 @@ use crate::harness::Harness;
 /// The control plane is restored after a resize, before any node has created the new segment.
 pub(super) async fn restore_after_resize(h: &Harness) {
     let backup = h.cluster.versioned_state();
-    h.delay(|command| matches!(command, Command::ChangePrimaries { .. }));
+    h.delay(|command| matches!(command, Command::Replica(ReplicaCommand::ChangePrimaries { .. })));
     h.grow().await;
     h.wait_for_delayed().await;
     let bytes = h.volume().bytes;
@@ -185,7 +188,10 @@ pub(super) async fn mark_node_lost(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
     h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
     h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without consent (R10)").await;
-    for command in [Command::MarkNodeLost { node }, Command::RemoveNode { node }] {
+    for command in [
+        Command::Recovery(RecoveryCommand::MarkNodeLost { node }),
+        Command::Node(NodeCommand::Remove { node }),
+    ] {
         h.ensure(h.operator.propose(command).await, "failed to give up the node").await;
     }
 }

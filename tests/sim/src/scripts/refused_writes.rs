@@ -1,5 +1,6 @@
 //! Drives with blocks that cannot be written, and drives that take no writes at all (PROTOCOL S34, S35).
 
+use ashlar_control::command::NodeCommand;
 use ashlar_control::command::VolumePatch;
 use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
@@ -253,7 +254,7 @@ pub(super) async fn move_off_read_only_drive_crashes(h: &Harness) {
 pub(super) async fn moved_shard_does_not_return(h: &Harness) {
     let source = h.drive(0, 0);
     let destination = move_until(h, &source, ShardStage::Live).await;
-    let cancel = Command::DrainDevice { device: source.id, replicas: None };
+    let cancel = Command::Node(NodeCommand::DrainDevice { device: source.id, replicas: None });
     h.ensure(h.operator.propose(cancel).await, "failed to cancel the removal").await;
     h.sleep_ms(2_000).await;
     while h.path(h.primary().await).write(0..1, h.value()).await.is_err() {

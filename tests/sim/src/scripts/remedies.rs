@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_backup::BackupName;
 use ashlar_control::Command;
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::Access;
@@ -87,7 +87,7 @@ pub(super) async fn backup_outlasts_its_restore(h: &Harness) {
     h.overwrite().await;
     let backup = back_up(h, h.volume_id()).await;
     h.delay(|command| {
-        matches!(command, Command::ChangeBackups { change } if matches!(**change, BackupChange::UpdateRestore { .. }))
+        matches!(command, Command::Backup(change) if matches!(**change, BackupCommand::UpdateRestore { .. }))
     });
     h.select(h.retry("start a restore", async || h.operator.restore(&backup, 0).await).await);
     h.operator.delete_backup(&backup).await;

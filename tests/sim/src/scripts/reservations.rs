@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_agent::Agent;
 use ashlar_control::Command;
+use ashlar_control::command::VolumeCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::state::PathPolicy;
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
@@ -218,7 +219,7 @@ pub(super) async fn late_reservation_change(h: &Harness) {
     acquire(h, A).await;
     for is_failover in [false, true] {
         let primary = h.primary().await;
-        h.delay(|command| matches!(command, Command::SetReservations { .. }));
+        h.delay(|command| matches!(command, Command::Volume(VolumeCommand::SetReservations { .. })));
         let released = send(h, primary, A, Change::Release { key: key(A), rtype: RTYPE }).await;
         h.ensure(released == Err(Status::NAMESPACE_NOT_READY), "an uncommitted release succeeded (R23)")
             .await;
@@ -269,7 +270,8 @@ pub(super) async fn reservation_survives_outages(h: &Harness) {
         ensure_writes(h, A, "the holder cannot write").await;
         ensure_fenced(h, B, "the reservation was lost (R23)").await;
     }
-    let is_cleared = h.operator.propose(Command::ClearReservations { volume: h.volume_id() }).await;
+    let is_cleared =
+        h.operator.propose(Command::Volume(VolumeCommand::ClearReservations { volume: h.volume_id() })).await;
     h.ensure(is_cleared, "failed to clear the reservation").await;
     ensure_writes(h, B, "a cleared reservation is still enforced (C30)").await;
 }

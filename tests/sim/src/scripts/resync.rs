@@ -1,5 +1,6 @@
 //! Failures while a replica returns (design §7).
 
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::state::SpecPatch;
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -14,7 +15,8 @@ use futures_util::future::join;
 use crate::harness::Harness;
 
 pub(super) fn is_addition(command: &Command) -> bool {
-    matches!(command, Command::ChangeInSyncSets { changes, .. } if changes.iter().any(|change| change.joins.is_some()))
+    let Command::Replica(ReplicaCommand::ChangeInSyncSets { changes, .. }) = command else { return false };
+    changes.iter().any(|change| change.joins.is_some())
 }
 
 /// Resyncs a stale replica, but keeps its addition to the in-sync set from committing.

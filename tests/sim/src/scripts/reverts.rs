@@ -4,7 +4,7 @@ use ashlar_control::command::VolumePatch;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::state::SnapshotRef;
 
 use crate::harness::Harness;
@@ -15,7 +15,7 @@ impl Harness {
             source.volume,
             VolumePatch { hosts: Some([].into()), ..VolumePatch::default() },
         );
-        let revert = Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } };
+        let revert = Command::Snapshot(SnapshotCommand::RevertInPlace { source });
         let start = async || {
             self.operator.propose(detach.clone()).await && self.operator.propose(revert.clone()).await
         };

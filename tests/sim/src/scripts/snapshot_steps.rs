@@ -1,6 +1,6 @@
 //! The steps for snapshots and clones. Like the others, they act on the selected volume.
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
 use ashlar_sim::value::Value;
@@ -85,7 +85,7 @@ impl Harness {
     }
 
     pub(super) async fn start_flatten(&self) {
-        let change = SnapshotChange::Flatten { volume: self.volume_id() };
+        let change = SnapshotCommand::Flatten { volume: self.volume_id() };
         self.retry("start a flatten", async || self.operator.change(change.clone()).await.then_some(()))
             .await;
     }

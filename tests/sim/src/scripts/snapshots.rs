@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::NodeCommand;
+use ashlar_control::command::RecoveryCommand;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::SnapshotId;
 use ashlar_control::state::Access;
 use ashlar_store::EXTENT_BLOCKS;
@@ -54,8 +56,8 @@ pub(super) async fn failover_aborts_snapshot(h: &Harness) {
     let primary = h.primary().await;
     h.overwrite().await;
     h.delay(|command| {
-        use SnapshotChange::{Abort, Seal};
-        matches!(command, Command::ChangeSnapshots { change: Seal { .. } | Abort { .. } })
+        use SnapshotCommand::{Abort, Seal};
+        matches!(command, Command::Snapshot(Seal { .. } | Abort { .. }))
     });
     let crash = async {
         h.wait_for_delayed().await;
@@ -65,7 +67,7 @@ pub(super) async fn failover_aborts_snapshot(h: &Harness) {
     // The API would try again.
     let snapshot = SnapshotId(new_id(&h.cluster.world));
     let volumes = [h.volume_id()].into();
-    let create = SnapshotChange::Create { snapshot, name: "aborted".to_owned(), volumes, policy: None };
+    let create = SnapshotCommand::Create { snapshot, name: "aborted".to_owned(), volumes, policy: None };
     join(h.operator.change(create), crash).await;
     h.wait("the abort", || h.volume().history.cut.is_none()).await;
     h.settle().await;
@@ -299,7 +301,10 @@ pub(super) async fn restore_after_snapshot_deletion(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
     h.start(lagging);
     h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
-    for command in [Command::MarkNodeLost { node }, Command::RemoveNode { node }] {
+    for command in [
+        Command::Recovery(RecoveryCommand::MarkNodeLost { node }),
+        Command::Node(NodeCommand::Remove { node }),
+    ] {
         h.ensure(h.operator.propose(command).await, "failed to give up the node").await;
     }
 }

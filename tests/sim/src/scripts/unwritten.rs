@@ -1,5 +1,7 @@
 //! Segments that open on their first write, and the cost of those that have not changed (PROTOCOL R21, R39).
 
+use ashlar_control::command::NodeCommand;
+use ashlar_control::command::ReplicaCommand;
 use ashlar_control::command::VolumePatch;
 use ashlar_control::state::SpecPatch;
 use std::time::Duration;
@@ -60,11 +62,22 @@ async fn fail_over_and_resync(h: &Harness) {
 }
 
 async fn enlarge_pools(h: &Harness) {
-    h.delay(|command| matches!(command, Command::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }));
+    h.delay(|command| {
+        matches!(command, Command::Node(NodeCommand::SetPool { capacity_bytes: ..LARGE_CAPACITY_BYTES, .. }))
+    });
     for (&pool, record) in &h.cluster.state().pools {
         let Pool { node, name, class, is_volatile, .. } = record.clone();
         let capacity_bytes = LARGE_CAPACITY_BYTES;
-        h.operator.propose(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile }).await;
+        h.operator
+            .propose(Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile,
+            }))
+            .await;
     }
 }
 
@@ -206,12 +219,19 @@ pub(super) async fn first_write_races_addition(h: &Harness) {
     h.kill(node);
     h.wait("the replica's removal", || members(h, 0) == 2 && members(h, 1) == 2).await;
     h.delay(|command| {
-        matches!(command, Command::ReplaceUnwrittenSets { .. } | Command::ChangeInSyncSets { .. })
+        matches!(
+            command,
+            Command::Replica(ReplicaCommand::ReplaceUnwrittenSets { .. })
+                | Command::Replica(ReplicaCommand::ChangeInSyncSets { .. })
+        )
     });
     h.start(node);
     let addition = || {
         let delayed = h.cluster.delayed.borrow();
-        delayed.iter().find(|command| matches!(command, Command::ReplaceUnwrittenSets { .. })).cloned()
+        delayed
+            .iter()
+            .find(|command| matches!(command, Command::Replica(ReplicaCommand::ReplaceUnwrittenSets { .. })))
+            .cloned()
     };
     h.wait("the addition", || addition().is_some()).await;
     let path = h.path(h.primary().await);

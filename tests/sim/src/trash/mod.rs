@@ -12,6 +12,7 @@
 mod checker;
 mod probes;
 
+use ashlar_control::command::ClusterCommand;
 use ashlar_control::command::Deletion;
 use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
@@ -86,7 +87,7 @@ impl Scenario for TrashScenario {
 impl Operator {
     async fn update_trash(&self, update: TrashUpdate) -> bool {
         let update = ClusterUpdate { trash: Some(update), ..ClusterUpdate::default() };
-        self.propose(Command::UpdateCluster { update }).await
+        self.propose(Command::Cluster(ClusterCommand::Update { update })).await
     }
 
     /// Deletes a volume while hosts write to it.

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::command::{Command, SnapshotChange};
+use ashlar_control::command::{Command, SnapshotCommand};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::AbortCause;
 use ashlar_io::Bug;
@@ -58,8 +58,8 @@ impl<E: Environment> HistoryStore<E> {
             && let Some(cut) = &volume.history.cut
         {
             let change =
-                SnapshotChange::Abort { volume: id, layer: cut.layer, cause: AbortCause::BackupTooLarge };
-            self.node.commit(Command::ChangeSnapshots { change }).await?;
+                SnapshotCommand::Abort { volume: id, layer: cut.layer, cause: AbortCause::BackupTooLarge };
+            self.node.commit(Command::Snapshot(change)).await?;
         }
         Ok(())
     }

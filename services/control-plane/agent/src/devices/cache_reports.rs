@@ -3,6 +3,7 @@
 //! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
 //! It starts again when another of its devices appears, because the devices of other nodes may be returning too.
 
+use ashlar_control::command::NodeCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -46,7 +47,7 @@ impl<E: Environment> CacheReporter<E> {
             }
             let report = self.cache_report(id)?;
             if pool.cache.as_ref().is_none_or(|known| known.report != report) {
-                self.node.commit(Command::ReportCache { pool: id, report }).await?;
+                self.node.commit(Command::Node(NodeCommand::ReportCache { pool: id, report })).await?;
             }
             self.pool_waits.borrow_mut().entry(id).or_default().start(self.node.platform().now());
         }
@@ -71,8 +72,10 @@ impl<E: Environment> CacheReporter<E> {
             let replicas = chunk.iter().map(|InterruptedReplica { replica, segment, .. }| {
                 (SegmentId { volume: segment.volume, index: segment.index.0 }, *replica)
             });
-            let command =
-                Command::ReportReplicaLoss { replicas: replicas.collect(), loss: ReplicaLoss::Cache };
+            let command = Command::Node(NodeCommand::ReportReplicaLoss {
+                replicas: replicas.collect(),
+                loss: ReplicaLoss::Cache,
+            });
             self.node.commit(command).await?;
             devices.release_replicas(chunk);
         }

@@ -4,6 +4,7 @@
 //! rebuilt there. Otherwise the control plane places replicas in other pools. An evacuation is recorded as a drain that
 //! lists no replicas. The device leaves the pool once it is empty (PROTOCOL R4).
 
+use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
@@ -147,7 +148,7 @@ impl<E: Environment> DeviceAdmin<E> {
             versioned => versioned?.state,
         };
         if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
-            self.node.commit(Command::DrainDevice { device, replicas: None }).await?;
+            self.node.commit(Command::Node(NodeCommand::DrainDevice { device, replicas: None })).await?;
         }
         self.registration.register().await?;
         Ok(device)
@@ -179,7 +180,7 @@ impl<E: Environment> DeviceAdmin<E> {
             .get(&device)
             .is_some_and(|known| known.is_missing && !known.is_lost && is_local(known.pool))
         {
-            self.node.commit(Command::MarkDeviceLost { device }).await?;
+            self.node.commit(Command::Node(NodeCommand::MarkDeviceLost { device })).await?;
         }
         Ok(())
     }
@@ -295,7 +296,12 @@ impl<E: Environment> DeviceAdmin<E> {
         let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);
         if is_empty(&state) && has_capacity(&state) {
             if self.node.engine().devices().is_attached(device) {
-                self.node.commit(Command::DrainDevice { device, replicas: Some(BTreeSet::new()) }).await?;
+                self.node
+                    .commit(Command::Node(NodeCommand::DrainDevice {
+                        device,
+                        replicas: Some(BTreeSet::new()),
+                    }))
+                    .await?;
                 // The registration starts from the local state, which must include the drain.
                 self.node.env().read().await?;
             }
@@ -450,7 +456,10 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Has the control plane record that out-of-sync replicas have lost their data.
     async fn invalidate(&self, replicas: &[SegmentReplica]) -> Result<(), AgentError> {
         for batch in replicas.chunks(ITEMS_MAX) {
-            let command = Command::ReportReplicaLoss { replicas: batch.to_vec(), loss: ReplicaLoss::Data };
+            let command = Command::Node(NodeCommand::ReportReplicaLoss {
+                replicas: batch.to_vec(),
+                loss: ReplicaLoss::Data,
+            });
             let verdict = self.node.env().propose(command).await?;
             // A rejection means that a replica rejoined its in-sync set after the check.
             verdict.map_err(|_| RebuildBlocker::NotReported)?;
@@ -555,7 +564,10 @@ impl<E: Environment> DeviceAdmin<E> {
         let becomes_evacuation = remaining.is_empty() && !reported.is_empty();
         if !remaining.is_subset(reported) || becomes_evacuation {
             // Report replicas that were placed before this node learned of the drain, or switch to an evacuation.
-            return self.node.commit(Command::DrainDevice { device, replicas: Some(remaining) }).await;
+            return self
+                .node
+                .commit(Command::Node(NodeCommand::DrainDevice { device, replicas: Some(remaining) }))
+                .await;
         }
         if !remaining.is_empty() || self.node.bug(Bug::AgentNeverRetiresDevice) {
             return Ok(());

@@ -10,6 +10,7 @@
 //!
 //! An interrupted import is completed by repeating it. The previous owner forgets the pool when it sees the new owner.
 
+use ashlar_control::command::NodeCommand;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -132,7 +133,9 @@ impl<E: Environment> PoolImporter<E> {
         let previous = imported.previous.node;
         // The pool of a removed node has no record, and is registered like a new one.
         if let Some(from) = state.node_of(pool).filter(|owner| *owner != to) {
-            self.node.commit(Command::MovePool { pool, from, to, name: imported.name.clone() }).await?;
+            self.node
+                .commit(Command::Node(NodeCommand::MovePool { pool, from, to, name: imported.name.clone() }))
+                .await?;
             tracing::info!(%pool, from = state.node_name(from), "imported pool");
         }
         if !self.node.env().live_nodes().await?.contains(&previous) {

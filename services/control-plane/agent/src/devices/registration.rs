@@ -1,5 +1,6 @@
 //! Keeps the control plane's records of this node, its pools and its devices up to date.
 
+use ashlar_control::command::NodeCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -122,7 +123,9 @@ impl<E: Environment> Registration<E> {
                 );
                 self.node.engine().pool_imports().release_pool(pool).await?;
             } else if state.nodes.contains_key(&to) && has_attached_device(pool) {
-                self.node.commit(Command::MovePool { pool, from, to, name: name.clone() }).await?;
+                self.node
+                    .commit(Command::Node(NodeCommand::MovePool { pool, from, to, name: name.clone() }))
+                    .await?;
             }
         }
         Ok(())
@@ -174,7 +177,14 @@ impl<E: Environment> Registration<E> {
         });
         let mut commands = Vec::new();
         if !is_current {
-            commands.push(Command::RegisterNode { node, name, instance, member, addresses, topology });
+            commands.push(Command::Node(NodeCommand::Register {
+                node,
+                name,
+                instance,
+                member,
+                addresses,
+                topology,
+            }));
         }
         commands.extend(self.plan_storage(state)?);
         Ok(commands)
@@ -210,7 +220,14 @@ impl<E: Environment> Registration<E> {
                     && known.is_volatile == is_volatile
             });
             if !is_current {
-                commands.push(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile });
+                commands.push(Command::Node(NodeCommand::SetPool {
+                    pool,
+                    node,
+                    name,
+                    class,
+                    capacity_bytes,
+                    is_volatile,
+                }));
             }
         }
         for (&device, record) in &devices {
@@ -236,7 +253,7 @@ impl<E: Environment> Registration<E> {
                     && known.capacity_bytes == capacity_bytes
             });
             if !is_current {
-                commands.push(Command::SetDevice {
+                commands.push(Command::Node(NodeCommand::SetDevice {
                     device,
                     pool,
                     path,
@@ -244,7 +261,7 @@ impl<E: Environment> Registration<E> {
                     is_read_only,
                     is_volatile,
                     capacity_bytes,
-                });
+                }));
             }
         }
         let removed = state
@@ -255,7 +272,9 @@ impl<E: Environment> Registration<E> {
         let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool));
         // Clients take the removal to mean that the device is closed, which a retirement waits for under this lock.
         if self.device_changes.try_lock().is_ok() {
-            commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));
+            commands.extend(
+                removed.map(|(device, _)| Command::Node(NodeCommand::RemoveDevice { device: *device })),
+            );
         }
         Ok(commands)
     }

@@ -1,7 +1,7 @@
 //! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5, Q3).
 
 use ashlar_control::Command;
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
 use ashlar_io::SegmentIndex;
@@ -82,7 +82,7 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
 async fn start_due_scrubs<E: Environment>(node: &LocalNode<E>, state: &State) -> Result<(), AgentError> {
     for volume in node.engine().move_tracker().due_scrubs() {
         if state.volumes.contains_key(&volume) {
-            node.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } }).await?;
+            node.commit(Command::Integrity(IntegrityCommand::StartScrub { volume })).await?;
         }
         node.engine().move_tracker().forget_due_scrub(volume);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_cipher::{CipherError, KeyId, Keyring, MasterKey, Purpose, Wrapped, Zeroizing};
-use ashlar_control::command::{EncryptionChange, ITEMS_MAX};
+use ashlar_control::command::{EncryptionCommand, ITEMS_MAX};
 use ashlar_control::ids::NodeId;
 use ashlar_control::report::{KeyringReport, STALE_AFTER};
 use ashlar_control::revision::StateRevision;
@@ -133,8 +133,8 @@ impl<E: Environment> MasterKeys<E> {
             };
             let plain = Zeroizing::new(serde_json::to_vec(secrets)?);
             let secrets = current.wrap(&plain, Purpose::BackupTarget, self.node.env().entropy())?;
-            let change = EncryptionChange::WrapTarget { name: name.clone(), secrets };
-            self.node.commit(Command::ChangeEncryption { change }).await?;
+            let change = EncryptionCommand::WrapTarget { name: name.clone(), secrets };
+            self.node.commit(Command::Encryption(change)).await?;
         }
         Ok(())
     }
@@ -167,8 +167,8 @@ impl<E: Environment> MasterKeys<E> {
             }
         }
         for secrets in secrets.chunks(ITEMS_MAX) {
-            let change = EncryptionChange::Rewrap { secrets: secrets.to_vec() };
-            self.node.commit(Command::ChangeEncryption { change }).await?;
+            let change = EncryptionCommand::Rewrap { secrets: secrets.to_vec() };
+            self.node.commit(Command::Encryption(change)).await?;
         }
         result
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::state::CopyStage;
 use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
@@ -47,7 +47,7 @@ impl<E: Environment> Activity for Flatten<'_, E> {
         if stage == CopyStage::Copying && !self.session.node().bug(Bug::AgentSkipsFlattenCopy) {
             self.session.on_cores(async |shards| Ok(shards.flatten().await?)).await?;
         }
-        self.session.commit_snapshots(SnapshotChange::AdvanceFlatten { proposer, completed: stage }).await?;
+        self.session.commit_snapshots(SnapshotCommand::AdvanceFlatten { proposer, completed: stage }).await?;
         self.session.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
         Ok(())
     }

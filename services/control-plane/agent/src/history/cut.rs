@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::command::{SealStage, SnapshotChange};
+use ashlar_control::command::{SealStage, SnapshotCommand};
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
 use ashlar_control::state::{Cut, SnapshotUsage};
 use ashlar_io::Bug;
@@ -60,7 +60,7 @@ impl<'a, E: Environment> Cuts<'a, E> {
         if self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
             return Ok(());
         }
-        let change = SnapshotChange::Seal {
+        let change = SnapshotCommand::Seal {
             proposer: self.session.proposer(),
             layer,
             segments: segments.clone(),
@@ -144,12 +144,12 @@ impl<E: Environment> Activity for Cuts<'_, E> {
         let change = match result {
             Ok(segments) => {
                 self.persist_seal(layer, &segments).await?;
-                SnapshotChange::Seal { proposer, layer, segments, stage: SealStage::Persisted }
+                SnapshotCommand::Seal { proposer, layer, segments, stage: SealStage::Persisted }
             }
             Err(error) => {
                 let volume = self.session.history().committed();
                 tracing::warn!(volume = %volume.name, %error, "failed to take snapshot; aborting it");
-                SnapshotChange::Abort { volume: self.session.id(), layer, cause: error.abort_cause() }
+                SnapshotCommand::Abort { volume: self.session.id(), layer, cause: error.abort_cause() }
             }
         };
         if !is_over(self.session.history()) {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::apply::Rejection;
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::state::{History, Segment, SnapshotUsage, Volume};
 use ashlar_io::{BLOCK_BYTES, Bug, Instant, SegmentIndex};
 use ashlar_store::lane::Footprint;
@@ -80,7 +80,7 @@ impl<'a, E: Environment> Reclamation<'a, E> {
         // The snapshots that a report covers survive the loss of the control plane (CONTROL C37).
         let node = self.session.node();
         save_records(node, &node.env().read_local().await?, [self.session.id()]).await?;
-        let change = SnapshotChange::ReportUsage { proposer: self.session.proposer(), revision, segments };
+        let change = SnapshotCommand::ReportUsage { proposer: self.session.proposer(), revision, segments };
         match self.session.commit_snapshots(change).await {
             // A newer revision causes another run.
             Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}

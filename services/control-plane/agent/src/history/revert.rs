@@ -1,6 +1,6 @@
 //! Carries out a revert (CONTROL C36).
 
-use ashlar_control::command::SnapshotChange;
+use ashlar_control::command::SnapshotCommand;
 use ashlar_control::state::CopyStage;
 
 use crate::environment::Environment;
@@ -36,7 +36,7 @@ impl<E: Environment> Activity for Revert<'_, E> {
         if stage == CopyStage::Copying {
             self.session.on_cores(async |shards| Ok(shards.revert().await?)).await?;
         }
-        let change = SnapshotChange::AdvanceRevert { proposer: self.session.proposer(), completed: stage };
+        let change = SnapshotCommand::AdvanceRevert { proposer: self.session.proposer(), completed: stage };
         self.session.commit_snapshots(change).await?;
         self.session.wait_for_effect(|history| revert_stage(history) != Some(stage)).await;
         Ok(())

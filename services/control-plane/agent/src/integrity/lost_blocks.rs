@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::{Layer, PoolId, ReplicaId};
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
 use ashlar_io::SegmentIndex;
@@ -144,7 +144,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         let ranges = merge_lost_ranges(ranges);
         let before = self.session.history().committed();
         if ranges != before.integrity.lost {
-            let change = IntegrityChange::RecordLost { proposer: self.session.proposer(), ranges };
+            let change = IntegrityCommand::RecordLost { proposer: self.session.proposer(), ranges };
             self.session.commit_integrity(change).await?;
             self.session
                 .wait_for_effect(|history| history.committed().integrity.lost != before.integrity.lost)
@@ -200,7 +200,8 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         }
         self.record().await?;
         tracing::warn!(volume = %self.session.history().committed().name, blocks, "accepted lost blocks as they are");
-        let change = IntegrityChange::FinishAcceptance { proposer: self.session.proposer(), id: *id, blocks };
+        let change =
+            IntegrityCommand::FinishAcceptance { proposer: self.session.proposer(), id: *id, blocks };
         self.session.commit_integrity(change).await?;
         self.session
             .wait_for_effect(|history| history.committed().integrity.acceptance.as_ref() != Some(acceptance))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::IntegrityCommand;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{Scrub, ScrubCounts};
 use ashlar_replication::scrub::Position;
@@ -81,7 +81,7 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
             let found = self.scrub_counters().await?.combine(baseline, u64::saturating_sub);
             let counts = scrub.counts.combine(found, u64::saturating_add);
             let change =
-                IntegrityChange::ReportScrub { proposer: self.session.proposer(), id, offset, counts };
+                IntegrityCommand::ReportScrub { proposer: self.session.proposer(), id, offset, counts };
             self.session.commit_integrity(change).await
         };
         let checkpoint = async |Position { segment, extent }| {

@@ -1,5 +1,6 @@
 //! Keeps the control plane's record of the hosts connected to this node up to date (CONTROL C17, C72).
 
+use ashlar_control::command::FailoverCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -147,7 +148,10 @@ impl<E: Environment> HostPaths<E> {
 
     async fn commit_paths(&self, changes: &[PathChange]) -> Result<(), AgentError> {
         for changes in changes.chunks(ITEMS_MAX) {
-            let command = Command::ReportPaths { node: self.node.id(), changes: changes.to_vec() };
+            let command = Command::Failover(FailoverCommand::ReportPaths {
+                node: self.node.id(),
+                changes: changes.to_vec(),
+            });
             self.node.commit(command).await?;
         }
         Ok(())

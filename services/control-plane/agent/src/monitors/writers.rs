@@ -3,6 +3,7 @@
 //! The primary records the boots of attachments in the control plane. For any other host, a node that is not the
 //! primary has to know which of its own controllers have existed while the volume was served, and asks the primary.
 
+use ashlar_control::command::ReplicaCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -101,7 +102,7 @@ impl<E: Environment> WriterMonitor<E> {
             }
             let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
             let change = UnflushedChange::SetBoots { proposer, boots };
-            return self.node.commit(Command::ChangeUnflushed { change }).await;
+            return self.node.commit(Command::Replica(ReplicaCommand::ChangeUnflushed { change })).await;
         }
         let Some(slot) = self.volumes.get(id) else { return Ok(()) };
         let Some((newest, _)) = controllers.iter().rfind(|(_, nqn)| !is_attachment(nqn)) else {

@@ -1,6 +1,7 @@
 //! Local copies of the control plane's volume records. A control plane restored from a backup collects them to recover
 //! changes made after the backup (PROTOCOL R10, CONTROL C13).
 
+use ashlar_control::command::RecoveryCommand;
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
@@ -203,11 +204,21 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
         volumes.push(report);
         if segments >= SEGMENTS_PER_BATCH {
             let batch = std::mem::take(&mut volumes);
-            node.commit(Command::ReportVolumes { node: node.id(), volumes: batch, is_last: false }).await?;
+            node.commit(Command::Recovery(RecoveryCommand::ReportVolumes {
+                node: node.id(),
+                volumes: batch,
+                is_last: false,
+            }))
+            .await?;
             segments = 0;
         }
     }
-    node.commit(Command::ReportVolumes { node: node.id(), volumes, is_last: true }).await?;
+    node.commit(Command::Recovery(RecoveryCommand::ReportVolumes {
+        node: node.id(),
+        volumes,
+        is_last: true,
+    }))
+    .await?;
     tracing::info!("sent recovery report to control plane");
     // Wait until the local state includes the report, so that it is not sent twice.
     node.env().read().await?;

@@ -8,6 +8,7 @@
 //! Changes that are pending together therefore share a command (R39). Removals and additions have separate queues,
 //! because host writes wait for a removal.
 
+use ashlar_control::command::ReplicaCommand;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -346,8 +347,10 @@ impl<E: Environment> Proposer<E> {
     /// Returns the result of each change, or an error that applies to all.
     async fn commit(&self, changes: &[InSyncChange]) -> Result<Vec<ChangeResult>, MembershipError> {
         let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
-        let command =
-            Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: changes.to_vec() };
+        let command = Command::Replica(ReplicaCommand::ChangeInSyncSets {
+            primary: self.node.as_primary(),
+            changes: changes.to_vec(),
+        });
         let rejections: Vec<_> = match self.node.env().propose(command).await.map_err(unavailable)? {
             Ok(Outcome::Items(items)) if items.len() == changes.len() => {
                 items.into_iter().map(Result::err).collect()

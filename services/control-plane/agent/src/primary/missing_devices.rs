@@ -177,6 +177,7 @@ impl MissingDevices {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_control::command::NodeCommand;
     use ashlar_control::state::{List, Replica};
     use ashlar_control::{Command, Entry, apply, ids};
     use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch};
@@ -250,18 +251,25 @@ mod tests {
         for number in [1, 2] {
             let node = NodeId(id(number));
             let pool = PoolId(id(number));
-            execute(Command::RegisterNode {
+            execute(Command::Node(NodeCommand::Register {
                 node,
                 name: format!("n{number}"),
                 instance: ids::Instance(id(number)),
                 member: ids::MemberId(1),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            });
+            }));
             let name = "fast".to_owned();
             let class = "nvme".to_owned();
             let capacity_bytes = 1 << 30;
-            execute(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false });
+            execute(Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile: false,
+            }));
         }
         let mut segments = List::default();
         let replicas = [(1, true), (2, false)]
@@ -273,7 +281,7 @@ mod tests {
         });
         let volume = volume(segments);
         for is_down in [true, false] {
-            let state = execute(Command::SetNodeDown { node: NodeId(id(2)), is_down });
+            let state = execute(Command::Node(NodeCommand::SetDown { node: NodeId(id(2)), is_down }));
             assert_eq!(
                 MissingStorage::from_state(&state, NodeId(id(1))).can_resync(&volume, &BTreeSet::new()),
                 !is_down

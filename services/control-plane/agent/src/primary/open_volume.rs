@@ -1,5 +1,6 @@
 //! A volume on the data cores of its primary, during one epoch.
 
+use ashlar_control::command::ReplicaCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -43,7 +44,7 @@ pub(crate) async fn change_primary<E: Environment>(
     node: &LocalNode<E>,
     change: PrimaryChange,
 ) -> Result<(), AgentError> {
-    match node.commit(Command::ChangePrimaries { moves: vec![change] }).await {
+    match node.commit(Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![change] })).await {
         Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => Ok(()),
         result => result,
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ashlar_control::Command;
-use ashlar_control::command::{IntegrityChange, Proposer};
+use ashlar_control::command::{IntegrityCommand, Proposer};
 use ashlar_control::ids::{PoolId, ReplicaId};
 use ashlar_control::state::{Replica, State};
 use ashlar_io::{Bug, CoreId, SegmentIndex};
@@ -154,6 +154,6 @@ async fn report_rollback<E: Environment>(
     }
     tracing::error!(volume = %primary.record().name, "stopping volume: its in-sync replicas were rolled back");
     let proposer = Proposer { volume: primary.id(), primary: node.as_primary(), epoch: primary.epoch() };
-    let change = IntegrityChange::ReportRollback { proposer, newer_pools };
-    node.commit(Command::ChangeIntegrity { change }).await
+    let change = IntegrityCommand::ReportRollback { proposer, newer_pools };
+    node.commit(Command::Integrity(change)).await
 }

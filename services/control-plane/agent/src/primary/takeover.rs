@@ -30,6 +30,7 @@
 //! `ashlar_control::takeover` computes the changes of steps 3 and 5. Unwritten segments only have their in-sync sets
 //! updated; see `unwritten`. `docs/design/walkthroughs/failover.md` follows a whole failover.
 
+use ashlar_control::command::ReplicaCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -285,8 +286,10 @@ impl<E: Environment> Takeover<E> {
 
     async fn commit_members(&self, changes: Vec<InSyncChange>) -> Result<(), AgentError> {
         for changes in changes.chunks(ITEMS_MAX) {
-            let command =
-                Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: changes.to_vec() };
+            let command = Command::Replica(ReplicaCommand::ChangeInSyncSets {
+                primary: self.node.as_primary(),
+                changes: changes.to_vec(),
+            });
             self.node.commit(command).await?;
         }
         Ok(())

@@ -12,6 +12,7 @@
 //!
 //! All of this runs in the volume's task, so a segment never opens while its set is being changed.
 
+use ashlar_control::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
@@ -271,12 +272,12 @@ impl<E: Environment> UnwrittenSegments<E> {
             self.in_doubt.extend(&changed);
         }
         let primary_epoch = primary.epoch();
-        let command = Command::ReplaceUnwrittenSets {
+        let command = Command::Replica(ReplicaCommand::ReplaceUnwrittenSets {
             volume: id,
             primary: self.node.as_primary(),
             primary_epoch,
             sets,
-        };
+        });
         self.node.commit(command).await?;
         let versioned = self.node.env().read().await?;
         let volume = primary.record_in(&versioned.state)?;

@@ -1,5 +1,6 @@
 //! A primary's steps in finding and reporting a loss of unflushed writes (PROTOCOL R36, R37).
 
+use ashlar_control::command::ReplicaCommand;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ pub(super) async fn commit<E: Environment>(
     node: &LocalNode<E>,
     change: UnflushedChange,
 ) -> Result<(), AgentError> {
-    node.commit(Command::ChangeUnflushed { change }).await
+    node.commit(Command::Replica(ReplicaCommand::ChangeUnflushed { change })).await
 }
 
 /// Records a possible loss, unless each segment has a reached replica with all its writes. This must precede any change

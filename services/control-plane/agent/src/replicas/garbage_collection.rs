@@ -5,6 +5,7 @@
 //!
 //! Clones are freed before their ancestors, because a shard that is being freed reads as zeroes (SNAPSHOTS F7).
 
+use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -220,7 +221,7 @@ impl<E: Environment> GarbageCollector<E> {
             });
             let replicas = BTreeSet::from_iter(cleared.map(|(id, _)| *id));
             if !replicas.is_empty() {
-                self.node.commit(Command::ClearTombstones { pool, replicas }).await?;
+                self.node.commit(Command::Volume(VolumeCommand::ClearTombstones { pool, replicas })).await?;
             }
         }
         Ok(())

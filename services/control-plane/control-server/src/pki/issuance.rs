@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::pki::{PkiChange, PkiView};
+use ashlar_control::pki::{PkiCommand, PkiView};
 use ashlar_control::state::CaGeneration;
 use ashlar_control::{Command, State};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
@@ -58,8 +58,8 @@ impl ControlPlane {
         self.pki.active().ok_or(PkiError::Closed)
     }
 
-    pub(super) async fn change_pki(&self, change: PkiChange) -> Result<(), Status> {
-        let result = self.propose(Command::ChangePki { change }).await?;
+    pub(super) async fn change_pki(&self, change: PkiCommand) -> Result<(), Status> {
+        let result = self.propose(Command::Pki(change)).await?;
         result.map(drop).map_err(|rejection| Reason::Changed.status(rejection.to_string()))
     }
 
@@ -121,7 +121,7 @@ impl ControlPlane {
         response.ca_certificate = state.ca_bundle();
         let key =
             key.ok_or_else(|| Reason::InvalidField.status("public_key: expected an ECDSA P-256 key"))?;
-        self.change_pki(PkiChange::RegisterKey { disk, fingerprint: key.fingerprint() }).await?;
+        self.change_pki(PkiCommand::RegisterKey { disk, fingerprint: key.fingerprint() }).await?;
         let mut outcome = Err(Reason::NotReady.status("the cluster has no CA yet"));
         // The creator of the newest CA may have gone down before it could pass the key on.
         for generation in state.certificate_authorities.keys().rev() {
@@ -142,7 +142,7 @@ impl ControlPlane {
     /// Fails if there is no quorum.
     pub async fn request_ca_rotation(&self) -> Result<CaGeneration, Status> {
         let generation = self.read(|state| state.ca().map(|(newest, _)| newest)).await?.unwrap_or_default();
-        self.change_pki(PkiChange::RequestRotation { generation }).await?;
+        self.change_pki(PkiCommand::RequestRotation { generation }).await?;
         Ok(generation)
     }
 
@@ -252,7 +252,7 @@ impl ControlPlane {
         let may_hold = |disk: &DiskId| state.member_of_disk(*disk).is_some_and(|id| view.may_hold_key(id));
         let disk = keyring.trust.check(peer)?.filter(may_hold);
         let disk = disk.ok_or_else(|| Reason::NotAllowed.status("only voters may hold the CA key"))?;
-        self.change_pki(PkiChange::GrantCaKey { disk }).await?;
+        self.change_pki(PkiCommand::GrantCaKey { disk }).await?;
         serde_json::to_vec(&keyring.ca_keys).map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
-use ashlar_control::pki::{LocalStatus, PkiChange, PkiView, Step};
+use ashlar_control::pki::{LocalStatus, PkiCommand, PkiView, Step};
 use ashlar_control::raft::{Identity, Role};
 use ashlar_control::state::CaGeneration;
 use tokio::time::sleep;
@@ -157,7 +157,7 @@ impl ControlPlane {
         match step {
             Step::RegisterKey => {
                 let fingerprint = PublicKey::of(&keyring.node_key)?.fingerprint();
-                self.change_pki(PkiChange::RegisterKey { disk, fingerprint }).await
+                self.change_pki(PkiCommand::RegisterKey { disk, fingerprint }).await
             }
             Step::FetchCaKeys(sources) => {
                 let keys = self.fetch_ca_keys(view.state, &sources).await?;
@@ -174,7 +174,7 @@ impl ControlPlane {
                 // After a restore, this node may hold CAs that are newer than the state's.
                 let generation =
                     keyring.ca_keys.iter().map(|key| key.generation).fold(newest, Ord::max).next();
-                self.change_pki(PkiChange::AddCa {
+                self.change_pki(PkiCommand::AddCa {
                     previous: newest,
                     generation,
                     certificate,
@@ -195,9 +195,9 @@ impl ControlPlane {
             }
             Step::DropCaKeys => Ok(self.pki.update(disk, |keyring| keyring.ca_keys.clear()).await?),
             Step::ReportHoldings => {
-                self.change_pki(PkiChange::ReportHoldings { disk, holdings: local.holdings }).await
+                self.change_pki(PkiCommand::ReportHoldings { disk, holdings: local.holdings }).await
             }
-            Step::RetireCas(keep) => self.change_pki(PkiChange::RetireCas { keep }).await,
+            Step::RetireCas(keep) => self.change_pki(PkiCommand::RetireCas { keep }).await,
         }
     }
 }

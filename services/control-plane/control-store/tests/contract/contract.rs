@@ -1,5 +1,6 @@
 //! Contract tests for the `Storage` trait, run against both the simulated disk and RocksDB (CONTROL C8).
 
+use ashlar_control::command::ClusterCommand;
 use std::collections::BTreeMap;
 
 use ashlar_control::ids::{DiskId, MemberId};
@@ -89,8 +90,10 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
             assert_eq!(member.state(), before, "restart {restart}");
         }
         for number in 0..50 {
-            let command =
-                Command::AddToken { hash: format!("{restart}-{number:0100}"), expires_at_ms: u64::MAX };
+            let command = Command::Cluster(ClusterCommand::AddToken {
+                hash: format!("{restart}-{number:0100}"),
+                expires_at_ms: u64::MAX,
+            });
             member.propose(&Entry { now_ms: 0, request: None, command }).expect("member is the leader");
             member.process().expect("process pending work");
         }

@@ -115,6 +115,8 @@ pub(super) fn check_new_grants(volume: &Volume, grants: &Grants) -> Result<(), R
 
 #[cfg(test)]
 mod tests {
+    use crate::command::CredentialCommand;
+    use crate::command::HostCommand;
     use ashlar_io::Bugs;
 
     use super::*;
@@ -149,7 +151,10 @@ mod tests {
                     allowance_full_ms: 0,
                 }),
             };
-            apply_ok(&mut state, Command::AddCredential { name: name.to_owned(), credential });
+            apply_ok(
+                &mut state,
+                Command::Credential(CredentialCommand::Add { name: name.to_owned(), credential }),
+            );
         }
         state
     }
@@ -172,19 +177,19 @@ mod tests {
 
     fn attach_as(state: &mut State, host: &str, sharing: Sharing) -> Result<(), Rejection> {
         let attachment = request(state, host, sharing);
-        submit(state, Command::AttachVolume { attachment })
+        submit(state, Command::Host(HostCommand::Attach { attachment }))
     }
 
     fn grant(state: &mut State, host: String) -> Result<(), Rejection> {
-        submit(state, Command::GrantHost(GrantHost::new(volume(1), host)))
+        submit(state, Command::Host(HostCommand::Grant(GrantHost::new(volume(1), host))))
     }
 
     /// Returns the command that completes the revocation.
     fn revoke(state: &mut State, host: &str) -> Command {
         let attachment = state.volumes[&volume(1)].attachment_of(&own_nqn(host)).expect("host is attached");
         let host = attachment.to_string();
-        apply_ok(state, Command::RevokeHost { volume: volume(1), host: host.clone() });
-        Command::CompleteRevocation { volume: volume(1), host }
+        apply_ok(state, Command::Host(HostCommand::Revoke { volume: volume(1), host: host.clone() }));
+        Command::Host(HostCommand::CompleteRevocation { volume: volume(1), host })
     }
 
     #[test]
@@ -237,16 +242,18 @@ mod tests {
         let second = NewAttachment { volume: volume(2), ..own.clone() };
         let foreign = NewAttachment { credential: Some("b".to_owned()), ..own };
         for attachment in [second.clone(), foreign] {
-            assert!(submit(&mut state, Command::AttachVolume { attachment }).is_err(), "(C60)");
+            assert!(submit(&mut state, Command::Host(HostCommand::Attach { attachment })).is_err(), "(C60)");
         }
-        let update = |add: &[VolumeId], remove: &[VolumeId]| Command::UpdateCredential {
-            name: "a".to_owned(),
-            add: add.iter().copied().collect(),
-            remove: remove.iter().copied().collect(),
+        let update = |add: &[VolumeId], remove: &[VolumeId]| {
+            Command::Credential(CredentialCommand::Update {
+                name: "a".to_owned(),
+                add: add.iter().copied().collect(),
+                remove: remove.iter().copied().collect(),
+            })
         };
         apply_ok(&mut state, update(&[volume(2)], &[volume(1)]));
         assert!(attach_as(&mut state, "a", Exclusive).is_err());
-        apply_ok(&mut state, Command::AttachVolume { attachment: second });
+        apply_ok(&mut state, Command::Host(HostCommand::Attach { attachment: second }));
         assert!(submit(&mut state, update(&[], &[volume(2)])).is_err(), "the host would keep its access");
     }
 

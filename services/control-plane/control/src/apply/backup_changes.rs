@@ -6,14 +6,14 @@ use super::backups::{BackupRequest, find_target, remove_target, set_target, star
 use super::{
     Rejection, backup_damage, backup_notes, backup_recovery, backup_space, population, restore_in_place,
 };
-use crate::command::BackupChange;
+use crate::command::BackupCommand;
 use crate::state::State;
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
-pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
+pub(super) fn apply(state: &mut State, change: &BackupCommand) -> Result<(), Rejection> {
     match change {
-        BackupChange::SetTarget { name, target } => set_target(state, name, target),
-        BackupChange::UpdateTarget { name, bandwidth_limit, verify_interval_s, projects } => {
+        BackupCommand::SetTarget { name, target } => set_target(state, name, target),
+        BackupCommand::UpdateTarget { name, bandwidth_limit, verify_interval_s, projects } => {
             let mut target = find_target(state, name)?.clone();
             if let Some(limit) = bandwidth_limit {
                 target.bandwidth_limit = NonZeroU64::new(*limit);
@@ -25,24 +25,24 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             state.backups.targets.insert(name.clone(), target);
             Ok(())
         }
-        BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
-        BackupChange::Start { target, name, members, policy, intervals_s } => {
+        BackupCommand::RemoveTarget { name, force } => remove_target(state, name, *force),
+        BackupCommand::Start { target, name, members, policy, intervals_s } => {
             let group_size = members.len() as u32;
             let request = BackupRequest { target, name, group_size, policy: policy.as_ref(), intervals_s };
             members.iter().try_for_each(|&(snapshot, new_series)| start(state, request, snapshot, new_series))
         }
-        BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
-        BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),
-        BackupChange::Adopt { key, series } => backup_recovery::adopt(state, key, series),
-        BackupChange::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
-        BackupChange::UpdateRestore { volume, epoch, old, new } => {
+        BackupCommand::Series { key, id, change } => update_series(state, key, *id, change),
+        BackupCommand::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),
+        BackupCommand::Adopt { key, series } => backup_recovery::adopt(state, key, series),
+        BackupCommand::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
+        BackupCommand::UpdateRestore { volume, epoch, old, new } => {
             population::update(state, *volume, *epoch, old, new)
         }
-        BackupChange::AcknowledgeUnrestored { volume } => {
+        BackupCommand::AcknowledgeUnrestored { volume } => {
             backup_damage::acknowledge_unrestored(state, *volume)
         }
-        BackupChange::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
-        BackupChange::DismissStopped { volume } => backup_notes::dismiss(state, *volume),
-        BackupChange::Promote { volume, must_be_idle } => population::promote(state, *volume, *must_be_idle),
+        BackupCommand::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
+        BackupCommand::DismissStopped { volume } => backup_notes::dismiss(state, *volume),
+        BackupCommand::Promote { volume, must_be_idle } => population::promote(state, *volume, *must_be_idle),
     }
 }

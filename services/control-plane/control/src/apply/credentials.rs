@@ -88,6 +88,7 @@ pub(super) fn remove(state: &mut State, name: &str) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
+    use crate::command::CredentialCommand;
     use uuid::Uuid;
 
     use super::*;
@@ -97,22 +98,24 @@ mod tests {
     #[test]
     fn credential_is_valid_until_expired_or_removed() {
         let mut state = State::new(Uuid::nil());
-        let add = |name: &str, expires_at_ms| Command::AddCredential {
-            name: name.to_owned(),
-            credential: Credential {
-                certificate: format!("hash of {name}"),
-                role: CredentialRole::Viewer,
-                expires_at_ms,
-                ttl_s: 0,
-                host: None,
-                project: None,
-            },
+        let add = |name: &str, expires_at_ms| {
+            Command::Credential(CredentialCommand::Add {
+                name: name.to_owned(),
+                credential: Credential {
+                    certificate: format!("hash of {name}"),
+                    role: CredentialRole::Viewer,
+                    expires_at_ms,
+                    ttl_s: 0,
+                    host: None,
+                    project: None,
+                },
+            })
         };
         let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();
         assert_eq!(submit(5, add("a", 10)), None);
         assert_eq!(submit(5, add("b", 20)), None);
         assert_eq!(submit(9, add("a", 30)), Some(Rejection::AlreadyExists("credential a".to_owned())));
-        let remove = Command::RemoveCredential { name: "b".to_owned() };
+        let remove = Command::Credential(CredentialCommand::Remove { name: "b".to_owned() });
         assert_eq!(submit(9, remove.clone()), None);
         assert_eq!(submit(9, remove), Some(Rejection::NotFound("credential b".to_owned())));
         let role = |state: &State, now_ms| state.credential("hash of a", now_ms).map(|(_, role)| role);

@@ -109,12 +109,6 @@ pub(super) fn mark_lost(state: &mut State, id: DeviceId) -> Result<(), Rejection
     Ok(())
 }
 
-pub(super) fn set_slow(state: &mut State, id: DeviceId, is_slow: bool) -> Result<(), Rejection> {
-    let device = state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?;
-    device.is_slow = is_slow;
-    Ok(())
-}
-
 pub(super) fn remove(state: &mut State, id: DeviceId) -> Result<(), Rejection> {
     if !state.devices.contains_key(&id) {
         return Err(Rejection::NotFound(format!("device {id}")));

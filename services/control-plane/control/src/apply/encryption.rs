@@ -8,25 +8,25 @@ use ashlar_io::Bug;
 use super::Rejection;
 use super::batches::check_count;
 use super::records::invalid;
-use crate::command::EncryptionChange;
+use crate::command::EncryptionCommand;
 use crate::revision::MasterKeyGeneration;
 use crate::state::{BackupTarget, ClusterChange, EncryptionSettings, EventKind, State, VolumeEncryption};
 
-pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), Rejection> {
+pub(super) fn apply(state: &mut State, change: &EncryptionCommand) -> Result<(), Rejection> {
     match change {
-        EncryptionChange::Activate { key } => {
+        EncryptionCommand::Activate { key } => {
             if state.encryption.is_none_or(|settings| settings.current != *key) {
                 set_current(state, *key, current_generation(state).next());
             }
         }
-        EncryptionChange::MarkStored { volume } => {
+        EncryptionCommand::MarkStored { volume } => {
             let encryption = state.volumes.get_mut(volume).and_then(|volume| volume.encryption.as_mut());
             let encryption =
                 encryption.ok_or_else(|| Rejection::NotFound(format!("encrypted volume {volume}")))?;
             encryption.is_stored = true;
         }
-        EncryptionChange::Rewrap { secrets } => rewrap(state, secrets)?,
-        EncryptionChange::WrapTarget { name, secrets } => {
+        EncryptionCommand::Rewrap { secrets } => rewrap(state, secrets)?,
+        EncryptionCommand::WrapTarget { name, secrets } => {
             check_current(state, secrets)?;
             if let Some(target) = state.backups.targets.get_mut(name)
                 && target.secrets.take_if(|plain| !plain.is_empty()).is_some()

@@ -19,6 +19,7 @@ pub(super) fn set(state: &mut State, level: FeatureLevel) -> Result<(), Rejectio
 
 #[cfg(test)]
 mod tests {
+    use crate::command::ClusterCommand;
     use uuid::Uuid;
 
     use super::*;
@@ -29,7 +30,11 @@ mod tests {
         let mut state = State::new(Uuid::nil());
         let next = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
         let mut set = |level| {
-            let entry = Entry { now_ms: 1, request: None, command: Command::SetFeatureLevel { level } };
+            let entry = Entry {
+                now_ms: 1,
+                request: None,
+                command: Command::Cluster(ClusterCommand::SetFeatureLevel { level }),
+            };
             let is_done = apply(&mut state, &entry).is_ok();
             (is_done, state.feature_level, state.events.len())
         };

@@ -7,21 +7,21 @@ use ashlar_io::Bug;
 
 use super::snapshots::served_by;
 use super::{Rejection, alterations, records, replicas};
-use crate::command::{IntegrityChange, PrimaryChange};
+use crate::command::{IntegrityCommand, PrimaryChange};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{
     Acceptance, EventKind, IntegrityEvent, LostRange, PrimaryChangeCause, Scrub, ScrubCounts, ScrubStage,
     State, Volume, merge_lost_ranges,
 };
 
-pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), Rejection> {
+pub(super) fn change(state: &mut State, change: &IntegrityCommand) -> Result<(), Rejection> {
     match change {
-        IntegrityChange::RecordLost { proposer, ranges } => {
+        IntegrityCommand::RecordLost { proposer, ranges } => {
             served_by(state, *proposer)?;
             records::find(state, proposer.volume)?.integrity.lost = merge_lost_ranges(ranges.clone());
         }
-        IntegrityChange::AcceptLost { volume, blocks, sources } => accept(state, *volume, blocks, sources)?,
-        IntegrityChange::FinishAcceptance { proposer, id, blocks } => {
+        IntegrityCommand::AcceptLost { volume, blocks, sources } => accept(state, *volume, blocks, sources)?,
+        IntegrityCommand::FinishAcceptance { proposer, id, blocks } => {
             served_by(state, *proposer)?;
             let pending = &mut records::find(state, proposer.volume)?.integrity.acceptance;
             if let Some(acceptance) = pending.take_if(|acceptance| acceptance.id == *id) {
@@ -29,12 +29,12 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
                 record_alteration(state, proposer.volume, &acceptance.ranges);
             }
         }
-        IntegrityChange::ReportRollback { proposer, newer_pools } => {
+        IntegrityCommand::ReportRollback { proposer, newer_pools } => {
             served_by(state, *proposer)?;
             stop_rolled_back(state, proposer.volume, newer_pools)?;
         }
-        IntegrityChange::StartScrub { volume } => start_scrubs(state, *volume)?,
-        IntegrityChange::CancelScrub { volume } => {
+        IntegrityCommand::StartScrub { volume } => start_scrubs(state, *volume)?,
+        IntegrityCommand::CancelScrub { volume } => {
             existing(state, *volume)?;
             for holder in state.data_holders(*volume) {
                 if let Some(scrub) = existing(state, holder)?.integrity.running_scrub() {
@@ -43,7 +43,7 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
                 }
             }
         }
-        &IntegrityChange::ReportScrub { proposer, id, offset, counts } => {
+        &IntegrityCommand::ReportScrub { proposer, id, offset, counts } => {
             let volume = served_by(state, proposer)?;
             let Some(scrub) = volume.integrity.running_scrub().filter(|scrub| scrub.id == id) else {
                 return Ok(());
@@ -199,7 +199,10 @@ fn check_sources(
 mod tests {
     use super::*;
     use crate::Command;
+    use crate::command::NodeCommand;
     use crate::command::Proposer;
+    use crate::command::RecoveryCommand;
+    use crate::command::ReplicaCommand;
     use crate::fixture::{apply_ok, cluster, id};
     use crate::ids::{DeviceId, Instance, Layer, NodeId, ReplicaId};
     use crate::state::{Integrity, Primary};
@@ -211,12 +214,12 @@ mod tests {
         let epoch = state.volumes[&VOLUME].primary_epoch;
         let cause = PrimaryChangeCause::Requested;
         let moves = vec![PrimaryChange { volume: VOLUME, epoch, primary: Some(primary), cause }];
-        apply_ok(state, Command::ChangePrimaries { moves });
+        apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
         Proposer { volume: VOLUME, primary, epoch: epoch.next() }
     }
 
-    fn run(state: &mut State, change: IntegrityChange) -> Integrity {
-        apply_ok(state, Command::ChangeIntegrity { change });
+    fn run(state: &mut State, change: IntegrityCommand) -> Integrity {
+        apply_ok(state, Command::Integrity(change));
         state.volumes[&VOLUME].integrity.clone()
     }
 
@@ -229,10 +232,10 @@ mod tests {
         let mut state = cluster(1);
         let old = promote(&mut state);
         let proposer = promote(&mut state);
-        run(&mut state, IntegrityChange::RecordLost { proposer, ranges: vec![range(2, 6), range(9, 10)] });
-        let stale = IntegrityChange::RecordLost { proposer: old, ranges: Vec::new() };
+        run(&mut state, IntegrityCommand::RecordLost { proposer, ranges: vec![range(2, 6), range(9, 10)] });
+        let stale = IntegrityCommand::RecordLost { proposer: old, ranges: Vec::new() };
         assert_eq!(change(&mut state, &stale), Err(Rejection::NotPrimary(VOLUME)));
-        let request = |blocks, pool| IntegrityChange::AcceptLost {
+        let request = |blocks, pool| IntegrityCommand::AcceptLost {
             volume: VOLUME,
             blocks,
             sources: [PoolId(id(pool))].into(),
@@ -243,7 +246,7 @@ mod tests {
         let second = run(&mut state, request(4..9, 2)).acceptance.expect("request is pending");
         assert_eq!(first.ranges, [range(2, 3)]);
         assert_eq!(second.ranges, [range(4, 6)]);
-        let finish = |id| IntegrityChange::FinishAcceptance { proposer, id, blocks: 1 };
+        let finish = |id| IntegrityCommand::FinishAcceptance { proposer, id, blocks: 1 };
         assert!(run(&mut state, finish(first.id)).acceptance.is_some());
         assert!(run(&mut state, finish(second.id)).acceptance.is_none());
     }
@@ -252,29 +255,31 @@ mod tests {
     fn acceptance_is_refused_until_an_absent_replica_is_declared_lost() {
         let mut state = cluster(1);
         let proposer = promote(&mut state);
-        run(&mut state, IntegrityChange::RecordLost { proposer, ranges: vec![range(2, 6)] });
+        run(&mut state, IntegrityCommand::RecordLost { proposer, ranges: vec![range(2, 6)] });
         let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
         let replica = segment.and_then(|segment| segment.replicas.get_mut(&ReplicaId(id(12))));
         replica.expect("replica exists").in_sync = None;
         let node = NodeId(id(2));
         let device = DeviceId(id(2));
-        let set_missing = |is_missing| Command::SetDevice {
-            device,
-            pool: PoolId(id(2)),
-            path: "/x".to_owned(),
-            is_missing,
-            is_read_only: false,
-            is_volatile: false,
-            capacity_bytes: 0,
+        let set_missing = |is_missing| {
+            Command::Node(NodeCommand::SetDevice {
+                device,
+                pool: PoolId(id(2)),
+                path: "/x".to_owned(),
+                is_missing,
+                is_read_only: false,
+                is_volatile: false,
+                capacity_bytes: 0,
+            })
         };
         let steps = [
             (set_missing(false), Some("wait for the resync in pool n2/p2")),
-            (Command::SetNodeDown { node, is_down: true }, Some("`ashlar node mark-lost n2`")),
-            (Command::RebuildNode { node }, Some("`ashlar node mark-lost n2`")),
-            (Command::MarkNodeLost { node }, None),
-            (Command::SetNodeDown { node, is_down: false }, Some("wait for the resync")),
+            (Command::Node(NodeCommand::SetDown { node, is_down: true }), Some("`ashlar node mark-lost n2`")),
+            (Command::Node(NodeCommand::Rebuild { node }), Some("`ashlar node mark-lost n2`")),
+            (Command::Recovery(RecoveryCommand::MarkNodeLost { node }), None),
+            (Command::Node(NodeCommand::SetDown { node, is_down: false }), Some("wait for the resync")),
             (set_missing(true), Some("`ashlar device remove")),
-            (Command::MarkDeviceLost { device }, None),
+            (Command::Node(NodeCommand::MarkDeviceLost { device }), None),
             (set_missing(false), Some("wait for the resync")),
         ];
         for (command, advice) in steps {
@@ -299,7 +304,7 @@ mod tests {
             replica.is_blank = false;
             run(
                 &mut state,
-                IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() },
+                IntegrityCommand::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() },
             );
             let epoch = proposer.epoch.next();
             let cause = PrimaryChangeCause::Requested;
@@ -308,7 +313,16 @@ mod tests {
             let from = NodeId(id(chosen));
             let lost = BTreeSet::new();
             let failed_pools = BTreeSet::new();
-            apply_ok(&mut state, Command::AcceptDataLoss { volume: VOLUME, epoch, from, lost, failed_pools });
+            apply_ok(
+                &mut state,
+                Command::Replica(ReplicaCommand::AcceptDataLoss {
+                    volume: VOLUME,
+                    epoch,
+                    from,
+                    lost,
+                    failed_pools,
+                }),
+            );
             promote(&mut state);
             let volume = &state.volumes[&VOLUME];
             assert!(volume.primary.is_some());
@@ -326,7 +340,7 @@ mod tests {
             segment.and_then(|segment| segment.replicas.get_mut(&ReplicaId(id(12)))).expect("replica exists");
         replica.in_sync = None;
         replica.is_blank = true;
-        run(&mut state, IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
+        run(&mut state, IntegrityCommand::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
         let mut recover = |node| {
             crate::apply::data_loss::accept(
                 &mut state,
@@ -348,13 +362,13 @@ mod tests {
         let proposer = promote(&mut state);
         let counts = ScrubCounts::default();
         let mut step = |change| run(&mut state, change).scrub.expect("scrub is recorded");
-        let report = |id, offset| IntegrityChange::ReportScrub { proposer, id, offset, counts };
-        let start = || IntegrityChange::StartScrub { volume: VOLUME };
+        let report = |id, offset| IntegrityCommand::ReportScrub { proposer, id, offset, counts };
+        let start = || IntegrityCommand::StartScrub { volume: VOLUME };
         let first = step(start()).id;
         for change in [report(first, Some(8)), report(first, Some(4)), start()] {
             assert_eq!(step(change).offset, 8);
         }
-        step(IntegrityChange::CancelScrub { volume: VOLUME });
+        step(IntegrityCommand::CancelScrub { volume: VOLUME });
         assert_eq!(step(report(first, None)).stage, ScrubStage::Canceled);
         let second = step(start());
         assert_eq!(second.offset, 0);

@@ -60,6 +60,7 @@ pub(super) fn set_address(
 
 #[cfg(test)]
 mod tests {
+    use crate::command::ClusterCommand;
     use uuid::Uuid;
 
     use super::*;
@@ -70,9 +71,12 @@ mod tests {
         let mut state = State::new(Uuid::nil());
         let [first, other] = [1, 2].map(|number| DiskId(Uuid::from_u128(number)));
         let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();
-        let redeem = |disk| Command::UseToken { hash: "h".to_owned(), disk };
+        let redeem = |disk| Command::Cluster(ClusterCommand::UseToken { hash: "h".to_owned(), disk });
         assert_eq!(submit(5, redeem(first)), Some(Rejection::InvalidToken));
-        assert_eq!(submit(5, Command::AddToken { hash: "h".to_owned(), expires_at_ms: 10 }), None);
+        assert_eq!(
+            submit(5, Command::Cluster(ClusterCommand::AddToken { hash: "h".to_owned(), expires_at_ms: 10 })),
+            None
+        );
         assert_eq!(submit(6, redeem(first)), None);
         assert_eq!(submit(6, redeem(other)), Some(Rejection::InvalidToken));
         assert_eq!(submit(9, redeem(first)), None);

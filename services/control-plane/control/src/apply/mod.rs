@@ -11,24 +11,30 @@ mod backup_space;
 mod backups;
 mod batches;
 pub(crate) mod clones;
+mod cluster_changes;
 mod conditions;
 mod credentials;
+mod credentials_changes;
 pub(crate) mod data_loss;
 mod devices;
 mod dropouts;
 mod encryption;
+mod failover_changes;
 mod failures;
 mod family;
 mod family_limits;
 mod feature_level;
 mod filesystems;
+mod gray_failure_changes;
 mod host_bindings;
 mod host_keys;
 mod host_registry;
 mod hosts;
+mod hosts_changes;
 mod integrity;
 mod join_tokens;
 mod nodes;
+mod nodes_changes;
 mod paths;
 mod pki;
 mod policies;
@@ -37,8 +43,11 @@ mod population;
 mod project_limits;
 mod projects;
 mod rebalance;
+mod rebalance_changes;
 mod records;
+mod recovery_changes;
 mod replicas;
+mod replicas_changes;
 mod reservations;
 mod restore_in_place;
 mod reverts;
@@ -54,8 +63,9 @@ mod unwritten;
 mod volume_creation;
 mod volume_update;
 mod volumes;
+mod volumes_changes;
 
-use crate::command::{Command, Entry};
+use crate::command::{Command, Entry, ProjectCommand};
 use crate::invariants::{self, Violation};
 use crate::state::State;
 
@@ -142,96 +152,25 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::Batch { commands } => execute_atomically(state, commands)?,
         Command::SetFailure { key, message } => failures::set(state, key, message.as_ref())?,
         Command::RecordConditions { raised, cleared } => conditions::record(state, raised, cleared),
-        Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
-        Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
-        Command::ChangePki { change } => pki::change(state, change)?,
-        Command::ChangeProject { name, change } => projects::change(state, name, *change)?,
-        Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
-        Command::UpdateCredential { name, add, remove } => credentials::update(state, name, add, remove)?,
-        Command::RemoveCredential { name } => credentials::remove(state, name)?,
-        Command::SetAddress { member, disk, address, fallback_addresses, previous, token } => {
-            join_tokens::set_address(state, *member, *disk, address, fallback_addresses, *previous, *token)?
-        }
-        Command::RegisterNode { node, name, instance, member, addresses, topology } => {
-            nodes::register(state, *node, name, *instance, *member, addresses, topology)?;
-        }
-        Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
-            nodes::set_pool(state, *pool, *node, name, class, *capacity_bytes, *is_volatile)?;
-        }
-        Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
-        Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
-        Command::UpdateCluster { update } => atomically(state, |next| settings::update(next, update))?,
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
-        Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
-        Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, *from, *to, name)?,
-        Command::SetDevice { device, pool, path, is_missing, is_read_only, is_volatile, capacity_bytes } => {
-            let access = devices::DeviceAccess::new(*is_missing, *is_read_only);
-            devices::set(state, *device, *pool, path, access, *is_volatile, *capacity_bytes)?;
-        }
-        Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
-        Command::MarkDeviceLost { device } => devices::mark_lost(state, *device)?,
-        Command::RemoveDevice { device } => devices::remove(state, *device)?,
-        Command::ReportReplicaLoss { replicas, loss } => devices::record_loss(state, replicas, *loss)?,
-        Command::ChangeUnflushed { change } => unflushed::change(state, change)?,
-        Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,
-        Command::SetMaintenance { node, start } => nodes::set_maintenance(state, *node, start.as_ref())?,
-        Command::SetNodeDown { node, is_down } => nodes::set_down(state, *node, *is_down)?,
-        Command::RebuildNode { node } => nodes::give_up(state, *node)?,
-        Command::AnnounceShutdown { node, instance } => nodes::announce_shutdown(state, *node, *instance)?,
-        Command::SetImpairment { node, impairment } => nodes::set_impairment(state, *node, *impairment)?,
-        Command::ReleaseNode { node, dropouts } => dropouts::release(state, *node, *dropouts)?,
-        Command::SetDeviceSlow { device, is_slow } => devices::set_slow(state, *device, *is_slow)?,
-        Command::RemoveNode { node } => nodes::remove(state, *node)?,
-        Command::CreateVolume(request) => atomically(state, |next| volume_creation::create(next, request))?,
-        Command::UpdateVolume(request) => atomically(state, |next| volume_update::update(next, request))?,
-        Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
-        Command::GrantHost(grant) => atomically(state, |next| hosts::grant(next, grant))?,
-        Command::AttachVolume { attachment } => {
-            atomically(state, |next| attachments::attach(next, attachment))?
-        }
-        Command::BindHost { volume, host, binding, keys } => {
-            atomically(state, |next| host_bindings::bind(next, *volume, host, binding, keys))?
-        }
-        Command::RegisterHost { name } => host_registry::register(state, name)?,
-        Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,
-        Command::RevokeHost { volume, host } => hosts::revoke(state, *volume, host)?,
-        Command::CompleteRevocation { volume, host } => hosts::complete_revocation(state, *volume, host)?,
-        Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
-        Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
-        Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
-        Command::ChangeBackups { change } => atomically(state, |next| backup_changes::apply(next, change))?,
-        Command::ChangePolicies { change } => atomically(state, |next| policies::apply(next, change))?,
-        Command::ChangeEncryption { change } => encryption::apply(state, change)?,
-        Command::ChangeTrash { change } => atomically(state, |next| trash::apply(next, change))?,
-        Command::DeleteVolume { volume, deletion } => volumes::delete(state, *volume, *deletion)?,
-        Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
-        Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
-            unwritten::replace_sets(state, *volume, *primary, *primary_epoch, sets)?;
-        }
-        Command::PlaceReplica { segment, epoch, new, old } => {
-            replicas::place(state, *segment, *epoch, *new, *old)?;
-        }
-        Command::RemoveReplica { segment, epoch, replica } => {
-            replicas::remove(state, *segment, *epoch, *replica)?;
-            rebalance::complete_move(state, *replica);
-        }
-        Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools } => {
-            data_loss::accept(state, *volume, *epoch, *from, lost, failed_pools)?;
-        }
-        Command::ReportVolumes { node, volumes, is_last } => {
-            adoption::report_volumes(state, *node, volumes, *is_last)?
-        }
-        Command::ReportPaths { node, changes } => paths::report(state, *node, changes)?,
-        Command::RequestPrimary { volume, node, paths } => paths::request(state, *volume, *node, *paths)?,
-        Command::SetReservations { volume, primary, primary_epoch, record } => {
-            reservations::set(state, *volume, *primary, *primary_epoch, record)?
-        }
-        Command::ClearReservations { volume } => reservations::clear(state, *volume)?,
-        Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
-        Command::ChangePrimaries { moves } => return replicas::change_primaries(state, moves),
-        Command::ChangeInSyncSets { primary, changes } => {
-            return replicas::change_in_sync_sets(state, *primary, changes);
-        }
+        Command::Volume(command) => volumes_changes::apply(state, command)?,
+        Command::Replica(command) => return replicas_changes::apply(state, command),
+        Command::Failover(command) => failover_changes::apply(state, command)?,
+        Command::Rebalance(command) => rebalance_changes::apply(state, command)?,
+        Command::Host(command) => hosts_changes::apply(state, command)?,
+        Command::Snapshot(command) => atomically(state, |next| snapshot_changes::apply(next, command))?,
+        Command::Backup(command) => atomically(state, |next| backup_changes::apply(next, command))?,
+        Command::Policy(command) => atomically(state, |next| policies::apply(next, command))?,
+        Command::Trash(command) => atomically(state, |next| trash::apply(next, command))?,
+        Command::Integrity(command) => atomically(state, |next| integrity::change(next, command))?,
+        Command::Encryption(command) => encryption::apply(state, command)?,
+        Command::Project(ProjectCommand { name, change }) => projects::change(state, name, *change)?,
+        Command::Node(command) => nodes_changes::apply(state, command)?,
+        Command::GrayFailure(command) => gray_failure_changes::apply(state, command)?,
+        Command::Cluster(command) => cluster_changes::apply(state, command)?,
+        Command::Pki(command) => pki::change(state, command)?,
+        Command::Credential(command) => credentials_changes::apply(state, command)?,
+        Command::Recovery(command) => recovery_changes::apply(state, command)?,
     }
     Ok(Outcome::Done)
 }

@@ -10,8 +10,8 @@ use crate::command::MaintenanceStart;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{
-    CacheRecord, CacheReport, EventKind, Impairment, NODES_MAX, Node, NodeChange, Pool, Replica,
-    SchedulingState, State, Volume,
+    CacheRecord, CacheReport, EventKind, NODES_MAX, Node, NodeChange, Pool, Replica, SchedulingState, State,
+    Volume,
 };
 
 /// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
@@ -222,16 +222,6 @@ pub(super) fn give_up(state: &mut State, id: NodeId) -> Result<(), Rejection> {
 pub(super) fn announce_shutdown(state: &mut State, id: NodeId, instance: Instance) -> Result<(), Rejection> {
     let node = state.nodes.get_mut(&id).filter(|node| node.instance == instance);
     node.ok_or(Rejection::StaleInstance)?.is_stopping = true;
-    Ok(())
-}
-
-pub(super) fn set_impairment(
-    state: &mut State,
-    id: NodeId,
-    impairment: Option<Impairment>,
-) -> Result<(), Rejection> {
-    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
-    node.impairment = impairment;
     Ok(())
 }
 

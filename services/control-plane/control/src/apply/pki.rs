@@ -2,30 +2,30 @@
 
 use super::Rejection;
 use crate::ids::DiskId;
-use crate::pki::{PkiChange, TRUSTED_CAS_MAX};
+use crate::pki::{PkiCommand, TRUSTED_CAS_MAX};
 use crate::state::{
     CaGeneration, CertificateAuthority, ClusterChange, EventKind, Holdings, MemberKey, State,
 };
 
-pub(super) fn change(state: &mut State, change: &PkiChange) -> Result<(), Rejection> {
+pub(super) fn change(state: &mut State, change: &PkiCommand) -> Result<(), Rejection> {
     match change {
-        PkiChange::RegisterKey { disk, fingerprint } => register_key(state, *disk, fingerprint)?,
-        PkiChange::ReportHoldings { disk, holdings } => member_key(state, *disk)?.holdings = *holdings,
-        PkiChange::GrantCaKey { disk } => {
+        PkiCommand::RegisterKey { disk, fingerprint } => register_key(state, *disk, fingerprint)?,
+        PkiCommand::ReportHoldings { disk, holdings } => member_key(state, *disk)?.holdings = *holdings,
+        PkiCommand::GrantCaKey { disk } => {
             member_key(state, *disk)?;
             let (newest, _) = state.ca().ok_or_else(|| Rejection::NotFound("the cluster CA".to_owned()))?;
             ca(state, newest)?.holders.insert(*disk);
         }
-        PkiChange::RequestRotation { generation } => {
+        PkiCommand::RequestRotation { generation } => {
             // A CA that has already been retired needs no replacement.
             if let Some(ca) = state.certificate_authorities.get_mut(generation) {
                 ca.is_obsolete = true;
             }
         }
-        PkiChange::AddCa { previous, generation, certificate, creator } => {
+        PkiCommand::AddCa { previous, generation, certificate, creator } => {
             add_ca(state, *previous, *generation, certificate, *creator)?;
         }
-        PkiChange::RetireCas { keep } => {
+        PkiCommand::RetireCas { keep } => {
             ca(state, *keep)?;
             let before = state.certificate_authorities.len();
             state.certificate_authorities.retain(|generation, _| generation >= keep);

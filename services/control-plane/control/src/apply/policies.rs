@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::records::invalid;
 use super::{Rejection, backups, records, snapshots};
-use crate::command::{PolicyChange, PolicyRef};
+use crate::command::{PolicyCommand, PolicyRef};
 use crate::ids::VolumeId;
 use crate::state::{
     Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, State, Timing, Volume,
@@ -33,25 +33,25 @@ const VOLUME_POLICIES_MAX: usize = 8;
 const INTERVAL_S_MIN: u32 = 60;
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
-pub(super) fn apply(state: &mut State, change: &PolicyChange) -> Result<(), Rejection> {
+pub(super) fn apply(state: &mut State, change: &PolicyCommand) -> Result<(), Rejection> {
     match change {
-        PolicyChange::Set { policy, volume: None } => set_shared(state, policy),
-        PolicyChange::Set { policy, volume: Some(id) } => {
+        PolicyCommand::Set { policy, volume: None } => set_shared(state, policy),
+        PolicyCommand::Set { policy, volume: Some(id) } => {
             if let Some(target) = &policy.target {
                 backups::check_writable(state, target)?;
                 state.check_backup_protection(records::writable(state, *id)?, target)?;
             }
             set_own(state, *id, policy)
         }
-        PolicyChange::Delete { policy: PolicyRef::Shared(key) } => {
+        PolicyCommand::Delete { policy: PolicyRef::Shared(key) } => {
             state.policies.remove(key).ok_or_else(|| Rejection::NotFound(format!("policy {key}")))?;
             assign_all(state);
             Ok(())
         }
-        PolicyChange::Delete { policy: PolicyRef::Own { volume, name, target } } => {
+        PolicyCommand::Delete { policy: PolicyRef::Own { volume, name, target } } => {
             delete_own(state, *volume, name, target.as_deref())
         }
-        PolicyChange::Recover { volume, policy } => recover(state, *volume, policy),
+        PolicyCommand::Recover { volume, policy } => recover(state, *volume, policy),
     }
 }
 

@@ -3,10 +3,12 @@
 //! The checks compare the state before and after a command, so they cover every way in which a volume can be created,
 //! grow, change its project or get a host.
 
+use crate::command::HostCommand;
+use crate::command::VolumeCommand;
 use std::collections::BTreeSet;
 
 use super::{Rejection, host_keys, projects};
-use crate::command::{Command, SnapshotChange, TrashChange, VolumePatch};
+use crate::command::{Command, SnapshotCommand, TrashCommand, VolumePatch};
 use crate::ids::VolumeId;
 use crate::size::Size;
 use crate::state::{BACKUP_PREFIX, SharedTable, State, TEMPORARY_PREFIX, Volume, is_attachment};
@@ -31,21 +33,23 @@ enum Demand {
 fn demand(command: &Command) -> Demand {
     match command {
         Command::Batch { commands } => commands.iter().map(demand).max().unwrap_or(Demand::None),
-        Command::UpdateVolume(request) => patch_demand(&request.patch),
-        Command::CreateVolume { .. } | Command::ChangeTrash { change: TrashChange::Undelete { .. } } => {
+        Command::Volume(VolumeCommand::Update(request)) => patch_demand(&request.patch),
+        Command::Volume(VolumeCommand::Create { .. }) | Command::Trash(TrashCommand::Undelete { .. }) => {
             Demand::Space
         }
-        Command::ChangeSnapshots { change } => match change {
+        Command::Snapshot(change) => match change {
             // A project that is over its quota can still back up its volumes. A clone is checked when it is created.
-            SnapshotChange::Create { name, .. }
+            SnapshotCommand::Create { name, .. }
                 if name.starts_with(BACKUP_PREFIX) || name.starts_with(TEMPORARY_PREFIX) =>
             {
                 Demand::Rows
             }
-            SnapshotChange::Create { .. } => Demand::FutureSpace,
+            SnapshotCommand::Create { .. } => Demand::FutureSpace,
             _ => Demand::None,
         },
-        Command::GrantHost { .. } | Command::AttachVolume { .. } | Command::ChangeHost { .. } => Demand::Rows,
+        Command::Host(HostCommand::Grant { .. })
+        | Command::Host(HostCommand::Attach { .. })
+        | Command::Host(HostCommand::Change { .. }) => Demand::Rows,
         _ => Demand::None,
     }
 }

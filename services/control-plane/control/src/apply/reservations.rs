@@ -36,6 +36,7 @@ pub(super) fn clear(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
+    use crate::command::ReplicaCommand;
     use ashlar_nvme::HostId;
     use ashlar_nvme::reservation::{Change, Registration};
 
@@ -55,7 +56,7 @@ mod tests {
             let epoch = state.volumes[&volume].primary_epoch;
             let cause = PrimaryChangeCause::Requested;
             let moves = vec![PrimaryChange { volume, epoch, primary: Some(primary), cause }];
-            apply_ok(state, Command::ChangePrimaries { moves });
+            apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
             epoch.next()
         };
         let register = |record: &ReservationRecord, new| {

@@ -6,7 +6,7 @@ use ashlar_io::Bug;
 
 use super::records::{self, invalid};
 use super::{Rejection, backups, clones, hosts, policies, projects, snapshots};
-use crate::command::{TrashChange, TrashUpdate};
+use crate::command::{TrashCommand, TrashUpdate};
 use crate::ids::VolumeId;
 use crate::state::{
     ANY_HOST, AbortCause, HostProtection, Presence, PurgeCause, QualifiedName, SavedGrant, State,
@@ -14,10 +14,10 @@ use crate::state::{
 };
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
-pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejection> {
+pub(super) fn apply(state: &mut State, change: &TrashCommand) -> Result<(), Rejection> {
     match change {
-        TrashChange::Undelete { volume, name } => undelete(state, *volume, name)?,
-        TrashChange::Purge { volumes, cause } => {
+        TrashCommand::Undelete { volume, name } => undelete(state, *volume, name)?,
+        TrashCommand::Purge { volumes, cause } => {
             for reference in volumes {
                 if !is_current(state, *reference) && !state.has_bug(Bug::PurgeUndeletedVolume) {
                     return Err(not_in_trash(state, reference.volume));
@@ -25,7 +25,7 @@ pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejec
                 purge(state, reference.volume, *cause);
             }
         }
-        TrashChange::RecordAges { ages_s } => {
+        TrashCommand::RecordAges { ages_s } => {
             for &(reference, age_s) in ages_s {
                 if is_current(state, reference) {
                     let recorded_s = state.trash_ages_s.get_or_default(reference.volume);

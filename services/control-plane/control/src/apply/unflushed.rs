@@ -88,6 +88,7 @@ fn resume(record: &mut Unflushed, epoch: PrimaryEpoch) {
 mod tests {
     use super::*;
     use crate::Command;
+    use crate::command::ReplicaCommand;
     use crate::fixture::{apply_ok, cluster, id};
     use crate::ids::{Instance, NodeId};
     use crate::state::Primary;
@@ -104,7 +105,7 @@ mod tests {
         let boot = |nqn: &str| (nqn.to_owned(), HostIdentity(id(7)));
         for boots in [BTreeMap::from([boot("allowed"), boot("revoked")]), BTreeMap::new()] {
             let change = UnflushedChange::SetBoots { proposer, boots };
-            apply_ok(&mut state, Command::ChangeUnflushed { change });
+            apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangeUnflushed { change }));
         }
         assert_eq!(state.volumes[&volume].unflushed.boots, BTreeMap::from([boot("allowed")]));
     }

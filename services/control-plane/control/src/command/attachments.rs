@@ -1,9 +1,67 @@
-//! The commands that give a host access to a volume.
+//! The commands that change hosts, their keys and their access to volumes.
 
-use serde::{Deserialize, Serialize};
+use crate::state::{HostBinding, HostChange};
 
 use crate::ids::VolumeId;
 use crate::state::KeySet;
+use serde::{Deserialize, Serialize};
+
+/// A change to hosts, their keys and their access to volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum HostCommand {
+    /// Grants a host access to a volume.
+    Grant(GrantHost),
+    /// Attaches a volume to a host.
+    Attach { attachment: NewAttachment },
+    /// Sets from where a CSI attachment may connect (CONTROL C71).
+    Bind {
+        volume: VolumeId,
+        /// The attachment's NQN.
+        host: String,
+        binding: HostBinding,
+        /// Keys for an attachment that has none or has lost them. Ignored otherwise, and if empty.
+        keys: KeySet,
+    },
+    /// Adds or renews a host's registration, and removes those that have expired.
+    Register {
+        /// The host's CSI node ID, qualified with its project.
+        name: String,
+    },
+    /// Creates or deletes a host with keys, or changes its keys (CONTROL C24).
+    Change {
+        /// The host's NQN, qualified with its project.
+        nqn: String,
+        change: HostChange,
+    },
+    /// Starts revoking a host's access to a volume.
+    Revoke {
+        volume: VolumeId,
+        /// The host's NQN.
+        host: String,
+    },
+    /// Completes a revocation once the host can no longer have I/O in flight.
+    CompleteRevocation {
+        volume: VolumeId,
+        /// The host's NQN.
+        host: String,
+    },
+}
+
+impl HostCommand {
+    /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
+    pub(crate) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Grant { .. }
+            | Self::Attach { .. }
+            | Self::Bind { .. }
+            | Self::Register { .. }
+            | Self::Revoke { .. }
+            | Self::CompleteRevocation { .. } => true,
+            Self::Change { .. } => false,
+        }
+    }
+}
 
 /// An attachment to make, unless the host has one (CONTROL C60).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use crate::state::{
 /// A change to backups or their targets, or to a volume that is being populated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum BackupChange {
+pub enum BackupCommand {
     /// Adds a target or replaces its settings. One that is in use keeps its URL and its key.
     SetTarget {
         name: String,
@@ -105,7 +105,7 @@ pub enum BackupChange {
     },
 }
 
-impl BackupChange {
+impl BackupCommand {
     /// See [`Command::is_idempotent`](super::Command::is_idempotent).
     pub(super) fn is_idempotent(&self) -> bool {
         match self {

@@ -8,7 +8,7 @@ use crate::ids::VolumeId;
 /// A change to master keys or to what they wrap. One with a secret that the current key has not wrapped is stale.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum EncryptionChange {
+pub enum EncryptionCommand {
     /// Makes a master key current. The proposer has checked that all nodes have it.
     Activate { key: KeyId },
     /// Records that a volume's key has reached the devices of its replicas.
@@ -26,7 +26,7 @@ pub enum EncryptionChange {
     },
 }
 
-impl EncryptionChange {
+impl EncryptionCommand {
     pub(super) fn is_idempotent(&self) -> bool {
         matches!(self, Self::MarkStored { .. } | Self::Rewrap { .. } | Self::WrapTarget { .. })
     }

@@ -13,7 +13,7 @@ use crate::state::{LostRange, ScrubCounts};
 /// A change to what is known or requested about the integrity of a volume's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum IntegrityChange {
+pub enum IntegrityCommand {
     /// Replaces the list of a volume's lost blocks.
     RecordLost {
         /// The primary.
@@ -64,7 +64,7 @@ pub enum IntegrityChange {
     },
 }
 
-impl IntegrityChange {
+impl IntegrityCommand {
     pub(super) fn is_idempotent(&self) -> bool {
         matches!(self, Self::RecordLost { .. } | Self::FinishAcceptance { .. } | Self::ReportScrub { .. })
     }

@@ -25,7 +25,7 @@ impl PolicyRef {
 /// A change to policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum PolicyChange {
+pub enum PolicyCommand {
     /// Creates or replaces a policy. The proposer has checked it with [`crate::calendar::check`].
     Set {
         policy: Policy,
@@ -40,7 +40,7 @@ pub enum PolicyChange {
     Recover { volume: VolumeId, policy: Policy },
 }
 
-impl PolicyChange {
+impl PolicyCommand {
     /// See [`Command::is_idempotent`](super::Command::is_idempotent).
     pub(super) fn is_idempotent(&self) -> bool {
         !matches!(self, Self::Delete { .. })

@@ -2,6 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Creates, changes or deletes a project.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProjectCommand {
+    pub name: String,
+    pub change: ProjectChange,
+}
+
 /// A change to a project (CONTROL C65, C66).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]

@@ -50,7 +50,7 @@ pub enum SealStage {
 /// A change to snapshots or clones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum SnapshotChange {
+pub enum SnapshotCommand {
     /// Records a pending snapshot of one volume or of a crash-consistent group. Succeeds without effect if these
     /// volumes already have a snapshot of this name, so callers must look the result up by name.
     Create {
@@ -138,7 +138,7 @@ pub enum SnapshotChange {
     },
 }
 
-impl SnapshotChange {
+impl SnapshotCommand {
     pub(super) fn is_idempotent(&self) -> bool {
         !matches!(
             self,

@@ -8,7 +8,7 @@ use crate::state::{PurgeCause, TrashRef};
 /// A change to the trash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum TrashChange {
+pub enum TrashCommand {
     /// Takes a volume out of the trash.
     Undelete {
         volume: VolumeId,
@@ -21,7 +21,7 @@ pub enum TrashChange {
     RecordAges { ages_s: Vec<(TrashRef, u32)> },
 }
 
-impl TrashChange {
+impl TrashCommand {
     /// See [`super::Command::is_idempotent`].
     pub(super) fn is_idempotent(&self) -> bool {
         match self {

@@ -1,13 +1,68 @@
-//! The commands that create, change and delete volumes. Each is atomic.
+//! The commands that change volumes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use ashlar_io::PrimaryEpoch;
 
-use ashlar_cipher::Wrapped;
-use serde::{Deserialize, Serialize};
+use crate::ids::{PoolId, ReplicaId};
+use crate::state::{Format, Primary, ReservationRecord};
 
 use super::{Command, Placement};
 use crate::ids::VolumeId;
 use crate::state::{Access, Restore, SavedGrant, SnapshotRef, SpecPatch, VolumeSpec, is_default};
+use ashlar_cipher::Wrapped;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A change to volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum VolumeCommand {
+    /// Creates a volume, which may be a clone.
+    Create(Box<CreateVolume>),
+    /// Renames, expands or reconfigures a volume, or replaces its hosts.
+    Update(Box<UpdateVolume>),
+    /// Takes a volume from its hosts, and deletes it.
+    Delete { volume: VolumeId, deletion: Deletion },
+    /// Records that a host started or finished creating a file system on a volume.
+    RecordFormat {
+        volume: VolumeId,
+        /// The host's NQN. The host must have access to the volume.
+        host: String,
+        /// The file system type and progress.
+        format: Format,
+    },
+    /// Stores the next version of a volume's NVMe reservations (CONTROL C30).
+    SetReservations {
+        volume: VolumeId,
+        /// The proposer, which must be the current primary.
+        primary: Primary,
+        /// The proposer's primary epoch.
+        primary_epoch: PrimaryEpoch,
+        /// The successor of the stored record (compare-and-set).
+        record: ReservationRecord,
+    },
+    /// Removes a volume's NVMe reservation and all its registrants.
+    ClearReservations { volume: VolumeId },
+    /// Clears the tombstones of replicas whose space a node has freed.
+    ClearTombstones {
+        /// The pool that held the replicas.
+        pool: PoolId,
+        /// The freed replicas.
+        replicas: BTreeSet<ReplicaId>,
+    },
+}
+
+impl VolumeCommand {
+    /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
+    pub(crate) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::RecordFormat { .. } | Self::SetReservations { .. } | Self::ClearTombstones { .. } => true,
+            Self::Create { .. }
+            | Self::Update { .. }
+            | Self::Delete { .. }
+            | Self::ClearReservations { .. } => false,
+        }
+    }
+}
 
 /// A new volume, with everything that its proposer has chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,6 +187,7 @@ pub enum Deletion {
 impl Command {
     /// Returns the command for a patch that adds no segments.
     pub fn update_volume(volume: VolumeId, patch: impl Into<VolumePatch>) -> Self {
-        Self::UpdateVolume(Box::new(UpdateVolume { volume, patch: patch.into(), new_segments: Vec::new() }))
+        let update = UpdateVolume { volume, patch: patch.into(), new_segments: Vec::new() };
+        Self::Volume(VolumeCommand::Update(Box::new(update)))
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! CPU times are only printed. All of this runs on the leader's Raft thread, as the failover pass does.
 
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -49,7 +50,7 @@ fn cluster() -> State {
         };
         let volume = VolumeId(id(number));
         let first = number * SEGMENTS_PER_VOLUME;
-        let create = Command::CreateVolume(Box::new(CreateVolume {
+        let create = Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
             volume,
             name: format!("v{number}"),
             bytes: SEGMENT_BYTES * SEGMENTS_PER_VOLUME as u64,
@@ -61,7 +62,7 @@ fn cluster() -> State {
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
             segments: (first..first + SEGMENTS_PER_VOLUME).map(placements).collect(),
-        }));
+        })));
         apply_ok(&mut state, create);
         let record = state.volumes.get_mut(&volume).expect("volume exists");
         record.primary = Some(Primary { node: NodeId(id(PRIMARY)), instance: Instance(id(PRIMARY)) });

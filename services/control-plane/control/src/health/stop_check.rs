@@ -1,5 +1,6 @@
 //! Whether nodes can be stopped without losing a volume, a host's last path or the quorum (CONTROL C51).
 
+use crate::command::NodeCommand;
 use std::collections::BTreeSet;
 
 use super::Observation;
@@ -58,10 +59,10 @@ impl Observation {
         }
         let in_maintenance = self.state.nodes_in_maintenance();
         if !in_maintenance.contains(&node) {
-            return Ok(Some(Command::SetMaintenance {
+            return Ok(Some(Command::Node(NodeCommand::SetMaintenance {
                 node,
                 start: Some(MaintenanceStart { reason, others: in_maintenance }),
-            }));
+            })));
         }
         let transfers = self.pending_transfers(node);
         if transfers.is_empty() { Ok(None) } else { Err(transfers) }

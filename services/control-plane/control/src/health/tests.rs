@@ -3,6 +3,7 @@
 mod stop_check;
 mod volumes;
 
+use crate::command::NodeCommand;
 use std::collections::BTreeMap;
 
 use ashlar_io::PrimaryEpoch;
@@ -290,7 +291,7 @@ fn pool_is_critical_only_if_writes_can_fail() {
 
 #[test]
 fn thick_snapshots_warn_before_they_are_refused() {
-    use crate::command::{Command, Proposer, SealStage, SnapshotChange};
+    use crate::command::{Command, Proposer, SealStage, SnapshotCommand};
     use crate::fixture::{SEGMENT_BYTES, apply_ok};
     use crate::ids::{Layer, SnapshotId};
     use crate::state::SnapshotUsage;
@@ -298,18 +299,17 @@ fn thick_snapshots_warn_before_they_are_refused() {
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
     let proposer = Proposer { volume: VOLUME, primary, epoch: PrimaryEpoch::ZERO };
-    let change =
-        |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::ChangeSnapshots { change });
+    let change = |seen: &mut Observation, change| apply_ok(&mut seen.state, Command::Snapshot(change));
     apply_ok(
         &mut seen.state,
         Command::update_volume(VOLUME, SpecPatch { has_thick_snapshots: Some(true), ..SpecPatch::default() }),
     );
     let snapshot = SnapshotId(id(1));
     let name = "s".to_owned();
-    change(&mut seen, SnapshotChange::Create { snapshot, name, volumes: [VOLUME].into(), policy: None });
+    change(&mut seen, SnapshotCommand::Create { snapshot, name, volumes: [VOLUME].into(), policy: None });
     expect(&seen, VolumeHealth::Healthy, &[]);
     let stage = SealStage::Persisted;
-    change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new(), stage });
+    change(&mut seen, SnapshotCommand::Seal { proposer, layer: Layer(0), segments: BTreeMap::new(), stage });
     // Of 100 segments, 2.25 are needed for the head and the next snapshot.
     for (segments, expected) in [
         (78, &[][..]),
@@ -319,7 +319,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
         let segments =
             [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, ..Default::default() })].into();
         let revision = volume(&mut seen).history.revision;
-        change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
+        change(&mut seen, SnapshotCommand::ReportUsage { proposer, revision, segments });
         expect(&seen, VolumeHealth::Healthy, expected);
     }
     report(&mut seen, 1, |report| report.summary.index_percent = 400);
@@ -328,14 +328,14 @@ fn thick_snapshots_warn_before_they_are_refused() {
     // The only shard needs 12.25 segments on one device for its snapshots to grow by a quarter.
     let segments = [(0, SnapshotUsage { held_bytes: 8 * SEGMENT_BYTES, ..Default::default() })].into();
     let revision = volume(&mut seen).history.revision;
-    change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
+    change(&mut seen, SnapshotCommand::ReportUsage { proposer, revision, segments });
     for (segments, expected) in [(13, &[][..]), (12, &["is outgrowing the devices"])] {
         let device = DeviceId(id(1));
         let pool = PoolId(id(1));
         let capacity_bytes = segments * SEGMENT_BYTES;
         apply_ok(
             &mut seen.state,
-            Command::SetDevice {
+            Command::Node(NodeCommand::SetDevice {
                 device,
                 pool,
                 path: String::new(),
@@ -343,7 +343,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
                 is_read_only: false,
                 is_volatile: false,
                 capacity_bytes,
-            },
+            }),
         );
         expect(&seen, VolumeHealth::Healthy, expected);
     }

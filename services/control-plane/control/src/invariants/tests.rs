@@ -1,5 +1,6 @@
 //! Tests that each kind of damage is attributed to the entry that causes it, and to no other.
 
+use crate::command::ReplicaCommand;
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use super::*;
@@ -18,7 +19,7 @@ fn served() -> State {
     let primary = Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) });
     let cause = PrimaryChangeCause::Requested;
     let moves = vec![PrimaryChange { volume: VOLUME, epoch: PrimaryEpoch::ZERO, primary, cause }];
-    apply_ok(&mut state, Command::ChangePrimaries { moves });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
     state
 }
 

@@ -1,7 +1,10 @@
 //! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
 
 use super::*;
+use crate::command::ClusterCommand;
 use crate::command::Deletion;
+use crate::command::NodeCommand;
+use crate::command::VolumeCommand;
 use crate::fixture::{add_pool, apply_ok, cluster, id, minutely_policy, nodes, set_own_policy, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
 use crate::raft::fake_storage::FakeStorage;
@@ -92,7 +95,10 @@ fn rejected_commands_are_retried_with_backoff_and_reported() {
         const INTERVAL: Duration = Duration::from_secs(1);
 
         fn plan(&mut self, _: ClusterView<'_>, _: Duration, _: &mut IdGenerator) -> Plan {
-            Plan { commands: vec![Command::RemoveNode { node: NodeId(id(9)) }], ..Plan::default() }
+            Plan {
+                commands: vec![Command::Node(NodeCommand::Remove { node: NodeId(id(9)) })],
+                ..Plan::default()
+            }
         }
     }
 
@@ -122,7 +128,7 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
         apply_ok(&mut state, Command::SetFailure { key, message: Some("error".to_owned()) });
     }
     assert_eq!(state.volume_failures(volume, |_| true), ["task on node n1: error"]);
-    apply_ok(&mut state, Command::DeleteVolume { volume, deletion: Deletion::Permanent });
+    apply_ok(&mut state, Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }));
     assert_eq!(state.failures.len(), 1);
     assert_eq!(state.node_failures(node), ["task: error".to_owned()]);
     start(&mut state, 1, 11);
@@ -136,7 +142,8 @@ fn policies_and_tokens_recover_from_a_clock_that_was_ahead() {
     let year_ms = 365 * 86_400_000;
     let command = set_own_policy(volume, minutely_policy("often", None));
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("set policy");
-    let command = Command::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 };
+    let command =
+        Command::Cluster(ClusterCommand::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 });
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
     let mut member = leader(state);
     run(&mut member, &mut Reconcilers::new(None, 1), 2);

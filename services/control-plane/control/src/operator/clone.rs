@@ -1,5 +1,6 @@
 //! Plans clones and copies of snapshots (CONTROL C34, C48).
 
+use crate::command::VolumeCommand;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -45,7 +46,7 @@ pub(super) fn plan(
         // The pools that the clone moves to are not chosen yet, and write-through could not be undone.
         None => WriteCache::WriteBack,
     };
-    let command = Command::CreateVolume(Box::new(CreateVolume {
+    let command = Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume: id,
         name: request.name.clone(),
         bytes,
@@ -53,7 +54,7 @@ pub(super) fn plan(
         hosts: request.hosts.clone(),
         source: VolumeSource::Snapshot(CloneSource { snapshot, copy, access }),
         segments,
-    }));
+    })));
     if !stays {
         let mut after = view.state.clone();
         execute(&mut after, &command)?;

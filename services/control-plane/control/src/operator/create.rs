@@ -1,5 +1,6 @@
 //! Plans the creation of a volume.
 
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clone;
@@ -104,7 +105,7 @@ pub(super) fn plan(
     let write_cache = request.spec.write_cache.unwrap_or_else(|| default_write_cache(view.state, &segments));
     let source =
         IndependentSource { contents, ..IndependentSource::empty(request.segment_bytes, request.shards) };
-    Ok(Command::CreateVolume(Box::new(CreateVolume {
+    Ok(Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume: id,
         name: request.name.clone(),
         bytes,
@@ -112,7 +113,7 @@ pub(super) fn plan(
         hosts: request.hosts.clone(),
         source: VolumeSource::Independent(source),
         segments,
-    })))
+    }))))
 }
 
 /// Returns write-through if none of the pools of these replicas has a volatile cache (NVME N16).

@@ -10,6 +10,10 @@ pub(crate) mod recover;
 mod resize;
 mod update;
 
+use crate::command::FailoverCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::BTreeSet;
 
 use crate::command::{Deletion, PrimaryChange, VolumePatch};
@@ -91,7 +95,9 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         Request::UpdateVolume { volume, ref patch } => update::plan(view, volume, patch, ids)?,
         Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
         Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from)?,
-        Request::DeleteVolume { volume } => Command::DeleteVolume { volume, deletion: Deletion::Permanent },
+        Request::DeleteVolume { volume } => {
+            Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent })
+        }
         Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
                 drain::check_node(view, node).map_err(|blocker| match blocker {
@@ -106,20 +112,20 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
                 PathPolicy::Preserve => SchedulingState::Draining,
                 PathPolicy::Force => SchedulingState::ForceDraining,
             };
-            Command::SetScheduling { node, scheduling }
+            Command::Node(NodeCommand::SetScheduling { node, scheduling })
         }
         Request::DrainDevice { device, ref replicas } => {
             drain::check_capacity(view, &DrainSet::replicas(replicas.clone()))?;
-            Command::DrainDevice { device, replicas: Some(replicas.clone()) }
+            Command::Node(NodeCommand::DrainDevice { device, replicas: Some(replicas.clone()) })
         }
     })
 }
 
 fn set_primary(id: VolumeId, volume: &Volume, primary: Option<Primary>) -> Command {
     let cause = PrimaryChangeCause::Requested;
-    Command::ChangePrimaries {
+    Command::Replica(ReplicaCommand::ChangePrimaries {
         moves: vec![PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause }],
-    }
+    })
 }
 
 fn plan_move(
@@ -147,7 +153,7 @@ fn plan_move(
     {
         return Err(PlanError::NotInSync(state.describe_required_nodes(volume)));
     }
-    let request = Command::RequestPrimary { volume: id, node: to, paths };
+    let request = Command::Failover(FailoverCommand::RequestPrimary { volume: id, node: to, paths });
     let primary = Some(Primary { node: to, instance: node.instance });
     if volume.primary == primary {
         return Ok(request);

@@ -2,6 +2,7 @@
 //!
 //! The request and the health conditions both use [`assess`], so a recovery is offered only if it is permitted.
 
+use crate::command::ReplicaCommand;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -108,13 +109,13 @@ pub(super) fn plan(
             "a replica that may still return has the latest data of volume {}; {wait}",
             volume.display_name(id)
         ))),
-        Assessment::Permitted(_) => Ok(Command::AcceptDataLoss {
+        Assessment::Permitted(_) => Ok(Command::Replica(ReplicaCommand::AcceptDataLoss {
             volume: id,
             epoch: volume.primary_epoch,
             from,
             lost: view.down_nodes(),
             failed_pools: failed_pools(view, id, volume, Some(from)),
-        }),
+        })),
     }
 }
 

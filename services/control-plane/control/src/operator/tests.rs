@@ -1,5 +1,8 @@
 //! Tests of operator request planning.
 
+use crate::command::NodeCommand;
+use crate::command::RecoveryCommand;
+use crate::command::VolumeCommand;
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
@@ -50,7 +53,7 @@ fn mirror_within_one_pool_is_explained() {
         let path = String::new();
         apply_ok(
             &mut state,
-            Command::SetDevice {
+            Command::Node(NodeCommand::SetDevice {
                 device,
                 pool,
                 path,
@@ -58,7 +61,7 @@ fn mirror_within_one_pool_is_explained() {
                 is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 1,
-            },
+            }),
         );
     }
     let request = Request::CreateVolume { volume: VolumeId(id(1)), new: new_volume(1, SEGMENT_BYTES) };
@@ -75,7 +78,10 @@ fn resize_reports_space_that_is_being_freed() {
     let patch = VolumePatch { bytes: Some(SEGMENT_BYTES), ..VolumePatch::default() };
     let request = Request::UpdateVolume { volume: VolumeId(id(2)), patch };
     assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: false, .. })));
-    apply_ok(&mut state, Command::DeleteVolume { volume: VolumeId(id(1)), deletion: Deletion::Permanent });
+    apply_ok(
+        &mut state,
+        Command::Volume(VolumeCommand::Delete { volume: VolumeId(id(1)), deletion: Deletion::Permanent }),
+    );
     assert!(matches!(try_plan(&state, &request), Err(PlanError::PoolFull { is_temporary: true, .. })));
 }
 
@@ -138,7 +144,7 @@ fn take_offline(state: &mut State, number: u128) {
     state.pools.get_mut(&pool).expect("pool exists").capacity_bytes = 0;
     apply_ok(
         state,
-        Command::SetDevice {
+        Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path,
@@ -146,7 +152,7 @@ fn take_offline(state: &mut State, number: u128) {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes,
-        },
+        }),
     );
 }
 
@@ -219,7 +225,7 @@ fn retry_after_lost_response_reports_success() {
     assert_eq!(state.volumes[&volume].primary_epoch, PrimaryEpoch(1));
     let member = ControlMember::new(DiskId(id(9)), String::new());
     state.reset_for_recovery(1, MemberId(9), member, ClusterChange::Restored);
-    apply_twice(&mut state, Command::MarkNodeLost { node });
+    apply_twice(&mut state, Command::Recovery(RecoveryCommand::MarkNodeLost { node }));
 }
 
 #[test]
@@ -276,10 +282,8 @@ fn requested_write_through_is_part_of_the_create_command() {
     };
     let request = Request::CreateVolume { volume: VolumeId(id(1)), new };
     let command = try_plan(&state, &request).expect("plan volume");
-    assert!(
-        matches!(&command, Command::CreateVolume(create) if create.spec.write_cache == WriteCache::WriteThrough),
-        "{command:?}"
-    );
+    let Command::Volume(VolumeCommand::Create(create)) = &command else { panic!("{command:?}") };
+    assert_eq!(create.spec.write_cache, WriteCache::WriteThrough);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use super::error::PlanError;
 use super::{create, resize};
 use crate::apply::{clones, execute};
+use crate::command::VolumeCommand;
 use crate::command::{UpdateVolume, VolumePatch};
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::{Classifier, parents_first};
@@ -27,8 +28,11 @@ pub(super) fn plan(
     {
         new_segments = resize::place_growth(ClusterView { state: &after, ..view }, id, volume, bytes, ids)?;
     }
-    let command =
-        Command::UpdateVolume(Box::new(UpdateVolume { volume: id, patch: patch.clone(), new_segments }));
+    let command = Command::Volume(VolumeCommand::Update(Box::new(UpdateVolume {
+        volume: id,
+        patch: patch.clone(),
+        new_segments,
+    })));
     if patch.bytes.is_some() {
         after = view.state.clone();
         execute(&mut after, &command)?;

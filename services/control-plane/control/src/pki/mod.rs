@@ -28,7 +28,7 @@ pub const TRUSTED_CAS_MAX: usize = 8;
 /// A change to the trusted CAs or the members' keys. Repeating one has no further effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum PkiChange {
+pub enum PkiCommand {
     /// Permanently binds a public key to a member.
     RegisterKey {
         /// The member's disk ID.
@@ -157,19 +157,19 @@ pub struct LocalStatus {
 /// An action of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Commit [`PkiChange::RegisterKey`].
+    /// Commit [`PkiCommand::RegisterKey`].
     RegisterKey,
     /// Copy the CA keys from the first of these members that responds.
     FetchCaKeys(Vec<MemberId>),
-    /// Store a new CA key, then commit [`PkiChange::AddCa`]. The cause is `None` for the cluster's first CA.
+    /// Store a new CA key, then commit [`PkiCommand::AddCa`]. The cause is `None` for the cluster's first CA.
     CreateCa(Option<RotationCause>),
     /// Obtain a certificate from the newest CA.
     RenewCertificate,
     /// Delete all CA keys.
     DropCaKeys,
-    /// Commit [`PkiChange::ReportHoldings`].
+    /// Commit [`PkiCommand::ReportHoldings`].
     ReportHoldings,
-    /// Commit [`PkiChange::RetireCas`], keeping this CA.
+    /// Commit [`PkiCommand::RetireCas`], keeping this CA.
     RetireCas(CaGeneration),
 }
 

@@ -1,5 +1,6 @@
 //! Runs the PKI's decisions on a model of the members' stored keys and certificates.
 
+use crate::command::NodeCommand;
 use std::collections::BTreeMap;
 
 use uuid::Uuid;
@@ -69,7 +70,10 @@ impl Model {
     }
 
     fn set_down(&mut self, member: u64, is_down: bool) {
-        apply_ok(&mut self.state, Command::SetNodeDown { node: NodeId(id(member.into())), is_down });
+        apply_ok(
+            &mut self.state,
+            Command::Node(NodeCommand::SetDown { node: NodeId(id(member.into())), is_down }),
+        );
     }
 
     fn view(&self) -> PkiView<'_> {
@@ -95,12 +99,12 @@ impl Model {
         found.into_iter().map(|condition| format!("{}: {}", condition.kind.name(), condition.cause)).collect()
     }
 
-    fn commit(&mut self, change: PkiChange) -> Result<(), Rejection> {
-        execute(&mut self.state, &Command::ChangePki { change }).map(drop)
+    fn commit(&mut self, change: PkiCommand) -> Result<(), Rejection> {
+        execute(&mut self.state, &Command::Pki(change)).map(drop)
     }
 
     fn request_rotation(&mut self) {
-        self.commit(PkiChange::RequestRotation { generation: self.newest() }).expect("request rotation");
+        self.commit(PkiCommand::RequestRotation { generation: self.newest() }).expect("request rotation");
     }
 
     fn is_running(&self, member: MemberId) -> bool {
@@ -129,22 +133,22 @@ impl Model {
         let disk = disk(member);
         let newest = self.newest();
         let change = match step {
-            Step::RegisterKey => PkiChange::RegisterKey { disk, fingerprint: member.to_string() },
-            Step::ReportHoldings => PkiChange::ReportHoldings { disk, holdings },
-            Step::RetireCas(keep) => PkiChange::RetireCas { keep },
+            Step::RegisterKey => PkiCommand::RegisterKey { disk, fingerprint: member.to_string() },
+            Step::ReportHoldings => PkiCommand::ReportHoldings { disk, holdings },
+            Step::RetireCas(keep) => PkiCommand::RetireCas { keep },
             Step::FetchCaKeys(sources) => {
                 let Some(source) = sources.into_iter().find(|source| self.is_running(*source)) else {
                     return false;
                 };
                 let keys = self.files[&source].keys.clone();
                 self.files(member).keys.extend(keys);
-                PkiChange::GrantCaKey { disk }
+                PkiCommand::GrantCaKey { disk }
             }
             Step::CreateCa(cause) => {
                 self.clients_can_follow &= cause.is_none() || holdings.ca_key != CaGeneration::NONE;
                 let generation = newest.next();
                 self.files(member).keys.insert(generation);
-                PkiChange::AddCa { previous: newest, generation, certificate: String::new(), creator: disk }
+                PkiCommand::AddCa { previous: newest, generation, certificate: String::new(), creator: disk }
             }
             Step::RenewCertificate => {
                 let can_sign = self.holders().into_iter().any(|holder| self.is_running(MemberId(holder)));
@@ -205,7 +209,7 @@ fn only_the_removal_of_a_holder_rotates_the_ca() {
     model.settle();
     assert_eq!(model.trusted(), [2]);
     assert_eq!(model.holders(), [1, 2, 4]);
-    assert!(model.commit(PkiChange::GrantCaKey { disk: disk(MemberId(3)) }).is_err());
+    assert!(model.commit(PkiCommand::GrantCaKey { disk: disk(MemberId(3)) }).is_err());
 }
 
 #[test]
@@ -279,7 +283,7 @@ fn key_is_bound_to_one_member_even_after_removal_and_recovery() {
     model.remove(3);
     model.add(4);
     for (member, key) in [(1, "other"), (3, "3"), (4, "3"), (4, "1")] {
-        let change = PkiChange::RegisterKey { disk: disk(MemberId(member)), fingerprint: key.to_owned() };
+        let change = PkiCommand::RegisterKey { disk: disk(MemberId(member)), fingerprint: key.to_owned() };
         assert!(model.commit(change).is_err(), "member {member} registered key {key}");
     }
     let survivor = ControlMember::new(disk(MemberId(9)), String::new());

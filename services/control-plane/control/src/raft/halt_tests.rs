@@ -1,5 +1,6 @@
 //! Tests of a member that meets an entry which violates an invariant (CONTROL C4).
 
+use crate::command::VolumeCommand;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -68,11 +69,11 @@ fn resizing_member(storage: &mut SharedStorage) -> Member<SharedStorage> {
     member.process().expect("win the election");
     let placement = |pool| Placement { replica: ReplicaId(id(100 + pool)), pool: PoolId(id(pool)) };
     let segments = vec![vec![placement(1), placement(2)]];
-    let command = Command::UpdateVolume(Box::new(UpdateVolume {
+    let command = Command::Volume(VolumeCommand::Update(Box::new(UpdateVolume {
         volume: VOLUME,
         patch: VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() },
         new_segments: segments,
-    }));
+    })));
     member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose resize");
     member
 }

@@ -3,6 +3,9 @@
 //! Every node has a real member, with the real reconcilers. Messages arrive within the tick, and primaries finish each
 //! step within a second. Assertions are about simulated time and counts. CPU times are only printed.
 
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -12,7 +15,7 @@ use super::fake_storage::FakeStorage;
 use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
 use crate::command::{
     CreateVolume, InSyncChange, IndependentSource, Placement, PrimaryChange, Proposer, SealStage,
-    SnapshotChange, VolumeSource,
+    SnapshotCommand, VolumeSource,
 };
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, start};
 use crate::health::Observation;
@@ -50,7 +53,14 @@ fn add_nodes(count: u128) -> State {
         let capacity_bytes = 2_000 * SEGMENT_BYTES;
         apply_ok(
             &mut state,
-            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+            Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile: false,
+            }),
         );
     }
     state
@@ -65,7 +75,7 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
     let second = (number + zones_apart) % nodes + 1;
     let placement =
         |node: u128| Placement { replica: ReplicaId(id(number << 8 | node)), pool: PoolId(id(node)) };
-    let create = Command::CreateVolume(Box::new(CreateVolume {
+    let create = Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume,
         name: format!("v{number}"),
         bytes: SEGMENT_BYTES,
@@ -73,7 +83,7 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
         segments: vec![vec![placement(first), placement(second)]],
-    }));
+    })));
     apply_ok(state, create);
     let primary = Primary { node: NodeId(id(first)), instance: Instance(id(first)) };
     let assign = PrimaryChange {
@@ -82,17 +92,17 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     };
-    apply_ok(state, Command::ChangePrimaries { moves: vec![assign] });
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![assign] }));
     for index in 0..SNAPSHOTS_PER_VOLUME {
         let snapshot = SnapshotId(id(number << 8 | index));
         let layer: Layer = state.volumes[&volume].history.head;
         let name = format!("s{number}-{index}");
         let proposer = Proposer { volume, primary, epoch: PrimaryEpoch(1) };
-        let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None };
+        let create = SnapshotCommand::Create { snapshot, name, volumes: [volume].into(), policy: None };
         let seal =
-            SnapshotChange::Seal { proposer, layer, segments: BTreeMap::new(), stage: SealStage::Persisted };
+            SnapshotCommand::Seal { proposer, layer, segments: BTreeMap::new(), stage: SealStage::Persisted };
         for change in [create, seal] {
-            apply_ok(state, Command::ChangeSnapshots { change });
+            apply_ok(state, Command::Snapshot(change));
         }
     }
     let record = state.volumes.remove(&volume).expect("volume exists");
@@ -210,7 +220,7 @@ impl Cluster {
         let leader = &mut self.nodes.get_mut(&leader.0.into()).expect("leader is running").member;
         for (number, changes) in batches {
             let primary = Primary { node: NodeId(id(number)), instance: Instance(id(number)) };
-            let command = Command::ChangeInSyncSets { primary, changes };
+            let command = Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes });
             leader.propose(&Entry { now_ms, request: None, command }).expect("propose changes");
         }
     }

@@ -88,6 +88,7 @@ mod tests {
     use super::*;
     use crate::Command;
     use crate::command::Placement;
+    use crate::command::ReplicaCommand;
     use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, nodes, report_usage, view};
     use crate::ids::{NodeId, ReplicaId, SegmentId, VolumeId};
 
@@ -101,7 +102,7 @@ mod tests {
         let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
         let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
         let new = Placement { replica: ReplicaId(id(13)), pool: PoolId(id(3)) };
-        apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
+        apply_ok(&mut state, Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None }));
         let unreported = view(&state, &live_nodes);
         let reported = ClusterView { reports: &reports, ..unreported };
         let remaining =

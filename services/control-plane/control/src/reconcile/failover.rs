@@ -4,6 +4,8 @@
 //! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
 //! primary's fence until the old primary's lease has expired (R13).
 
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -83,8 +85,10 @@ impl Reconciler for Failover {
         let (mut moves, mut plan) = self.plan_primaries(view, elapsed, |_| true);
         // Record liveness first, so that a new primary does not wait for nodes that are down.
         let changed = view.state.nodes.iter().filter(|(id, node)| node.is_down == view.is_live(**id));
-        plan.commands
-            .extend(changed.map(|(id, node)| Command::SetNodeDown { node: *id, is_down: !node.is_down }));
+        plan.commands.extend(
+            changed
+                .map(|(id, node)| Command::Node(NodeCommand::SetDown { node: *id, is_down: !node.is_down })),
+        );
         moves.truncate(ITEMS_MAX);
         for change in &moves {
             let attempts = self.attempts.entry(change.volume).or_default();
@@ -95,7 +99,7 @@ impl Reconciler for Failover {
         }
         if !moves.is_empty() {
             tracing::info!(volumes = moves.len(), "assigning new primaries");
-            plan.commands.push(Command::ChangePrimaries { moves });
+            plan.commands.push(Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
         }
         plan
     }
@@ -180,11 +184,15 @@ pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary, durable: &BTreeSet
             removals.extend(in_sync_removals(view.state, change.volume, primary.node, is_live));
         }
     }
-    let removals = removals
-        .chunks(ITEMS_MAX)
-        .map(|changes| Command::ChangeInSyncSets { primary, changes: changes.to_vec() });
+    let removals = removals.chunks(ITEMS_MAX).map(|changes| {
+        Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: changes.to_vec() })
+    });
     removals
-        .chain(moves.chunks(ITEMS_MAX).map(|moves| Command::ChangePrimaries { moves: moves.to_vec() }))
+        .chain(
+            moves
+                .chunks(ITEMS_MAX)
+                .map(|moves| Command::Replica(ReplicaCommand::ChangePrimaries { moves: moves.to_vec() })),
+        )
         .collect()
 }
 

@@ -1,5 +1,6 @@
 //! Ends the hold of a flapping node once it is stable, and later forgets its dropouts (CONTROL C54).
 
+use crate::command::GrayFailureCommand;
 use std::time::Duration;
 
 use super::runner::{Plan, Reconciler, Timers};
@@ -48,9 +49,15 @@ impl Reconciler for Flapping {
             let stable_for = self.stable.age(period, elapsed).unwrap_or_default();
             if dropouts.is_held && stable_for >= dropouts.hold_time() {
                 tracing::info!(node = node.name, "ending the hold of a node that has stopped flapping");
-                commands.push(Command::ReleaseNode { node: id, dropouts: PastDropouts::Keep });
+                commands.push(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
+                    node: id,
+                    dropouts: PastDropouts::Keep,
+                }));
             } else if !dropouts.is_held && stable_for >= FORGET_AFTER {
-                commands.push(Command::ReleaseNode { node: id, dropouts: PastDropouts::Forget });
+                commands.push(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
+                    node: id,
+                    dropouts: PastDropouts::Forget,
+                }));
             }
         }
         let is_waiting = !periods.is_empty();

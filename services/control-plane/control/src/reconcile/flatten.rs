@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::apply::execute;
-use crate::command::SnapshotChange;
+use crate::command::SnapshotCommand;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::scheduler::{Eligibility, Location, Purpose, ReplicaRequest};
 use crate::state::{ANCESTORS_MAX, FamilySize, Pool, State, Volume, VolumeKey};
@@ -158,7 +158,7 @@ pub(super) fn has_lost_blocks(state: &State, volume: &Volume) -> bool {
 
 /// Starts flattening a volume in `next`, if that is possible, and returns the command.
 pub(super) fn start(next: &mut State, id: VolumeId) -> Option<Command> {
-    let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume: id } };
+    let command = Command::Snapshot(SnapshotCommand::Flatten { volume: id });
     if !is_allowed(next) || !next.can_flatten(id) || has_lost_blocks(next, next.volumes.get(&id)?) {
         return None;
     }

@@ -2,6 +2,7 @@
 //!
 //! Time is counted in the rounds of the affected node, so a missing or repeated report is no evidence either way.
 
+use crate::command::GrayFailureCommand;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -121,7 +122,7 @@ impl Reconciler for Impairments {
                     ?measured,
                     "node impairment changed"
                 );
-                commands.push(Command::SetImpairment { node, impairment });
+                commands.push(Command::GrayFailure(GrayFailureCommand::SetImpairment { node, impairment }));
             }
         }
         for (&device, known) in &state.devices {
@@ -133,7 +134,7 @@ impl Reconciler for Impairments {
                 history.update(known.is_slow.then_some(()), diagnosis.device(device, measured)).is_some();
             if is_slow != known.is_slow && (is_slow || !state.has_bug(Bug::KeepRecoveredDeviceSlow)) {
                 tracing::info!(%device, is_slow, probe = ?measured.devices.get(&device), "device speed changed");
-                commands.push(Command::SetDeviceSlow { device, is_slow });
+                commands.push(Command::GrayFailure(GrayFailureCommand::SetDeviceSlow { device, is_slow }));
             }
         }
         Plan { commands, is_waiting: true, ..Plan::default() }

@@ -18,7 +18,7 @@ use self::retention::Expiry;
 use super::runner::{Plan, Reconciler};
 use crate::apply::{SnapshotError, execute};
 use crate::calendar::{Calendar, compact_utc};
-use crate::command::{BackupChange, SnapshotChange};
+use crate::command::{BackupCommand, SnapshotCommand};
 use crate::forecast::Relief;
 use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
 use crate::state::{
@@ -213,8 +213,8 @@ impl<'a> Pass<'a> {
             }
         };
         let volumes = group.members.iter().map(|member| member.id).collect();
-        let change = SnapshotChange::Create { snapshot, name, volumes, policy: Some(policy.clone()) };
-        Command::ChangeSnapshots { change }
+        let change = SnapshotCommand::Create { snapshot, name, volumes, policy: Some(policy.clone()) };
+        Command::Snapshot(change)
     }
 
     fn start_backups(&mut self, policy: &str, target: &str, snapshot: &Snapshot) -> Result<(), Rejection> {
@@ -224,14 +224,14 @@ impl<'a> Pass<'a> {
             (SnapshotRef { volume: *volume, snapshot: snapshot.id }, SeriesId(self.ids.generate()))
         };
         let members = volumes.iter().map(member).collect();
-        let change = BackupChange::Start {
+        let change = BackupCommand::Start {
             target: target.to_owned(),
             name: format!("{policy}-{}", compact_utc(snapshot.created_ms)),
             members,
             policy: Some(policy.to_owned()),
             intervals_s: self.calendar.backup_intervals_s(state, volumes, target),
         };
-        self.propose(Command::ChangeBackups { change: Box::new(change) })
+        self.propose(Command::Backup(Box::new(change)))
     }
 }
 

@@ -4,6 +4,7 @@
 //! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
 //! replicas stay provisioned until their node frees them (PROTOCOL R10).
 
+use crate::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -137,7 +138,7 @@ fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) 
     }
     // The trash must not take the space that is being freed for other volumes.
     plan.commands.retain(|command| match command {
-        Command::PlaceReplica { segment, .. } => {
+        Command::Replica(ReplicaCommand::Place { segment, .. }) => {
             !view.state.volumes.get(&segment.volume).is_some_and(Volume::is_trashed)
         }
         _ => true,
@@ -154,7 +155,8 @@ fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command
     let mut by_volume = BTreeMap::<VolumeId, Vec<Command>>::new();
     for command in commands {
         match command {
-            Command::PlaceReplica { segment, .. } | Command::RemoveReplica { segment, .. }
+            Command::Replica(ReplicaCommand::Place { segment, .. })
+            | Command::Replica(ReplicaCommand::Remove { segment, .. })
                 if is_unwritten(view, segment) =>
             {
                 by_volume.entry(segment.volume).or_default().push(command);
@@ -168,10 +170,10 @@ fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command
 
 fn log(state: &State, command: &Command) {
     match command {
-        Command::RemoveReplica { segment, replica, .. } => {
+        Command::Replica(ReplicaCommand::Remove { segment, replica, .. }) => {
             tracing::info!(%segment, %replica, "removing surplus replica");
         }
-        Command::PlaceReplica { segment, new: Placement { replica, pool }, .. } => {
+        Command::Replica(ReplicaCommand::Place { segment, new: Placement { replica, pool }, .. }) => {
             tracing::info!(%segment, %replica, pool = state.pool_name(*pool), "placing new replica");
         }
         _ => {}
@@ -273,11 +275,11 @@ fn plan_removals<'a>(
         if let Some(replica) = removable
             && (plan.commands.len() < REMOVALS_MAX || budget.spend_on(view, &segment))
         {
-            plan.commands.push(Command::RemoveReplica {
+            plan.commands.push(Command::Replica(ReplicaCommand::Remove {
                 segment: segment.id,
                 epoch: segment.all.membership_epoch,
                 replica,
-            });
+            }));
         }
     }
     incomplete
@@ -344,7 +346,12 @@ fn plan_placements(
                 let old = replaced_replica(classifier, &segment, pool);
                 let epoch = segment.all.membership_epoch;
                 let new = Placement { replica, pool };
-                plan.commands.push(Command::PlaceReplica { segment: segment.id, epoch, new, old });
+                plan.commands.push(Command::Replica(ReplicaCommand::Place {
+                    segment: segment.id,
+                    epoch,
+                    new,
+                    old,
+                }));
             }
             Ok(_) => {}
             Err(error) => {

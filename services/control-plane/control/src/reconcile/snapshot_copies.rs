@@ -22,7 +22,7 @@ use super::flatten;
 use super::rebuild::Rebuild;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::apply::{clones, execute};
-use crate::command::{CopyLayout, SnapshotChange};
+use crate::command::{CopyLayout, SnapshotCommand};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::operator::layout_copy;
 use crate::scheduler::{CapacityTracker, Eligibility, Purpose, ReplicaRequest, pending_segments};
@@ -135,7 +135,7 @@ fn start(
     if leaving.is_empty() || flatten::has_lost_blocks(view.state, &copy) {
         return None;
     }
-    let command = Command::ChangeSnapshots { change: SnapshotChange::CreateCopy { layout, leaving } };
+    let command = Command::Snapshot(SnapshotCommand::CreateCopy { layout, leaving });
     execute(next, &command).ok()?;
     Some(command)
 }
@@ -166,8 +166,7 @@ pub(super) fn plan(
             // Users cannot delete a copy, so one on a failed node or device would block its removal indefinitely.
             let is_stranded = Failover::is_blocked(state, volume) && !image.parents.contains(&volume);
             if is_stranded || expired.contains(&volume) || is_obsolete(state, *source, volume, copy) {
-                plan.commands
-                    .push(Command::ChangeSnapshots { change: SnapshotChange::ReleaseCopy { volume } });
+                plan.commands.push(Command::Snapshot(SnapshotCommand::ReleaseCopy { volume }));
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::runner::{Plan, Reconciler, Timers};
 use super::{flatten, snapshot_copies};
-use crate::command::SnapshotChange;
+use crate::command::SnapshotCommand;
 use crate::ids::{IdGenerator, Layer, VolumeId};
 use crate::state::{AbortCause, SnapshotKey, SnapshotRef, SnapshotState, State};
 use crate::{ClusterView, Command};
@@ -55,7 +55,7 @@ impl Snapshots {
         let cuts =
             state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.cut.as_ref()?.layer)));
         let overdue = self.pending.update(cuts, elapsed, PENDING_TIMEOUT).into_iter();
-        let aborts = overdue.map(|(volume, layer)| SnapshotChange::Abort {
+        let aborts = overdue.map(|(volume, layer)| SnapshotCommand::Abort {
             volume,
             layer,
             cause: AbortCause::TimedOut,
@@ -68,9 +68,9 @@ impl Snapshots {
         plan.is_waiting |= !temporary.is_empty();
         let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
         let delete =
-            |SnapshotRef { volume, snapshot }| SnapshotChange::Delete { snapshot, volume: Some(volume) };
+            |SnapshotRef { volume, snapshot }| SnapshotCommand::Delete { snapshot, volume: Some(volume) };
         let changes = aborts.chain(abandoned.map(delete)).take(DELETIONS_MAX);
-        plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
+        plan.commands.extend(changes.map(|change| Command::Snapshot(change)));
     }
 }
 
@@ -88,7 +88,7 @@ fn plan_releases(view: ClusterView<'_>, plan: &mut Plan) {
     // Pools fill up without a change of the state.
     plan.is_waiting |= view.state.releasable_snapshots().next().is_some();
     let releases = view.backup_releases().into_iter().take(DELETIONS_MAX);
-    plan.commands.extend(releases.map(|change| Command::ChangeBackups { change: Box::new(change) }));
+    plan.commands.extend(releases.map(|change| Command::Backup(Box::new(change))));
 }
 
 #[cfg(test)]

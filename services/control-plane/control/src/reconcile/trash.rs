@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::runner::{Plan, Reconciler};
-use crate::command::TrashChange;
+use crate::command::TrashCommand;
 use crate::forecast::Relief;
 use crate::health::NEAR_FULL_FREE_PERCENT;
 use crate::ids::{IdGenerator, PoolId};
@@ -73,13 +73,13 @@ impl Trash {
         let expired = ages_s.iter().filter(|(_, age_s)| *age_s >= state.trash.retention_s);
         let volumes = Vec::from_iter(expired.map(|(reference, _)| *reference).take(EXPIRIES_MAX));
         let change = if !volumes.is_empty() && !view.is_recovering() {
-            TrashChange::Purge { volumes, cause: PurgeCause::Expired }
+            TrashCommand::Purge { volumes, cause: PurgeCause::Expired }
         } else if is_record_due {
-            TrashChange::RecordAges { ages_s }
+            TrashCommand::RecordAges { ages_s }
         } else {
             return None;
         };
-        Some(Command::ChangeTrash { change })
+        Some(Command::Trash(change))
     }
 }
 

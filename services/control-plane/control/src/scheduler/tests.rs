@@ -1,5 +1,6 @@
 //! Tests of replica placement.
 
+use crate::command::NodeCommand;
 use std::collections::BTreeMap;
 
 use uuid::Uuid;
@@ -151,7 +152,10 @@ fn placement_error_explains_unusable_capacity() {
     let mut state = cluster(&[("a", 40), ("b", 40), ("c", 5)]);
     state.nodes.get_mut(&NodeId(Uuid::from_u128(2))).expect("node exists").scheduling =
         SchedulingState::Cordoned;
-    apply_ok(&mut state, Command::SetOvercommit { pool: PoolId(Uuid::from_u128(3)), percent: 400 });
+    apply_ok(
+        &mut state,
+        Command::Node(NodeCommand::SetOvercommit { pool: PoolId(Uuid::from_u128(3)), percent: 400 }),
+    );
     let reports = report_usage(&mut state, 3, 4 * GIB);
     let view = ClusterView { reports: &reports, ..view(&state, &NO_NODES) };
     let rejected = super::place(view, &request(2, 1, FailureDomain::Node)).expect_err("only n1 is usable");
@@ -250,7 +254,7 @@ fn placement_error_names_a_maintenance_only_if_it_is_the_obstacle() {
 fn overcommit_is_a_last_resort_and_requires_known_low_usage() {
     let mut state = cluster(&[("a", 20), ("b", 20)]);
     let pool = PoolId(Uuid::from_u128(1));
-    apply_ok(&mut state, Command::SetOvercommit { pool, percent: 200 });
+    apply_ok(&mut state, Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 }));
     assert!(place(&state, &request(1, 5, FailureDomain::Node)).is_err(), "usage is unknown");
     let mut placed = |used_gib, segments| {
         let reports = report_usage(&mut state, 1, used_gib * GIB);

@@ -81,6 +81,7 @@ impl RequestCache {
 mod tests {
     use super::*;
     use crate::command::Deletion;
+    use crate::command::VolumeCommand;
     use crate::ids::VolumeId;
     use crate::{Command, Entry, apply, fixture};
 
@@ -90,8 +91,10 @@ mod tests {
         for number in 0..RESULTS_MAX {
             state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done));
         }
-        let command =
-            Command::DeleteVolume { volume: VolumeId(fixture::id(1)), deletion: Deletion::Permanent };
+        let command = Command::Volume(VolumeCommand::Delete {
+            volume: VolumeId(fixture::id(1)),
+            deletion: Deletion::Permanent,
+        });
         let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
         assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done));
         assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done), "the retry gets the cached result");

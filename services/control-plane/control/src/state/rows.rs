@@ -374,6 +374,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::NodeCommand;
     use crate::command::{Command, Entry};
     use crate::ids::{Instance, NodeId};
 
@@ -382,14 +383,14 @@ mod tests {
         Entry {
             now_ms: 7,
             request: Some(id),
-            command: Command::RegisterNode {
+            command: Command::Node(NodeCommand::Register {
                 member: MemberId(1),
                 node: NodeId(Uuid::from_u128(number)),
                 name: format!("n{number}"),
                 instance: Instance(Uuid::nil()),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            },
+            }),
         }
     }
 
@@ -408,7 +409,7 @@ mod tests {
             &Entry {
                 now_ms: 8,
                 request: None,
-                command: Command::RemoveNode { node: NodeId(Uuid::from_u128(3)) },
+                command: Command::Node(NodeCommand::Remove { node: NodeId(Uuid::from_u128(3)) }),
             },
         )
         .expect("remove empty node");

@@ -1,5 +1,8 @@
 //! Takeovers and forced recoveries after an outage on volatile write caches (PROTOCOL R3, R31, R32).
 
+use crate::command::NodeCommand;
+use crate::command::RecoveryCommand;
+use crate::command::ReplicaCommand;
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
@@ -29,7 +32,7 @@ fn report(state: &mut State, cache: &str, stage: WaitStage) {
         wait_s: Some(60),
         stage,
     };
-    apply_ok(state, Command::ReportCache { pool: PoolId(id(1)), report });
+    apply_ok(state, Command::Node(NodeCommand::ReportCache { pool: PoolId(id(1)), report }));
 }
 
 /// Returns a volume with replicas on nodes 1 and 2. Node 1 had the cache ID `old`, has restarted and is the primary.
@@ -51,9 +54,9 @@ fn after_outage() -> State {
     let cause = PrimaryChangeCause::NodeDown;
     apply_ok(
         &mut state,
-        Command::ChangePrimaries {
+        Command::Replica(ReplicaCommand::ChangePrimaries {
             moves: vec![PrimaryChange { volume: VOLUME, epoch: PrimaryEpoch::ZERO, primary, cause }],
-        },
+        }),
     );
     state
 }
@@ -73,7 +76,11 @@ fn remove(state: &mut State, is_incomplete: bool) -> bool {
     let changes = vec![InSyncChange { is_incomplete, ..removal }];
     let outcome = apply(
         state,
-        &Entry { now_ms: 0, request: None, command: Command::ChangeInSyncSets { primary, changes } },
+        &Entry {
+            now_ms: 0,
+            request: None,
+            command: Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes }),
+        },
     );
     outcome != Ok(Outcome::Items(vec![Err(Rejection::LastInSyncReplica)]))
 }
@@ -134,7 +141,10 @@ fn running_replica_is_not_trusted_after_its_device_was_reopened() {
         Ok(1)
     );
     let replicas = vec![(SegmentId { volume: VOLUME, index: 0 }, ReplicaId(id(12)))];
-    apply_ok(&mut state, Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Cache });
+    apply_ok(
+        &mut state,
+        Command::Node(NodeCommand::ReportReplicaLoss { replicas, loss: ReplicaLoss::Cache }),
+    );
     let volume = &state.volumes[&VOLUME];
     assert_eq!(
         begin(&state, VOLUME, volume, &reached),
@@ -156,7 +166,7 @@ fn surplus_replica_stays_while_it_may_have_the_only_cache() {
         let epoch = state.volumes[&VOLUME].segments[0].membership_epoch;
         let segment = SegmentId { volume: VOLUME, index: 0 };
         let replica = ReplicaId(id(12));
-        let command = Command::RemoveReplica { segment, epoch, replica };
+        let command = Command::Replica(ReplicaCommand::Remove { segment, epoch, replica });
         let outcome = apply(&mut state, &Entry { now_ms: 0, request: None, command });
         assert_eq!(outcome.err(), (!is_removed).then_some(Rejection::LastInSyncReplica), "{cache}");
     }
@@ -183,10 +193,10 @@ fn recovery_gives_up_a_node_only_once_it_is_declared_lost() {
     let key = FailureKey { volume: Some(VOLUME), node: Some(NodeId(id(1))), task: VOLUME_TASK.to_owned() };
     apply_ok(&mut state, Command::SetFailure { key, message: Some("unreachable".to_owned()) });
     recover(&mut state, nodes([1, 2, 3])).expect_err("a failing takeover does not make a running node lost");
-    apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
+    apply_ok(&mut state, Command::Node(NodeCommand::SetDown { node, is_down: true }));
     let refusal = recover(&mut state, nodes([1, 3])).expect_err("the node may return");
     assert!(refusal.to_string().contains("`ashlar node mark-lost n2`"), "{refusal}");
-    apply_ok(&mut state, Command::MarkNodeLost { node });
+    apply_ok(&mut state, Command::Recovery(RecoveryCommand::MarkNodeLost { node }));
     assert_eq!(recover(&mut state, nodes([1, 3])), Ok(Outcome::Done));
     let segment = &state.volumes[&VOLUME].segments[0];
     assert!(segment.in_sync().eq([ReplicaId(id(11))]), "{segment:?}");
@@ -215,7 +225,7 @@ fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
     let request = Request::RecoverVolume { volume: VOLUME, from: node };
     operator::plan(view(&state, &live), &request, &mut IdGenerator::new(1))
         .expect_err("the device may return");
-    apply_ok(&mut state, Command::MarkDeviceLost { device: DeviceId(id(21)) });
+    apply_ok(&mut state, Command::Node(NodeCommand::MarkDeviceLost { device: DeviceId(id(21)) }));
     let command =
         operator::plan(view(&state, &live), &request, &mut IdGenerator::new(1)).expect("plan recovery");
     assert_eq!(apply(&mut state, &Entry { now_ms: 0, request: None, command }), Ok(Outcome::Done));

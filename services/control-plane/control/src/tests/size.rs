@@ -1,5 +1,8 @@
 //! State size for large clusters. Sizes are asserted; timings are only printed.
 
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
@@ -36,18 +39,25 @@ fn cluster() -> State {
     for number in 0..3 {
         let node = NodeId(id(1, number));
         let name = format!("n{number}");
-        let register = Command::RegisterNode {
+        let register = Command::Node(NodeCommand::Register {
             member: MemberId(1),
             node,
             name: name.clone(),
             instance: Instance(id(5, number)),
             addresses: Vec::new(),
             topology: BTreeMap::new(),
-        };
+        });
         let class = "nvme".to_owned();
         let capacity_bytes = u64::MAX / 2;
         let pool = PoolId(id(2, number));
-        let set_pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: true };
+        let set_pool = Command::Node(NodeCommand::SetPool {
+            pool,
+            node,
+            name,
+            class,
+            capacity_bytes,
+            is_volatile: true,
+        });
         for command in [register, set_pool] {
             apply(&mut state, &entry(command)).expect("apply command");
         }
@@ -58,7 +68,7 @@ fn cluster() -> State {
 fn create(number: usize, segments: usize) -> Entry {
     let replica = |segment: usize, slot| ReplicaId(id(4, (number << 32) + segment * 3 + slot));
     let placement = |segment, slot| Placement { replica: replica(segment, slot), pool: PoolId(id(2, slot)) };
-    entry(Command::CreateVolume(Box::new(CreateVolume {
+    entry(Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume: VolumeId(id(3, number)),
         name: format!("volume-{number}"),
         bytes: SEGMENT_BYTES * segments as u64,
@@ -68,7 +78,7 @@ fn create(number: usize, segments: usize) -> Entry {
         segments: (0..segments)
             .map(|segment| (0..3).map(|slot| placement(segment, slot)).collect())
             .collect(),
-    })))
+    }))))
 }
 
 fn bytes(rows: &[Row]) -> usize {
@@ -103,7 +113,8 @@ fn state_scales_to_ten_thousand_volumes() {
         primary: Some(primary()),
         cause: PrimaryChangeCause::Requested,
     }];
-    apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
+    apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves })))
+        .expect("volume exists");
     let changes = state.take_changes().expect("serialize rows");
     assert_eq!(changes.put.len(), 3, "only the volume, event and header rows are written");
 }
@@ -126,7 +137,8 @@ fn state_of_largest_volume_is_compact() {
         primary: Some(primary()),
         cause: PrimaryChangeCause::Requested,
     }];
-    apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
+    apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves })))
+        .expect("volume exists");
     state.take_changes().expect("serialize rows");
     let change = InSyncChange {
         segment: SegmentId { volume, index: 5 },
@@ -136,7 +148,10 @@ fn state_of_largest_volume_is_compact() {
         joins: None,
         is_incomplete: false,
     };
-    let change = entry(Command::ChangeInSyncSets { primary: primary(), changes: vec![change] });
+    let change = entry(Command::Replica(ReplicaCommand::ChangeInSyncSets {
+        primary: primary(),
+        changes: vec![change],
+    }));
     assert_eq!(apply(&mut state, &change), Ok(Outcome::Items(vec![Ok(2)])));
     let changes = timed("serialize one segment change", || state.take_changes().expect("serialize rows"));
     println!("change size: {} bytes", bytes(&changes.put));

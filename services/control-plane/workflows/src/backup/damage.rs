@@ -1,7 +1,7 @@
 //! Checks a chain before a backup depends on it, and records the damage that any job or request finds (BACKUP B18).
 
 use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Manifest, Repository};
-use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::command::{BackupCommand, SeriesChange};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{Chain, DamagedPart, Series, State};
 use ashlar_io::Bug;
@@ -128,6 +128,6 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if there is no such volume.
     pub async fn acknowledge_unrestored(&self, name: &str) -> Result<(), Status> {
         let volume = resolve_in(&self.0.read().await?, self.0.scope(), resource_id("volumes", name)?)?;
-        self.change_backups(BackupChange::AcknowledgeUnrestored { volume }).await
+        self.change_backups(BackupCommand::AcknowledgeUnrestored { volume }).await
     }
 }

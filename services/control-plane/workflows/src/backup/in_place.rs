@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{Authority, CopyDestination, Protection, Restore, Volume};
 use ashlar_proto::reason::Reason;
@@ -70,8 +70,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let found = state.volumes.get(&id).and_then(|volume| volume.history.find(previous));
         let snapshot = found.map(|(_, snapshot)| snapshot.name.clone()).unwrap_or_default();
-        let change = Box::new(BackupChange::RestoreInPlace { volume: id, restore });
-        self.submit(Command::ChangeBackups { change }).await?;
+        let change = Box::new(BackupCommand::RestoreInPlace { volume: id, restore });
+        self.submit(Command::Backup(change)).await?;
         Ok(StartedRestore { volume: id, snapshot })
     }
 

@@ -43,7 +43,7 @@ use ashlar_backup::{
     BackupError, BackupName, Bucket, Digest, Link, MERGE_BYTES, Repository, RunId, SeriesName,
 };
 use ashlar_control::Command;
-use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::command::{BackupCommand, SeriesChange};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{JobFailure, RunLink, Series, SeriesKey, State};
 use ashlar_proto::reason::Reason;
@@ -155,8 +155,8 @@ impl<C: Client> Workflows<'_, C> {
     ///
     /// # Errors
     /// Fails if the change is rejected or there is no quorum.
-    pub async fn change_backups(&self, change: BackupChange) -> Result<(), Status> {
-        let result = self.submit(Command::ChangeBackups { change: Box::new(change) }).await;
+    pub async fn change_backups(&self, change: BackupCommand) -> Result<(), Status> {
+        let result = self.submit(Command::Backup(Box::new(change))).await;
         result.map_err(|status| match Reason::from_status(&status) {
             Some(Reason::VolumeInUse) => Reason::TargetInUse.status(status.message()),
             _ => status,
@@ -164,6 +164,6 @@ impl<C: Client> Workflows<'_, C> {
     }
 
     async fn change_series(&self, series: &SeriesRef, change: SeriesChange) -> Result<(), Status> {
-        self.change_backups(BackupChange::Series { key: series.key.clone(), id: series.id, change }).await
+        self.change_backups(BackupCommand::Series { key: series.key.clone(), id: series.id, change }).await
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Restore, RestoreGoal, SeriesJob, State, Volume};
 use ashlar_io::PrimaryEpoch;
@@ -117,7 +117,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn promote_standby(&self, name: &str, force: bool) -> Result<(), Status> {
         let volume = resolve_in(&self.0.read().await?, self.0.scope(), resource_id("volumes", name)?)?;
         if force {
-            return self.change_backups(BackupChange::Promote { volume, must_be_idle: false }).await;
+            return self.change_backups(BackupCommand::Promote { volume, must_be_idle: false }).await;
         }
         let deadline = self.0.now() + CATCH_UP_TIMEOUT;
         loop {
@@ -148,7 +148,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 _ => with_remedy(&status, standby),
             })?;
         }
-        self.change_backups(BackupChange::Promote { volume: id, must_be_idle: true }).await
+        self.change_backups(BackupCommand::Promote { volume: id, must_be_idle: true }).await
     }
 
     /// Fails unless a standby has the newest backup, which it otherwise begins to apply.

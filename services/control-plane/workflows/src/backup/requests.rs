@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use ashlar_control::calendar::Calendar;
-use ashlar_control::command::{BackupChange, DeletionCause, SeriesChange};
+use ashlar_control::command::{BackupCommand, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{Request, Source};
 use ashlar_control::state::{Authority, BACKUP_PREFIX, Restore, SnapshotRef, State};
@@ -64,7 +64,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let volumes = snapshots.iter().map(|snapshot| snapshot.volume);
         let intervals_s = Calendar::new(self.0.now_ms()).backup_intervals_s(state, volumes, target);
         let members = snapshots.into_iter().map(|snapshot| (snapshot, SeriesId(self.0.new_id()))).collect();
-        self.change_backups(BackupChange::Start {
+        self.change_backups(BackupCommand::Start {
             target: target.to_owned(),
             name: name.to_owned(),
             members,

@@ -15,7 +15,7 @@ use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{
     BackupError, BackupName, Bucket, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
 };
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
 use ashlar_control::state::{Restore, RestoreGoal, State};
@@ -140,7 +140,7 @@ impl<C: DataClient> Workflows<'_, C> {
         if new != job.restore {
             let old = Box::new(job.restore.clone());
             let next = Box::new(new.clone());
-            self.change_backups(BackupChange::UpdateRestore {
+            self.change_backups(BackupCommand::UpdateRestore {
                 volume: job.id,
                 epoch: job.epoch,
                 old,
@@ -230,7 +230,7 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         if job.restore.poll_s.is_none() {
             self.keep_recovered_base(&target, volume, epoch).await?;
-            return self.change_backups(BackupChange::FinishPopulation { volume, epoch }).await;
+            return self.change_backups(BackupCommand::FinishPopulation { volume, epoch }).await;
         }
         let taken = self.take_backup_snapshot(&target, &BTreeSet::from([volume])).await?;
         let snapshot = taken.first().ok_or_else(|| Reason::Changed.status("the snapshot is gone"))?.snapshot;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
-use ashlar_control::command::BackupChange;
+use ashlar_control::command::BackupCommand;
 use ashlar_control::state::{
     BackupTarget, BucketAddressing, KUBERNETES_PROJECT, Secret, State, TargetSecrets, is_project_name,
 };
@@ -284,7 +284,7 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let response = target_to_proto(&name, &target);
         let target = self.wrap_secrets(&state, target)?;
-        self.change_backups(BackupChange::SetTarget { name, target }).await?;
+        self.change_backups(BackupCommand::SetTarget { name, target }).await?;
         Ok(response)
     }
 
@@ -317,7 +317,7 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         match request.credentials {
             None => {
-                self.change_backups(BackupChange::UpdateTarget {
+                self.change_backups(BackupCommand::UpdateTarget {
                     name: name.to_owned(),
                     bandwidth_limit: request.bandwidth_limit_bytes_per_second,
                     verify_interval_s: request.verify_interval_seconds,
@@ -341,7 +341,7 @@ impl<C: DataClient> Workflows<'_, C> {
                     repository.initialize().await.map_err(target_status(name))?;
                 }
                 let target = self.wrap_secrets(&state, target.clone())?;
-                self.change_backups(BackupChange::SetTarget { name: name.to_owned(), target }).await?;
+                self.change_backups(BackupCommand::SetTarget { name: name.to_owned(), target }).await?;
             }
         }
         Ok(target_to_proto(name, &target))

@@ -1,10 +1,12 @@
 //! Tests of adoptions, descriptions and recovered grants.
 
 use crate::apply::hosts;
+use crate::command::HostCommand;
+use crate::command::VolumeCommand;
 use ashlar_io::Bugs;
 
 use super::*;
-use crate::command::{BackupChange, Deletion, DeletionCause, GrantHost, SeriesChange};
+use crate::command::{BackupCommand, Deletion, DeletionCause, GrantHost, SeriesChange};
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::SeriesId;
 use crate::state::{
@@ -19,14 +21,14 @@ fn key(volume: u128, target: &str) -> SeriesKey {
     SeriesKey { volume: VolumeId(id(volume)), target: target.to_owned() }
 }
 
-fn change(state: &mut State, change: BackupChange) -> Result<(), Rejection> {
-    let command = Command::ChangeBackups { change: Box::new(change) };
+fn change(state: &mut State, change: BackupCommand) -> Result<(), Rejection> {
+    let command = Command::Backup(Box::new(change));
     apply(state, &Entry { now_ms: 0, request: None, command }).map(drop)
 }
 
 fn change_series(state: &mut State, series_change: SeriesChange) {
     let change_of_series =
-        BackupChange::Series { key: key(1, "a"), id: SeriesId(id(9)), change: series_change };
+        BackupCommand::Series { key: key(1, "a"), id: SeriesId(id(9)), change: series_change };
     change(state, change_of_series).expect("change series");
 }
 
@@ -37,7 +39,7 @@ fn new_cluster() -> State {
     for name in ["a", "b"] {
         let json = format!(r#"{{"url": "/{name}", "is_read_only": false}}"#);
         let target: BackupTarget = serde_json::from_str(&json).expect("parse target");
-        change(&mut state, BackupChange::SetTarget { name: name.to_owned(), target }).expect("add target");
+        change(&mut state, BackupCommand::SetTarget { name: name.to_owned(), target }).expect("add target");
     }
     state
 }
@@ -70,7 +72,7 @@ fn stored_series(term: u64) -> AdoptedSeries {
 }
 
 fn adopt_as(state: &mut State, key: SeriesKey, term: u64) -> Result<(), Rejection> {
-    change(state, BackupChange::Adopt { key, series: stored_series(term) })
+    change(state, BackupCommand::Adopt { key, series: stored_series(term) })
 }
 
 #[test]
@@ -107,7 +109,7 @@ fn repaired_manifest_brings_its_backup_into_the_verification() {
     let mut state = new_cluster();
     let adopted = AdoptedSeries { damaged: [1].into(), ..stored_series(TERM) };
     let backup = Box::new(adopted.backups[&1].clone());
-    change(&mut state, BackupChange::Adopt { key: key(1, "a"), series: adopted }).expect("adopt series");
+    change(&mut state, BackupCommand::Adopt { key: key(1, "a"), series: adopted }).expect("adopt series");
     assert_eq!(state.backups.series[&key(1, "a")].damaged, [1, 2].into());
     change_series(&mut state, repair(2, Some(backup)));
     let series = &state.backups.series[&key(1, "a")];
@@ -123,7 +125,7 @@ fn series_has_one_volume_one_target_and_a_rising_term() {
         assert!(adopt_as(&mut state, key.clone(), term).is_err(), "{key:?}");
     }
     let other = AdoptedSeries { id: SeriesId(id(8)), ..stored_series(TERM) };
-    assert!(change(&mut state, BackupChange::Adopt { key: key(1, "a"), series: other }).is_err());
+    assert!(change(&mut state, BackupCommand::Adopt { key: key(1, "a"), series: other }).is_err());
     adopt_as(&mut state, key(1, "a"), 2 * TERM).expect("take the series back");
 }
 
@@ -132,8 +134,8 @@ fn removal_of_a_target_forgets_only_its_own_backups() {
     let mut state = new_cluster();
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
     let other = AdoptedSeries { id: SeriesId(id(8)), ..stored_series(TERM) };
-    change(&mut state, BackupChange::Adopt { key: key(1, "b"), series: other }).expect("adopt series");
-    change(&mut state, BackupChange::RemoveTarget { name: "a".to_owned(), force: true })
+    change(&mut state, BackupCommand::Adopt { key: key(1, "b"), series: other }).expect("adopt series");
+    change(&mut state, BackupCommand::RemoveTarget { name: "a".to_owned(), force: true })
         .expect("remove target");
     let left = Vec::from_iter(state.backups.complete.keys().copied());
     assert_eq!(left, [(SeriesId(id(8)), 1), (SeriesId(id(8)), 2)]);
@@ -158,15 +160,15 @@ fn publish(state: &mut State) -> VolumeDescription {
 fn description_follows_revocations_and_deletion_but_not_attachments() {
     let mut state = new_cluster();
     let volume = VolumeId(id(1));
-    let grant = |host: &str| Command::GrantHost(GrantHost::new(volume, host));
+    let grant = |host: &str| Command::Host(HostCommand::Grant(GrantHost::new(volume, host)));
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
     apply_ok(&mut state, grant(HOST));
     assert!(publish(&mut state).grants.contains_key(HOST));
     apply_ok(&mut state, grant("nqn.2026-01.io.ashlar:csi.node.1"));
     assert_eq!(state.changed_description(&key(1, "a"), &state.backups.series[&key(1, "a")]), None);
-    apply_ok(&mut state, Command::RevokeHost { volume, host: HOST.to_owned() });
+    apply_ok(&mut state, Command::Host(HostCommand::Revoke { volume, host: HOST.to_owned() }));
     assert!(publish(&mut state).grants.is_empty());
-    apply_ok(&mut state, Command::DeleteVolume { volume, deletion: Deletion::Permanent });
+    apply_ok(&mut state, Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }));
     assert!(publish(&mut state).is_deleted);
 }
 
@@ -179,7 +181,7 @@ fn recover_grant(state: &mut State, volume: u128, nqn: &str, keys: HostProtectio
 }
 
 fn change_host(change: HostChange) -> Command {
-    Command::ChangeHost { nqn: HOST.to_owned(), change }
+    Command::Host(HostCommand::Change { nqn: HOST.to_owned(), change })
 }
 
 #[test]

@@ -1,12 +1,19 @@
 //! Tests of projects, quotas and shares, through the commands that a cluster applies.
 
+use crate::command::ClusterCommand;
+use crate::command::CredentialCommand;
+use crate::command::HostCommand;
+use crate::command::ProjectCommand;
+use crate::command::RecoveryCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::command::{
-    ClusterUpdate, Deletion, GrantHost, PrimaryChange, Proposer, SealStage, SnapshotChange, TrashChange,
+    ClusterUpdate, Deletion, GrantHost, PrimaryChange, Proposer, SealStage, SnapshotCommand, TrashCommand,
     TrashUpdate, VolumePatch, VolumeReport,
 };
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
@@ -46,7 +53,7 @@ fn assert_over_limit(result: Result<(), Rejection>) {
 }
 
 fn change_project(name: &str, change: ProjectChange) -> Command {
-    Command::ChangeProject { name: name.to_owned(), change }
+    Command::Project(ProjectCommand { name: name.to_owned(), change })
 }
 
 fn set_quota(state: &mut State, name: &str, bytes: u64) {
@@ -70,15 +77,15 @@ fn rename(number: u128, name: &str) -> Command {
 }
 
 fn trash(number: u128) -> Command {
-    Command::DeleteVolume { volume: volume(number), deletion: Deletion::ToTrash }
+    Command::Volume(VolumeCommand::Delete { volume: volume(number), deletion: Deletion::ToTrash })
 }
 
 fn undelete(number: u128, name: &str) -> Command {
-    Command::ChangeTrash { change: TrashChange::Undelete { volume: volume(number), name: name.to_owned() } }
+    Command::Trash(TrashCommand::Undelete { volume: volume(number), name: name.to_owned() })
 }
 
 fn grant(number: u128, nqn: &str) -> Command {
-    Command::GrantHost(GrantHost::new(volume(number), nqn))
+    Command::Host(HostCommand::Grant(GrantHost::new(volume(number), nqn)))
 }
 
 fn keys() -> KeySet {
@@ -86,14 +93,14 @@ fn keys() -> KeySet {
 }
 
 fn change_host(project: &str, change: HostChange) -> Command {
-    Command::ChangeHost { nqn: QualifiedName::new(project, NQN).to_string(), change }
+    Command::Host(HostCommand::Change { nqn: QualifiedName::new(project, NQN).to_string(), change })
 }
 
 fn add_credential(name: &str, role: CredentialRole, project: Option<&str>) -> Command {
     let project = project.map(str::to_owned);
     let credential =
         Credential { certificate: name.to_owned(), role, expires_at_ms: 1, ttl_s: 0, host: None, project };
-    Command::AddCredential { name: name.to_owned(), credential }
+    Command::Credential(CredentialCommand::Add { name: name.to_owned(), credential })
 }
 
 fn plan(state: &State, request: &Request) -> Command {
@@ -109,8 +116,8 @@ fn create_volume(state: &State, name: &str) -> Command {
 fn snapshot(number: u128, name: &str) -> Command {
     let snapshot = SnapshotId(id(number));
     let volumes = [volume(1)].into();
-    let change = SnapshotChange::Create { snapshot, name: name.to_owned(), volumes, policy: None };
-    Command::ChangeSnapshots { change }
+    let change = SnapshotCommand::Create { snapshot, name: name.to_owned(), volumes, policy: None };
+    Command::Snapshot(change)
 }
 
 /// Gives volume 1 a primary, which snapshots need.
@@ -119,7 +126,7 @@ fn promote(state: &mut State) -> Primary {
     let cause = PrimaryChangeCause::Requested;
     let promotion =
         PrimaryChange { volume: volume(1), epoch: PrimaryEpoch::ZERO, primary: Some(primary), cause };
-    apply_ok(state, Command::ChangePrimaries { moves: vec![promotion] });
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![promotion] }));
     primary
 }
 
@@ -177,13 +184,13 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
 
     let proposer = Proposer { volume: volume(1), primary, epoch: state.volumes[&volume(1)].primary_epoch };
     let usage = SnapshotUsage { held_bytes: SEGMENT_BYTES, allocated_bytes: 2 * SEGMENT_BYTES, cells: 1 };
-    let seal = SnapshotChange::Seal {
+    let seal = SnapshotCommand::Seal {
         proposer,
         layer: Default::default(),
         segments: [(0, usage)].into(),
         stage: SealStage::Persisted,
     };
-    submit(&mut state, Command::ChangeSnapshots { change: seal }).expect("report what hosts have written");
+    submit(&mut state, Command::Snapshot(seal)).expect("report what hosts have written");
     assert_eq!(state.project_usage("a").bytes, 2 * VOLUME_BYTES);
     let shrink =
         Command::update_volume(volume(1), SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
@@ -258,7 +265,7 @@ fn only_an_empty_project_can_be_deleted() {
         apply_ok(&mut state, Command::Batch { commands });
         assert!(matches!(submit(&mut state, delete()), Err(Rejection::ProjectInUse(_))));
     }
-    apply_ok(&mut empty, Command::RegisterHost { name: "a/worker".to_owned() });
+    apply_ok(&mut empty, Command::Host(HostCommand::Register { name: "a/worker".to_owned() }));
     submit(&mut empty, delete()).expect("delete project");
     assert!(empty.registered_hosts.is_empty());
     assert!(submit(&mut empty, change_project(DEFAULT_PROJECT, ProjectChange::Delete)).is_err());
@@ -270,7 +277,8 @@ fn project_can_neither_change_nor_use_the_host_of_another() {
     for command in [rename(1, "a/v1"), rename(2, "b/v2"), grant(1, NQN)] {
         apply_ok(&mut state, command);
     }
-    let attach = || Command::GrantHost(GrantHost { keys: keys(), ..GrantHost::new(volume(2), NQN) });
+    let attach =
+        || Command::Host(HostCommand::Grant(GrantHost { keys: keys(), ..GrantHost::new(volume(2), NQN) }));
     for command in [change_host("b", HostChange::Create(keys())), attach()] {
         assert_eq!(submit(&mut state, command), Err(crate::apply::host_keys::foreign_host(NQN, "a")));
     }
@@ -346,7 +354,7 @@ fn project_displaces_its_own_volumes_from_the_trash() {
     let mut state = tenants(5);
     let limit = Some(TrashUpdate { retention_s: None, volumes_max: Some(3) });
     let update = ClusterUpdate { trash: limit, ..ClusterUpdate::default() };
-    apply_ok(&mut state, Command::UpdateCluster { update });
+    apply_ok(&mut state, Command::Cluster(ClusterCommand::Update { update }));
     for (number, project) in (1..).zip(["b", "a", "a", "a", "a"]) {
         apply_ok(&mut state, rename(number, &format!("{project}/v")));
         apply_ok(&mut state, trash(number));
@@ -410,7 +418,14 @@ fn report(state: &mut State, newest: &State) {
     for node in 1..=2 {
         start(state, node, node);
         let node = NodeId(id(node));
-        apply_ok(state, Command::ReportVolumes { node, volumes: volumes.clone(), is_last: true });
+        apply_ok(
+            state,
+            Command::Recovery(RecoveryCommand::ReportVolumes {
+                node,
+                volumes: volumes.clone(),
+                is_last: true,
+            }),
+        );
     }
     assert!(state.adoptions.is_empty());
 }

@@ -1,6 +1,7 @@
 //! Tests of the conditions of volumes.
 
 use super::*;
+use crate::command::NodeCommand;
 use crate::state::Presence;
 
 #[test]
@@ -223,7 +224,7 @@ fn each_step_in_removing_a_dead_node_names_the_next() {
         update(volume(seen).segments.get_mut(0).expect("segment exists"));
     };
     let expect_step = |seen: &Observation, step: &str| {
-        let removal = crate::Command::RemoveNode { node: NodeId(id(1)) };
+        let removal = crate::Command::Node(NodeCommand::Remove { node: NodeId(id(1)) });
         let refusal =
             crate::apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
         for text in [refusal.to_string(), find(seen, Kind::NodeDown).remedy] {

@@ -1,5 +1,10 @@
 //! Tests of failover and switchover planning.
 
+use crate::command::FailoverCommand;
+use crate::command::GrayFailureCommand;
+use crate::command::HostCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
 use std::collections::BTreeSet;
 
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
@@ -23,7 +28,7 @@ pub(crate) fn reconcile_at(state: &mut State, now_ms: u64, dead: &[u128]) -> Vec
     let view = ClusterView { now_ms, ..crate::fixture::view(state, live_nodes) };
     let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
     let nodes = moves.iter().filter_map(|item| Some(item.primary?.node.0.as_u128())).collect();
-    let command = Command::ChangePrimaries { moves };
+    let command = Command::Replica(ReplicaCommand::ChangePrimaries { moves });
     apply(state, &Entry { now_ms, request: None, command }).expect("change primaries");
     nodes
 }
@@ -41,8 +46,12 @@ fn primaries_are_spread_over_replica_nodes() {
 fn drain_switches_over_to_non_draining_node() {
     let mut state = cluster(2);
     assert_eq!(reconcile(&mut state, &[]), [1, 2]);
-    let drain =
-        |node| Command::SetScheduling { node: NodeId(id(node)), scheduling: SchedulingState::Draining };
+    let drain = |node| {
+        Command::Node(NodeCommand::SetScheduling {
+            node: NodeId(id(node)),
+            scheduling: SchedulingState::Draining,
+        })
+    };
     apply_ok(&mut state, drain(1));
     assert_eq!(reconcile(&mut state, &[2]), [1], "node 1 is the only candidate for volume 2");
     assert_eq!(reconcile(&mut state, &[]), [2, 2]);
@@ -74,7 +83,7 @@ fn device_drain_triggers_switchover() {
     let pool = PoolId(id(1));
     apply_ok(
         &mut state,
-        Command::SetDevice {
+        Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path: "x".to_owned(),
@@ -82,10 +91,10 @@ fn device_drain_triggers_switchover() {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
-        },
+        }),
     );
     let replicas = Some(BTreeSet::from([ReplicaId(id(11))]));
-    apply_ok(&mut state, Command::DrainDevice { device, replicas });
+    apply_ok(&mut state, Command::Node(NodeCommand::DrainDevice { device, replicas }));
     assert_eq!(reconcile(&mut state, &[2]), [1], "node 1 is the only candidate for volume 2");
     assert_eq!(reconcile(&mut state, &[]), [2], "only the volume on the draining device moves");
 }
@@ -96,26 +105,28 @@ fn volume_waits_for_missing_device_with_last_replica() {
     assert_eq!(reconcile(&mut state, &[2]), [1]);
     let device = DeviceId(id(7));
     let pool = PoolId(id(1));
-    let set_device = |is_missing| Command::SetDevice {
-        device,
-        pool,
-        path: "x".to_owned(),
-        is_missing,
-        is_read_only: false,
-        is_volatile: false,
-        capacity_bytes: 0,
+    let set_device = |is_missing| {
+        Command::Node(NodeCommand::SetDevice {
+            device,
+            pool,
+            path: "x".to_owned(),
+            is_missing,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes: 0,
+        })
     };
     let demote = |state: &mut State| {
         let volume = VolumeId(id(1));
         let epoch = state.volumes[&VolumeId(id(1))].primary_epoch;
         let moves =
             vec![PrimaryChange { volume, epoch, primary: None, cause: PrimaryChangeCause::DeviceMissing }];
-        apply_ok(state, Command::ChangePrimaries { moves });
+        apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
     };
     demote(&mut state);
     assert_eq!(reconcile(&mut state, &[2]), [1], "no device is recorded as missing");
     apply_ok(&mut state, set_device(true));
-    apply_ok(&mut state, Command::SetNodeDown { node: NodeId(id(2)), is_down: true });
+    apply_ok(&mut state, Command::Node(NodeCommand::SetDown { node: NodeId(id(2)), is_down: true }));
     demote(&mut state);
     assert_eq!(reconcile(&mut state, &[2]), [0; 0]);
     assert_eq!(reconcile(&mut state.clone(), &[]), [2], "a node with another replica can take over");
@@ -126,7 +137,7 @@ fn volume_waits_for_missing_device_with_last_replica() {
 fn report(state: &mut State, now_ms: u64, host: &str, node: u128, path: PathState) {
     let changes =
         vec![PathChange { volume: VolumeId(id(1)), host: host.to_owned(), state: Some(path), origin: None }];
-    let command = Command::ReportPaths { node: NodeId(id(node)), changes };
+    let command = Command::Failover(FailoverCommand::ReportPaths { node: NodeId(id(node)), changes });
     apply(state, &Entry { now_ms, request: None, command }).expect("report path");
 }
 
@@ -135,7 +146,7 @@ fn connected(paths: &[(&str, u128)]) -> State {
     let mut state = cluster(1);
     assert_eq!(reconcile(&mut state, &[]), [1]);
     for &(host, node) in paths {
-        apply_ok(&mut state, Command::GrantHost(GrantHost::new(VolumeId(id(1)), host)));
+        apply_ok(&mut state, Command::Host(HostCommand::Grant(GrantHost::new(VolumeId(id(1)), host))));
         report(&mut state, 0, host, node, Connected);
     }
     state
@@ -164,8 +175,8 @@ fn new_host_has_time_to_connect_to_the_primary() {
 fn paths_from_before_a_failure_do_not_attract_the_primary() {
     let node = NodeId(id(2));
     let mut returned = connected(&[("a", 2)]);
-    apply_ok(&mut returned, Command::SetNodeDown { node, is_down: true });
-    apply_ok(&mut returned, Command::SetNodeDown { node, is_down: false });
+    apply_ok(&mut returned, Command::Node(NodeCommand::SetDown { node, is_down: true }));
+    apply_ok(&mut returned, Command::Node(NodeCommand::SetDown { node, is_down: false }));
     let mut restarted = connected(&[("a", 2)]);
     start(&mut restarted, 2, 99);
     for mut state in [returned, restarted] {
@@ -230,7 +241,10 @@ fn switchover_avoids_a_node_that_is_shutting_down() {
     for mut state in [connected(&[]), connected(&[("a", 2)])] {
         set_scheduling(&mut state, 1, SchedulingState::Draining);
         assert_eq!(reconcile_at(&mut state.clone(), 60_000, &[]), [2]);
-        apply_ok(&mut state, Command::AnnounceShutdown { node: NodeId(id(2)), instance: Instance(id(2)) });
+        apply_ok(
+            &mut state,
+            Command::Node(NodeCommand::AnnounceShutdown { node: NodeId(id(2)), instance: Instance(id(2)) }),
+        );
         assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
     }
 }
@@ -262,7 +276,10 @@ fn impaired_primary_moves_only_to_a_node_that_reaches_every_segment() {
     let mut state = connected(&[]);
     state.bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("names of bugs");
     let impairment = Some(Impairment::Network);
-    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(1)), impairment });
+    apply_ok(
+        &mut state,
+        Command::GrayFailure(GrayFailureCommand::SetImpairment { node: NodeId(id(1)), impairment }),
+    );
     assert_eq!(plan_with_blocked_links(&state), [NodeId(id(2))]);
     add_segment_on_first_node(&mut state);
     assert_eq!(plan_with_blocked_links(&state), []);
@@ -291,7 +308,10 @@ fn served_host_keeps_the_primary_until_it_is_revoked() {
     let mut state = connected(&[("a", 1), ("b", 2), ("c", 2)]);
     assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
     assert_eq!(rebalance_targets(&state, 60_000), []);
-    apply_ok(&mut state, Command::RevokeHost { volume: VolumeId(id(1)), host: "a".to_owned() });
+    apply_ok(
+        &mut state,
+        Command::Host(HostCommand::Revoke { volume: VolumeId(id(1)), host: "a".to_owned() }),
+    );
     assert_eq!(reconcile_at(&mut state, 60_000, &[]), [2]);
 }
 
@@ -324,7 +344,7 @@ fn failed_switchover_returns_to_the_previous_primary_at_once() {
         primary: None,
         cause: PrimaryChangeCause::Failed,
     }];
-    apply_ok(&mut state, Command::ChangePrimaries { moves });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
     for _ in 0..2 {
         assert_eq!(pass(&mut state), Some(1), "node 3 is in backoff");
     }
@@ -365,7 +385,10 @@ fn restarted_node_is_promoted_only_as_last_resort() {
         is_incomplete: false,
     };
     let primary = Primary { node: NodeId(id(2)), instance: Instance(id(2)) };
-    apply_ok(&mut state, Command::ChangeInSyncSets { primary, changes: vec![change] });
+    apply_ok(
+        &mut state,
+        Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change] }),
+    );
     start(&mut state, 2, 12);
     assert_eq!(reconcile(&mut state, &[2]), [0; 0], "the replica on node 1 is stale");
     assert_eq!(reconcile(&mut state, &[]), [2]);
@@ -392,14 +415,14 @@ fn backoff_does_not_apply_to_new_instance() {
     let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
     apply_ok(
         &mut state,
-        Command::ChangePrimaries {
+        Command::Replica(ReplicaCommand::ChangePrimaries {
             moves: vec![PrimaryChange {
                 volume,
                 epoch: PrimaryEpoch::ZERO,
                 primary: Some(primary),
                 cause: PrimaryChangeCause::Requested,
             }],
-        },
+        }),
     );
     let change = |epoch, joins| InSyncChange {
         segment,
@@ -409,10 +432,16 @@ fn backoff_does_not_apply_to_new_instance() {
         joins,
         is_incomplete: false,
     };
-    apply_ok(&mut state, Command::ChangeInSyncSets { primary, changes: vec![change(1, None)] });
     apply_ok(
         &mut state,
-        Command::ChangeInSyncSets { primary, changes: vec![change(2, Some(Instance(id(12))))] },
+        Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change(1, None)] }),
+    );
+    apply_ok(
+        &mut state,
+        Command::Replica(ReplicaCommand::ChangeInSyncSets {
+            primary,
+            changes: vec![change(2, Some(Instance(id(12))))],
+        }),
     );
     let moves = vec![PrimaryChange {
         volume,
@@ -420,7 +449,7 @@ fn backoff_does_not_apply_to_new_instance() {
         primary: None,
         cause: PrimaryChangeCause::Failed,
     }];
-    apply_ok(&mut state, Command::ChangePrimaries { moves });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
     let new = Primary { node: NodeId(id(2)), instance: Instance(id(12)) };
     assert_eq!(planned(&state), [Some(new)]);
 }
@@ -435,14 +464,14 @@ fn shutdown_never_removes_last_live_in_sync_replica() {
     let primary = Primary { node, instance: Instance(id(2)) };
     apply_ok(
         &mut state,
-        Command::ChangePrimaries {
+        Command::Replica(ReplicaCommand::ChangePrimaries {
             moves: vec![PrimaryChange {
                 volume,
                 epoch: PrimaryEpoch::ZERO,
                 primary: Some(primary),
                 cause: PrimaryChangeCause::Requested,
             }],
-        },
+        }),
     );
     assert_eq!(
         in_sync_removals(&state, volume, node, |other| other == node),
@@ -450,6 +479,6 @@ fn shutdown_never_removes_last_live_in_sync_replica() {
         "the other node is unreachable"
     );
     let leaves = in_sync_removals(&state, volume, node, |_| true);
-    apply_ok(&mut state, Command::ChangeInSyncSets { primary, changes: leaves });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: leaves }));
     assert_eq!(in_sync_removals(&state, volume, NodeId(id(1)), |_| true), []);
 }

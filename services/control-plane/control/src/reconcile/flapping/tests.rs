@@ -2,6 +2,9 @@
 
 use super::*;
 use crate::State;
+use crate::command::GrayFailureCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
 use crate::command::{InSyncChange, MaintenanceStart, PastDropouts, Placement, PrimaryChange};
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
 use crate::ids::{Instance, PoolId, ReplicaId, SegmentId, VolumeId};
@@ -18,10 +21,13 @@ fn three_replicas() -> State {
     let primary = Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) });
     let epoch = state.volumes[&volume].primary_epoch;
     let moves = vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::Requested }];
-    apply_ok(&mut state, Command::ChangePrimaries { moves });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
     let epoch = state.volumes[&volume].segments[0].membership_epoch;
     let new = Placement { replica: ReplicaId(id(13)), pool: PoolId(id(3)) };
-    apply_ok(&mut state, Command::PlaceReplica { segment: segment(), epoch, new, old: None });
+    apply_ok(
+        &mut state,
+        Command::Replica(ReplicaCommand::Place { segment: segment(), epoch, new, old: None }),
+    );
     set_in_sync(&mut state, 3, true);
     state
 }
@@ -37,11 +43,11 @@ fn set_in_sync(state: &mut State, node: u128, is_in_sync: bool) {
         joins: is_in_sync.then(|| state.nodes[&NodeId(id(node))].instance),
         is_incomplete: false,
     };
-    apply_ok(state, Command::ChangeInSyncSets { primary, changes: vec![change] });
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change] }));
 }
 
 fn set_down(state: &mut State, node: u128, is_down: bool) {
-    apply_ok(state, Command::SetNodeDown { node: NodeId(id(node)), is_down });
+    apply_ok(state, Command::Node(NodeCommand::SetDown { node: NodeId(id(node)), is_down }));
 }
 
 /// Lets ten seconds pass, and then takes node 2 down and up again.
@@ -96,7 +102,7 @@ fn restarts_and_maintenance_are_not_flapping() {
         start(&mut state, 2, instance);
     }
     let start = Some(MaintenanceStart { reason: "new cables".to_owned(), others: nodes([]) });
-    apply_ok(&mut state, Command::SetMaintenance { node: NodeId(id(2)), start });
+    apply_ok(&mut state, Command::Node(NodeCommand::SetMaintenance { node: NodeId(id(2)), start }));
     for _ in 0..10 {
         flap(&mut state);
     }
@@ -118,7 +124,10 @@ fn evictions_are_blamed_on_the_node_that_they_have_in_common() {
         }
         assert_eq!(held(&state), [expected]);
         let node = NodeId(id(expected));
-        apply_ok(&mut state, Command::ReleaseNode { node, dropouts: PastDropouts::Forget });
+        apply_ok(
+            &mut state,
+            Command::GrayFailure(GrayFailureCommand::ReleaseNode { node, dropouts: PastDropouts::Forget }),
+        );
         assert!(held(&state).is_empty());
     }
 }

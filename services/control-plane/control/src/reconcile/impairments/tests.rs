@@ -1,6 +1,8 @@
 //! Tests of the comparison with peers and of the hysteresis.
 
 use super::*;
+use crate::command::GrayFailureCommand;
+use crate::command::NodeCommand;
 use crate::fixture::{apply_ok, cluster, id, nodes, view};
 use crate::gray_failure::{Measurements, Probe};
 use crate::ids::{Instance, PoolId};
@@ -20,7 +22,7 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
         let path = String::new();
         apply_ok(
             &mut state,
-            Command::SetDevice {
+            Command::Node(NodeCommand::SetDevice {
                 device,
                 pool,
                 path,
@@ -28,7 +30,7 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
                 is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 0,
-            },
+            }),
         );
     }
     // Each round is seen twice and must count once.
@@ -57,7 +59,10 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
 }
 
 fn impaired(node: u128, cause: Impairment) -> [Command; 1] {
-    [Command::SetImpairment { node: NodeId(id(node)), impairment: Some(cause) }]
+    [Command::GrayFailure(GrayFailureCommand::SetImpairment {
+        node: NodeId(id(node)),
+        impairment: Some(cause),
+    })]
 }
 
 fn slow_down_links(from: u128, node: &mut Measurements, links: &[[u128; 2]]) {
@@ -71,7 +76,12 @@ fn device_is_slow_only_if_peers_are_faster_and_it_is_not_busy() {
     let with = |probes: [Probe; 3]| {
         commands(|number, node| node.devices = [(DeviceId(id(number)), probes[number as usize - 1])].into())
     };
-    let slow = |number| Command::SetDeviceSlow { device: DeviceId(id(number)), is_slow: true };
+    let slow = |number| {
+        Command::GrayFailure(GrayFailureCommand::SetDeviceSlow {
+            device: DeviceId(id(number)),
+            is_slow: true,
+        })
+    };
     assert_eq!(with([SLOW, FAST, FAST]), [slow(1)]);
     assert_eq!(with([SLOW, SLOW, FAST]), [slow(1), slow(2)]);
     assert_eq!(with([SLOW; 3]), []);
@@ -133,7 +143,13 @@ fn late_node_is_starved_unless_it_is_busy_or_its_peers_stall_too() {
 fn slow_link_of_a_pair_does_not_keep_a_node_on_record_as_starved() {
     let verdict = |cause| {
         let mut state = cluster(0);
-        apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(1)), impairment: Some(cause) });
+        apply_ok(
+            &mut state,
+            Command::GrayFailure(GrayFailureCommand::SetImpairment {
+                node: NodeId(id(1)),
+                impairment: Some(cause),
+            }),
+        );
         let live = nodes([1, 2]);
         let mut reports = Reports::default();
         for number in 1..=2 {

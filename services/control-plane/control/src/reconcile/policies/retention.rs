@@ -19,7 +19,7 @@ use jiff::tz::TimeZone;
 
 use super::group_backups::{GroupBackups, StoredRun};
 use super::groups::{Group, GroupKey, Member};
-use crate::command::{BackupChange, DeletionCause, SeriesChange, SnapshotChange};
+use crate::command::{BackupCommand, DeletionCause, SeriesChange, SnapshotCommand};
 use crate::ids::{SnapshotId, VolumeId};
 use crate::state::{BACKUP_PREFIX, Policy, Retention, SeriesKey, SnapshotState, State};
 use crate::{Command, calendar};
@@ -205,8 +205,8 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
     let mut commands = Vec::new();
     for (volume, item) in parts {
         let Some(number) = item.number else {
-            let change = SnapshotChange::Delete { snapshot: item.run, volume: Some(*volume) };
-            commands.push(Command::ChangeSnapshots { change });
+            let change = SnapshotCommand::Delete { snapshot: item.run, volume: Some(*volume) };
+            commands.push(Command::Snapshot(change));
             continue;
         };
         let key = SeriesKey { volume: *volume, target: policy.target.clone()? };
@@ -215,7 +215,7 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
             return None;
         }
         let change = SeriesChange::Delete { number, cause: DeletionCause::Expired };
-        commands.push(Command::ChangeBackups { change: Box::new(BackupChange::Series { key, id, change }) });
+        commands.push(Command::Backup(Box::new(BackupCommand::Series { key, id, change })));
     }
     Some(commands)
 }
@@ -223,7 +223,7 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::PolicyChange;
+    use crate::command::PolicyCommand;
     use crate::fixture::{apply_ok, cluster, id, minutely_policy};
     use crate::reconcile::policies::groups;
     use crate::state::PolicyScope;
@@ -232,10 +232,7 @@ mod tests {
     fn pass_examines_a_limited_number_of_volumes_and_the_next_continues() {
         let mut state = cluster(100);
         let policy = Policy { scope: PolicyScope::Default, ..minutely_policy("all", None) };
-        apply_ok(
-            &mut state,
-            Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy, volume: None }) },
-        );
+        apply_ok(&mut state, Command::Policy(Box::new(PolicyCommand::Set { policy, volume: None })));
         let groups = groups::all(&state);
         let keys = |groups: &[Group<'_>]| BTreeSet::from_iter(groups.iter().map(Group::key));
         let mut expiry = Expiry::default();

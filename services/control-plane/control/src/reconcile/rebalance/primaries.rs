@@ -3,6 +3,7 @@
 //! A primary moves only to a node with at least two fewer, so the moves come to an end. [`Candidates`] decides which
 //! nodes are acceptable, so that no host loses its path and no other policy moves the primary back.
 
+use crate::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ impl Reconciler for PrimaryBalancer {
             }
             if !moves.is_empty() {
                 tracing::info!(volumes = moves.len(), "rebalancing primaries");
-                plan.commands.push(Command::ChangePrimaries { moves });
+                plan.commands.push(Command::Replica(ReplicaCommand::ChangePrimaries { moves }));
             }
         }
         plan

@@ -1,5 +1,7 @@
 //! The reconciler that plans, starts and cancels replica moves.
 
+use crate::command::RebalanceCommand;
+use crate::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -258,7 +260,7 @@ impl Reconciler for ReplicaBalancer {
             tracing::info!(replicas = moves.len(), "updating rebalance plan");
             // Plan again if the command is lost.
             self.revision = StateRevision::ZERO;
-            plan.commands.push(Command::SetReplicaMoves { moves });
+            plan.commands.push(Command::Rebalance(RebalanceCommand::SetMoves { moves }));
         } else if !is_paused {
             if self.expected.is_none() {
                 pending.waiting.retain(|status| status.plan.cause == MoveCause::Locality);
@@ -335,7 +337,7 @@ fn start(state: &State, status: &MoveStatus<'_>, ids: &mut IdGenerator) -> Comma
     let segment = status.plan.segment;
     let epoch = status.segment.membership_epoch;
     tracing::info!(%segment, replica = %status.replica, to = state.pool_name(new.pool), "moving replica");
-    Command::PlaceReplica { segment, epoch, new, old: None }
+    Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None })
 }
 
 /// Returns the command that discards an unfinished copy, unless the segment now needs it to regain its redundancy.
@@ -344,7 +346,7 @@ fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
     let segment = status.plan.segment;
     let epoch = status.segment.membership_epoch;
     (status.segment.in_sync().count() >= status.volume.spec.replica_count as usize)
-        .then_some(Command::RemoveReplica { segment, epoch, replica })
+        .then_some(Command::Replica(ReplicaCommand::Remove { segment, epoch, replica }))
 }
 
 /// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations. Those for

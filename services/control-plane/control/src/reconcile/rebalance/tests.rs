@@ -2,6 +2,10 @@
 
 mod locality;
 
+use crate::command::ClusterCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -76,7 +80,14 @@ impl Model {
         let capacity_bytes = segments * SEGMENT_BYTES;
         apply_ok(
             &mut self.state,
-            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+            Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile: false,
+            }),
         );
         self.live_nodes.insert(node);
         self.state.pools.get_mut(&pool).expect("pool exists")
@@ -104,13 +115,13 @@ impl Model {
     fn pause(&mut self, is_paused: bool) {
         let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
         let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
-        apply_ok(&mut self.state, Command::UpdateCluster { update });
+        apply_ok(&mut self.state, Command::Cluster(ClusterCommand::Update { update }));
     }
 
     fn run<R: Reconciler>(&mut self, mut reconciler: R) -> R {
         let mut ids = std::mem::replace(&mut self.ids, IdGenerator::new(0));
         for command in reconciler.plan(self.view(), self.elapsed, &mut ids).commands {
-            if let Command::PlaceReplica { segment, .. } = &command {
+            if let Command::Replica(ReplicaCommand::Place { segment, .. }) = &command {
                 self.copied_bytes += self.state.volumes[&segment.volume].segment_space(segment.index.into());
             }
             apply_ok(&mut self.state, command);
@@ -147,7 +158,10 @@ impl Model {
                         is_incomplete: false,
                     };
                     let primary = volume.primary.expect("volume has a primary");
-                    apply_ok(&mut self.state, Command::ChangeInSyncSets { primary, changes: vec![change] });
+                    apply_ok(
+                        &mut self.state,
+                        Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change] }),
+                    );
                     copies += 1;
                 }
             }
@@ -155,7 +169,10 @@ impl Model {
         for (&pool, replicas) in &state.tombstones {
             apply_ok(
                 &mut self.state,
-                Command::ClearTombstones { pool, replicas: replicas.keys().copied().collect() },
+                Command::Volume(VolumeCommand::ClearTombstones {
+                    pool,
+                    replicas: replicas.keys().copied().collect(),
+                }),
             );
         }
         copies
@@ -374,7 +391,10 @@ fn replicas_stay_in_the_preferred_topology() {
 #[test]
 fn moves_beyond_the_capacity_require_physical_space() {
     let mut model = Model::new(&[4]);
-    apply_ok(&mut model.state, Command::SetOvercommit { pool: PoolId(id(1)), percent: 400 });
+    apply_ok(
+        &mut model.state,
+        Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 400 }),
+    );
     model.reports = report_usage(&mut model.state, 1, 0);
     assert!((0..16).all(|_| model.create(|new| new.spec.replica_count = Some(1))));
     model.add_node(4).overcommit_percent = Some(400);
@@ -383,7 +403,7 @@ fn moves_beyond_the_capacity_require_physical_space() {
         model.settle();
         assert_eq!(model.segments(), expected);
     }
-    let lower = Command::SetOvercommit { pool: PoolId(id(1)), percent: 199 };
+    let lower = Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 199 });
     assert!(crate::apply::execute(&mut model.state, &lower).is_err());
 }
 

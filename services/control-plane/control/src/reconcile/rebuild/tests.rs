@@ -3,6 +3,10 @@
 mod impairments;
 mod write_cache;
 
+use crate::command::GrayFailureCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::BTreeSet;
 
 use ashlar_io::PrimaryEpoch;
@@ -26,7 +30,7 @@ fn set_primary(state: &mut State, volume: u128, node: u128) {
     let epoch = state.volumes[&volume].primary_epoch;
     let change =
         PrimaryChange { volume, epoch, primary: Some(primary), cause: PrimaryChangeCause::Requested };
-    apply_ok(state, Command::ChangePrimaries { moves: vec![change] });
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![change] }));
 }
 
 /// Removes a replica from the in-sync set, or adds it with the given instance number.
@@ -38,7 +42,7 @@ fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u12
     let joins = joins.map(|instance| Instance(id(instance)));
     let primary = volume.primary.expect("volume has a primary");
     let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
-    apply_ok(state, Command::ChangeInSyncSets { primary, changes: vec![change] });
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change] }));
 }
 
 fn plan_pass(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOutages) -> Vec<Command> {
@@ -58,7 +62,7 @@ fn converge(state: &mut State) -> BTreeSet<u128> {
         reconcile_at(state, 0, &[]);
         for command in steps(state) {
             apply_ok(state, command.clone());
-            if let Command::PlaceReplica { new, .. } = command {
+            if let Command::Replica(ReplicaCommand::Place { new, .. }) = command {
                 change(state, 1, new.replica, Some(replica_node(state, new.replica)));
             }
         }
@@ -95,7 +99,8 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
     assert_eq!(commands.len(), REBUILDS_MAX);
     for command in commands {
         match &command {
-            Command::PlaceReplica { new, old: Some(_), .. } if new.pool == PoolId(id(3)) => {}
+            Command::Replica(ReplicaCommand::Place { new, old: Some(_), .. })
+                if new.pool == PoolId(id(3)) => {}
             other => panic!("{other:?}"),
         }
         apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("place replica");
@@ -143,7 +148,7 @@ fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
     give_up(&mut state, 2);
     give_up(&mut state, 4);
     assert_eq!(plan(&state), (10, 0));
-    apply_ok(&mut state, Command::SetNodeDown { node: NodeId(id(2)), is_down: false });
+    apply_ok(&mut state, Command::Node(NodeCommand::SetDown { node: NodeId(id(2)), is_down: false }));
     assert!(!state.is_given_up(NodeId(id(2))));
 }
 
@@ -180,7 +185,9 @@ fn replica_on_a_node_that_is_given_up_is_replaced_before_one_that_may_return() {
         give_up(&mut state, given_up);
         let expired = ExpiredOutages { nodes: nodes([2, 4]), ..ExpiredOutages::default() };
         let commands = plan_pass(&state, &nodes([1, 3]), &expired);
-        let [Command::PlaceReplica { old, .. }] = &commands[..] else { panic!("unexpected {commands:?}") };
+        let [Command::Replica(ReplicaCommand::Place { old, .. })] = &commands[..] else {
+            panic!("unexpected {commands:?}")
+        };
         assert_eq!(*old, Some(ReplicaId(id(10 + given_up))));
     }
 }
@@ -190,13 +197,13 @@ fn place_replica(state: &mut State, volume: u128, pool: u128, old: Option<Replic
     let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
     let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
     let new = Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
-    apply_ok(state, Command::PlaceReplica { segment, epoch, new, old });
+    apply_ok(state, Command::Replica(ReplicaCommand::Place { segment, epoch, new, old }));
 }
 
 fn give_up(state: &mut State, node: u128) {
     let node = NodeId(id(node));
-    apply_ok(state, Command::SetNodeDown { node, is_down: true });
-    apply_ok(state, Command::RebuildNode { node });
+    apply_ok(state, Command::Node(NodeCommand::SetDown { node, is_down: true }));
+    apply_ok(state, Command::Node(NodeCommand::Rebuild { node }));
 }
 
 #[test]
@@ -241,10 +248,13 @@ fn rebuilds_in_a_slow_pool_do_not_block_others() {
     add_pool(&mut state, 4, 4);
     assert_eq!(plan_pass(&state, &nodes([1, 3, 4]), &expired), []);
     let impairment = Some(Impairment::Network);
-    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(3)), impairment });
+    apply_ok(
+        &mut state,
+        Command::GrayFailure(GrayFailureCommand::SetImpairment { node: NodeId(id(3)), impairment }),
+    );
     let commands = plan_pass(&state, &nodes([1, 3, 4]), &expired);
     assert!(
-        matches!(&commands[..], [Command::PlaceReplica { new, .. }] if new.pool == PoolId(id(4))),
+        matches!(&commands[..], [Command::Replica(ReplicaCommand::Place { new, .. })] if new.pool == PoolId(id(4))),
         "{commands:?}"
     );
 }
@@ -261,7 +271,7 @@ fn rebuilds_without_source_do_not_block_others() {
     let first = plan_pass(&state, &all, &expired);
     let mut started = BTreeSet::new();
     for command in first {
-        if let Command::PlaceReplica { new, .. } = &command {
+        if let Command::Replica(ReplicaCommand::Place { new, .. }) = &command {
             started.insert(new.replica);
         }
         apply_ok(&mut state, command);
@@ -272,7 +282,7 @@ fn rebuilds_without_source_do_not_block_others() {
     let placement =
         |pool: u128| Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
     let Some(template) = state.volumes.values().next().cloned() else { panic!("fixture has no volumes") };
-    let create = Command::CreateVolume(Box::new(CreateVolume {
+    let create = Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume: VolumeId(id(volume)),
         name: "other".to_owned(),
         bytes: template.bytes,
@@ -280,7 +290,7 @@ fn rebuilds_without_source_do_not_block_others() {
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(template.bytes, 1)),
         segments: vec![vec![placement(2), placement(3)]],
-    }));
+    })));
     apply_ok(&mut state, create);
     set_primary(&mut state, volume, 3);
     change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
@@ -288,7 +298,7 @@ fn rebuilds_without_source_do_not_block_others() {
     start(&mut state, 4, 4);
     add_pool(&mut state, 4, 4);
     let steps = plan_pass(&state, &live_nodes, &expired);
-    let [Command::PlaceReplica { segment, .. }] = steps[..] else { panic!("{steps:?}") };
+    let [Command::Replica(ReplicaCommand::Place { segment, .. })] = steps[..] else { panic!("{steps:?}") };
     assert_eq!(segment.volume, VolumeId(id(volume)));
 }
 
@@ -302,7 +312,7 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
     let path = "/dev/x".to_owned();
     apply_ok(
         &mut state,
-        Command::SetDevice {
+        Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path,
@@ -310,9 +320,12 @@ fn last_in_sync_replica_on_missing_device_is_kept() {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
-        },
+        }),
     );
-    apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) });
+    apply_ok(
+        &mut state,
+        Command::Node(NodeCommand::DrainDevice { device, replicas: Some([ReplicaId(id(12))].into()) }),
+    );
     let live_nodes = nodes([1, 2, 3]);
     let expired = ExpiredOutages::default();
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
@@ -327,14 +340,14 @@ fn replicas_in_undersized_pool_move_to_another_node() {
     let plan = |state: &State| plan_pass(state, &live_nodes, &expired);
     assert_eq!(plan(&state), [], "in-sync replicas are left alone");
     change(&mut state, 1, ReplicaId(id(12)), None);
-    let pool = Command::SetPool {
+    let pool = Command::Node(NodeCommand::SetPool {
         pool: PoolId(id(2)),
         node: NodeId(id(2)),
         name: "fast".to_owned(),
         class: "nvme".to_owned(),
         capacity_bytes: 0,
         is_volatile: false,
-    };
+    });
     apply_ok(&mut state, pool);
     for command in plan(&state) {
         apply_ok(&mut state, command);
@@ -350,15 +363,18 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
     assert_eq!(steps(&state), []);
     set_scheduling(&mut state, 2, SchedulingState::Draining);
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
-    let Command::PlaceReplica { new, old: None, .. } = command else { panic!("{command:?}") };
+    let Command::Replica(ReplicaCommand::Place { new, old: None, .. }) = command else {
+        panic!("{command:?}")
+    };
     apply_ok(&mut state, command);
     assert_eq!(steps(&state), [], "the new replica is not in sync yet");
     assert_eq!(pools(&state), [1, 2, 3].into(), "the new replica is not in sync yet");
     change(&mut state, 1, new.replica, Some(3));
     let commands = steps(&state);
-    assert!(
-        matches!(commands[..], [Command::RemoveReplica { replica: ReplicaId(old), .. }] if old == id(12))
-    );
+    let [Command::Replica(ReplicaCommand::Remove { replica, .. })] = commands[..] else {
+        panic!("{commands:?}")
+    };
+    assert_eq!(replica, ReplicaId(id(12)));
     for command in commands {
         apply_ok(&mut state, command);
     }
@@ -376,7 +392,7 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
         Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
     );
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
-    let Command::PlaceReplica { new, .. } = command else { panic!("{command:?}") };
+    let Command::Replica(ReplicaCommand::Place { new, .. }) = command else { panic!("{command:?}") };
     apply_ok(&mut state, command);
     change(&mut state, 1, new.replica, Some(3));
     change(&mut state, 1, ReplicaId(id(11)), None);
@@ -420,7 +436,7 @@ fn concurrent_drains_respect_replica_limit() {
         }
         for command in plan_pass(&state, &live_nodes, &expired) {
             let new = match &command {
-                Command::PlaceReplica { new, .. } => Some(new.replica),
+                Command::Replica(ReplicaCommand::Place { new, .. }) => Some(new.replica),
                 _ => None,
             };
             apply_ok(&mut state, command);
@@ -444,15 +460,15 @@ fn replica_on_primary_waits_for_switchover() {
     set_primary(&mut state, 1, 1);
     set_scheduling(&mut state, 1, SchedulingState::Draining);
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
-    let Command::PlaceReplica { new, .. } = command else { panic!("{command:?}") };
+    let Command::Replica(ReplicaCommand::Place { new, .. }) = command else { panic!("{command:?}") };
     apply_ok(&mut state, command);
     change(&mut state, 1, new.replica, Some(3));
     assert_eq!(steps(&state), []);
-    let remove = Command::RemoveReplica {
+    let remove = Command::Replica(ReplicaCommand::Remove {
         segment: SegmentId { volume: VolumeId(id(1)), index: 0 },
         epoch: state.volumes[&VolumeId(id(1))].segments[0].membership_epoch,
         replica: ReplicaId(id(11)),
-    };
+    });
     let mut raced = state.clone();
     apply_ok(&mut raced, remove);
     assert_eq!(
@@ -473,20 +489,24 @@ fn device_drain_moves_replicas() {
     set_primary(&mut state, 1, 1);
     let device = DeviceId(id(7));
     let pool = PoolId(id(2));
-    let set_device = |is_missing| Command::SetDevice {
-        device,
-        pool,
-        path: "x".to_owned(),
-        is_missing,
-        is_read_only: false,
-        is_volatile: false,
-        capacity_bytes: 0,
+    let set_device = |is_missing| {
+        Command::Node(NodeCommand::SetDevice {
+            device,
+            pool,
+            path: "x".to_owned(),
+            is_missing,
+            is_read_only: false,
+            is_volatile: false,
+            capacity_bytes: 0,
+        })
     };
     apply_ok(&mut state, set_device(false));
     let replicas = Some(BTreeSet::from([ReplicaId(id(12))]));
-    apply_ok(&mut state, Command::DrainDevice { device, replicas });
+    apply_ok(&mut state, Command::Node(NodeCommand::DrainDevice { device, replicas }));
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
-    let Command::PlaceReplica { new, old: None, .. } = command else { panic!("{command:?}") };
+    let Command::Replica(ReplicaCommand::Place { new, old: None, .. }) = command else {
+        panic!("{command:?}")
+    };
     assert_eq!(new.pool, PoolId(id(3)), "the replacement must be in another pool");
     // The device fails before the drain completes.
     change(&mut state, 1, ReplicaId(id(12)), None);
@@ -574,7 +594,14 @@ fn class_change_migrates_replicas() {
         let capacity_bytes = 1 << 40;
         apply_ok(
             &mut state,
-            Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false },
+            Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile: false,
+            }),
         );
     }
     assert_eq!(check_update(&state, &live_nodes, &desired), Ok(()));
@@ -605,7 +632,14 @@ fn sole_replica_moves_within_primary_node() {
         let class = "archive".to_owned();
         // The pool on the primary node has the most capacity.
         let capacity_bytes = if pool == PoolId(id(11)) { 1 << 50 } else { 1 << 40 };
-        let set = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
+        let set = Command::Node(NodeCommand::SetPool {
+            pool,
+            node,
+            name,
+            class,
+            capacity_bytes,
+            is_volatile: false,
+        });
         apply_ok(&mut state, set);
     }
     apply_ok(
@@ -709,7 +743,7 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
     let pool = PoolId(id(1));
     apply_ok(
         &mut state,
-        Command::SetDevice {
+        Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path: "x".to_owned(),
@@ -717,9 +751,12 @@ fn device_of_a_mirror_is_replaced_within_the_node() {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes: 0,
-        },
+        }),
     );
-    apply_ok(&mut state, Command::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) });
+    apply_ok(
+        &mut state,
+        Command::Node(NodeCommand::DrainDevice { device, replicas: Some([ReplicaId(id(11))].into()) }),
+    );
     assert_eq!(converge(&mut state), [11, 21].into());
     apply_ok(
         &mut state,

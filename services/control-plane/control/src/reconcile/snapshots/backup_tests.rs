@@ -3,8 +3,10 @@
 use super::model::Model;
 use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
+use crate::command::HostCommand;
+use crate::command::ReplicaCommand;
 use crate::command::{
-    BackupChange, DeletionCause, IntegrityChange, SeriesChange, SnapshotChange, VolumePatch,
+    BackupCommand, DeletionCause, IntegrityCommand, SeriesChange, SnapshotCommand, VolumePatch,
 };
 use crate::fixture::{SEGMENT_BYTES, id, view};
 use crate::ids::{Layer, NodeId, PoolId, SegmentId, SeriesId, SnapshotId, VolumeId};
@@ -17,8 +19,8 @@ use crate::{ClusterView, Command, Rejection};
 
 const TARGET: &str = "target";
 
-fn change(model: &mut Model, change: BackupChange) -> Result<(), Rejection> {
-    model.apply(Command::ChangeBackups { change: Box::new(change) })
+fn change(model: &mut Model, change: BackupCommand) -> Result<(), Rejection> {
+    model.apply(Command::Backup(Box::new(change)))
 }
 
 /// Returns a cluster with a target, and a volume in a pool of 100 segments.
@@ -38,14 +40,14 @@ fn cluster_with_target() -> (Model, VolumeId) {
         secrets: Some(TargetSecrets::default()),
         wrapped_secrets: None,
     };
-    change(&mut model, BackupChange::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
+    change(&mut model, BackupCommand::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
     (model, volume)
 }
 
 fn take_backup_snapshot(model: &mut Model, volume: VolumeId, number: u128) -> Result<SnapshotRef, Rejection> {
     let snapshot = SnapshotId(id(1000 + number));
     let name = format!("backup:{number}");
-    model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None })?;
+    model.change(SnapshotCommand::Create { snapshot, name, volumes: [volume].into(), policy: None })?;
     model.seal(volume);
     Ok(SnapshotRef { volume, snapshot })
 }
@@ -55,7 +57,7 @@ fn start_backup(model: &mut Model, snapshot: SnapshotRef) {
     let name = snapshot.snapshot.to_string();
     change(
         model,
-        BackupChange::Start {
+        BackupCommand::Start {
             target: TARGET.to_owned(),
             name,
             members,
@@ -72,7 +74,7 @@ fn series(model: &Model) -> (&SeriesKey, &Series) {
 
 fn change_series(model: &mut Model, update: SeriesChange) {
     let (key, series) = series(model);
-    let update = BackupChange::Series { key: key.clone(), id: series.id, change: update };
+    let update = BackupCommand::Series { key: key.clone(), id: series.id, change: update };
     change(model, update).expect("change series");
 }
 
@@ -143,7 +145,7 @@ fn base_is_released_before_a_running_upload_and_a_users_snapshot_never() {
     let (_, series) = series(&model);
     assert_eq!(series.failed.as_ref().map(|(_, backup, _)| backup.snapshot), Some(running));
     assert_eq!(series.pending.len(), 1);
-    assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot: own, pool: pool() }).is_err());
+    assert!(change(&mut model, BackupCommand::ReleaseSnapshot { snapshot: own, pool: pool() }).is_err());
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
     assert_eq!(check(&model), Ok(()));
     let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
     assert_eq!(release(&mut model, volume, &full), [snapshot]);
-    assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot, pool: pool() }).is_err());
+    assert!(change(&mut model, BackupCommand::ReleaseSnapshot { snapshot, pool: pool() }).is_err());
 }
 
 #[test]
@@ -200,7 +202,7 @@ fn restore_in_place(model: &mut Model, previous: SnapshotRef, segments: u64) -> 
         filesystem: Some("xfs".to_owned()),
     };
     let restore = Box::new(Restore { goal: Some(goal), previous: Some(previous.snapshot), ..restore() });
-    change(model, BackupChange::RestoreInPlace { volume: previous.volume, restore })
+    change(model, BackupCommand::RestoreInPlace { volume: previous.volume, restore })
 }
 
 #[test]
@@ -222,14 +224,14 @@ fn restore_in_place_needs_a_detached_volume_and_keeps_the_way_back() {
     assert!(matches!(refused, Err(Rejection::Snapshot(SnapshotError::Attached { .. }))), "{refused:?}");
     set_hosts(&mut model, &[]).expect("revoke access");
     assert!(restore_in_place(&mut model, previous, 10).is_err(), "the host may still have writes in flight");
-    let revoked = Command::CompleteRevocation { volume, host: "host".to_owned() };
-    model.apply(revoked).expect("complete revocation");
+    let revoked = HostCommand::CompleteRevocation { volume, host: "host".to_owned() };
+    model.apply(Command::Host(revoked)).expect("complete revocation");
     assert!(restore_in_place(&mut model, previous, 11).is_err(), "the backup is too large");
     restore_in_place(&mut model, previous, 10).expect("start restore");
 
     assert!(set_hosts(&mut model, &["host"]).is_err());
     assert!(take_backup_snapshot(&mut model, volume, 1).is_err());
-    assert!(model.change(SnapshotChange::Delete { snapshot: previous.snapshot, volume: None }).is_err());
+    assert!(model.change(SnapshotCommand::Delete { snapshot: previous.snapshot, volume: None }).is_err());
     assert!(restore_in_place(&mut model, older, 5).is_err(), "another restore keeps the snapshot");
     restore_in_place(&mut model, previous, 5).expect("replace restore");
 
@@ -248,13 +250,13 @@ fn recovery_from_a_rollback_keeps_the_snapshots_before_a_restore_in_place() {
     let proposer = model.proposer(volume).expect("the volume has a primary");
     let record = model.state.volumes.get_mut(&volume).expect("the volume exists");
     record.integrity.newer_pools = [PoolId(id(99))].into();
-    let recover = Command::AcceptDataLoss {
+    let recover = Command::Replica(ReplicaCommand::AcceptDataLoss {
         volume,
         epoch: proposer.epoch,
         from: proposer.primary.node,
         lost: [].into(),
         failed_pools: [].into(),
-    };
+    });
     model.apply(recover).expect("recover volume");
     assert_eq!(model.state.volumes[&volume].history.listed().count(), 2);
 }
@@ -274,7 +276,13 @@ fn recover_from(model: &mut Model, volume: VolumeId, pool: PoolId) -> Result<(),
     let from = NodeId(pool.0);
     let epoch = model.state.volumes[&volume].primary_epoch;
     let lost = model.state.nodes.keys().copied().filter(|node| *node != from).collect();
-    model.apply(Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() })
+    model.apply(Command::Replica(ReplicaCommand::AcceptDataLoss {
+        volume,
+        epoch,
+        from,
+        lost,
+        failed_pools: [].into(),
+    }))
 }
 
 fn expect_refusal(model: &mut Model, volume: VolumeId, pool: PoolId) {
@@ -293,7 +301,7 @@ fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_restore_or_import() {
         model.state.volumes.get_mut(&volume).expect("the volume exists").contents = population;
         model.set_in_sync(segment, stale, false).expect("remove replica");
         let epoch = model.state.volumes[&volume].primary_epoch;
-        change(&mut model, BackupChange::FinishPopulation { volume, epoch }).expect("finish population");
+        change(&mut model, BackupCommand::FinishPopulation { volume, epoch }).expect("finish population");
         expect_refusal(&mut model, volume, stale);
         for joins in [true, false] {
             model.set_in_sync(segment, stale, joins).expect("change in-sync set");
@@ -309,7 +317,7 @@ fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_revert_until_that_is_
         while let Some(revert) = model.state.volumes[&volume].contents.revert() {
             let proposer = model.proposer(volume).expect("the volume has a primary");
             model
-                .change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
+                .change(SnapshotCommand::AdvanceRevert { proposer, completed: revert.stage })
                 .expect("advance revert");
         }
     };
@@ -329,9 +337,9 @@ fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_revert_until_that_is_
 /// Loses a block in the oldest layer, and requests its acceptance.
 fn accept_lost_block(model: &mut Model, volume: VolumeId) {
     let proposer = model.proposer(volume).expect("the volume has a primary");
-    let lost = IntegrityChange::RecordLost { proposer, ranges: vec![(Layer(0), 0, 1, 1).into()] };
-    for change in [lost, IntegrityChange::AcceptLost { volume, blocks: 0..1, sources: [].into() }] {
-        model.apply(Command::ChangeIntegrity { change }).expect("accept lost block");
+    let lost = IntegrityCommand::RecordLost { proposer, ranges: vec![(Layer(0), 0, 1, 1).into()] };
+    for change in [lost, IntegrityCommand::AcceptLost { volume, blocks: 0..1, sources: [].into() }] {
+        model.apply(Command::Integrity(change)).expect("accept lost block");
     }
 }
 
@@ -364,7 +372,7 @@ fn acceptance_keeps_a_restore_or_import_from_finishing() {
         record.contents = population;
         let epoch = record.primary_epoch;
         accept_lost_block(&mut model, volume);
-        assert!(change(&mut model, BackupChange::FinishPopulation { volume, epoch }).is_err());
+        assert!(change(&mut model, BackupCommand::FinishPopulation { volume, epoch }).is_err());
         assert!(
             model.state.volumes[&volume].contents.restore().is_none_or(|restore| restore.applied.is_none())
         );

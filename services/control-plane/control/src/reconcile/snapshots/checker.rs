@@ -1,10 +1,12 @@
 //! Checks every command against a model of what the replicas store, which does not rely on the state machine's rules.
 
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
-use crate::command::{ReplicaLoss, SealStage, SnapshotChange};
+use crate::command::{ReplicaLoss, SealStage, SnapshotCommand};
 use crate::ids::{Layer, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::state::{Ancestor, CopyStage, Segment, SnapshotState};
 use crate::{Command, State};
@@ -61,14 +63,13 @@ impl Checker {
         self.record_data(before, command);
         self.check_snapshots(after)?;
         self.check_data(after)?;
-        if let Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } } = command {
+        if let Command::Snapshot(SnapshotCommand::RevertInPlace { source }) = command {
             let volume = &before.volumes[&source.volume];
             if !volume.grants.is_empty() {
                 return Err(format!("volume {} was reverted while a host could use it (C36)", source.volume));
             }
         }
-        let is_request =
-            matches!(command, Command::ChangeSnapshots { change: SnapshotChange::Create { .. } });
+        let is_request = matches!(command, Command::Snapshot(SnapshotCommand::Create { .. }));
         let overfilled = after.pools.iter().find(|(id, pool)| {
             let limit =
                 before.pools.get(*id).map_or(0, |pool| pool.provisioned_bytes.max(pool.limit_bytes()));
@@ -79,9 +80,12 @@ impl Checker {
 
     fn record_data(&mut self, state: &State, command: &Command) {
         match command {
-            Command::ChangeSnapshots {
-                change: SnapshotChange::Seal { proposer, layer, segments, stage: SealStage::Persisted },
-            } => {
+            Command::Snapshot(SnapshotCommand::Seal {
+                proposer,
+                layer,
+                segments,
+                stage: SealStage::Persisted,
+            }) => {
                 let attempt =
                     self.attempts.get_mut(&(proposer.volume, *layer)).expect("snapshot was requested");
                 attempt.segments = Some(segments.keys().copied().collect());
@@ -89,16 +93,17 @@ impl Checker {
                     self.stored.entry(replica).or_default().insert(*layer);
                 }
             }
-            Command::ChangeSnapshots {
-                change: SnapshotChange::AdvanceFlatten { proposer, completed: CopyStage::Copying },
-            } => {
+            Command::Snapshot(SnapshotCommand::AdvanceFlatten {
+                proposer,
+                completed: CopyStage::Copying,
+            }) => {
                 let copied =
                     state.volumes[&proposer.volume].segments.iter().filter(|item| item.parent().is_some());
                 let replicas = copied.flat_map(|segment| &segment.replicas);
                 self.unflattened
                     .extend(replicas.filter(|(_, item)| item.in_sync.is_none()).map(|(id, _)| *id));
             }
-            Command::ChangeInSyncSets { changes, .. } => {
+            Command::Replica(ReplicaCommand::ChangeInSyncSets { changes, .. }) => {
                 for change in changes.iter().filter(|change| change.joins.is_some()) {
                     let source = state.segment(change.segment).and_then(|segment| segment.in_sync().next());
                     let layers = source.and_then(|source| self.stored.get(&source)).cloned();
@@ -106,7 +111,7 @@ impl Checker {
                     self.unflattened.remove(&change.replica);
                 }
             }
-            Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data } => {
+            Command::Node(NodeCommand::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }) => {
                 for (_, replica) in replicas.iter() {
                     self.stored.remove(replica);
                 }

@@ -1,11 +1,15 @@
 //! A cluster with the real state machine and reconcilers, whose primaries finish each task in one step.
 
+use crate::command::NodeCommand;
+use crate::command::RecoveryCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Snapshots;
 use super::checker::{Checker, check_retention};
-use crate::command::{InSyncChange, Proposer, SealStage, SnapshotChange, VolumeReport};
+use crate::command::{InSyncChange, Proposer, SealStage, SnapshotCommand, VolumeReport};
 use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
 use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::operator::{self, NewVolume, PlanError, Request, Source};
@@ -91,8 +95,15 @@ impl Model {
         let name = "p".to_owned();
         let class = "nvme".to_owned();
         let capacity_bytes = segments * SEGMENT_BYTES;
-        self.apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })
-            .expect("set pool");
+        self.apply(Command::Node(NodeCommand::SetPool {
+            pool,
+            node,
+            name,
+            class,
+            capacity_bytes,
+            is_volatile: false,
+        }))
+        .expect("set pool");
     }
 
     fn now_ms(&self) -> u64 {
@@ -119,8 +130,8 @@ impl Model {
         result
     }
 
-    pub(super) fn change(&mut self, change: SnapshotChange) -> Result<(), Rejection> {
-        self.apply(Command::ChangeSnapshots { change })
+    pub(super) fn change(&mut self, change: SnapshotCommand) -> Result<(), Rejection> {
+        self.apply(Command::Snapshot(change))
     }
 
     pub(super) fn execute(&mut self, request: &Request) -> Result<(), PlanError> {
@@ -161,14 +172,14 @@ impl Model {
 
     /// Starts a revert, which [`Self::serve`] carries out.
     pub(super) fn revert(&mut self, source: SnapshotRef) -> Result<(), Rejection> {
-        self.change(SnapshotChange::RevertInPlace { source })
+        self.change(SnapshotCommand::RevertInPlace { source })
     }
 
     /// Requests a snapshot, which is named after its ID.
     pub(super) fn request(&mut self, volumes: &[VolumeId]) -> Result<SnapshotId, Rejection> {
         let snapshot = SnapshotId(self.ids.generate());
         let volumes = volumes.iter().copied().collect();
-        self.change(SnapshotChange::Create { snapshot, name: snapshot.to_string(), volumes, policy: None })?;
+        self.change(SnapshotCommand::Create { snapshot, name: snapshot.to_string(), volumes, policy: None })?;
         Ok(snapshot)
     }
 
@@ -201,7 +212,7 @@ impl Model {
         if let Some(cut) = self.state.volumes[&id].history.cut.clone().filter(|cut| !cut.is_sealed) {
             let segments = self.usage(id);
             let seal =
-                SnapshotChange::Seal { proposer, layer: cut.layer, segments, stage: SealStage::Persisted };
+                SnapshotCommand::Seal { proposer, layer: cut.layer, segments, stage: SealStage::Persisted };
             self.change(seal).expect("seal snapshot");
         }
     }
@@ -220,7 +231,7 @@ impl Model {
         let joins = joins.then(|| self.state.nodes[&NodeId(pool.0)].instance);
         let changes =
             vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }];
-        self.apply(Command::ChangeInSyncSets { primary, changes })
+        self.apply(Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes }))
     }
 
     /// Does the work of a volume's primary.
@@ -244,15 +255,15 @@ impl Model {
         }
         self.seal(id);
         if let Some(revert) = volume.contents.revert() {
-            self.change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
+            self.change(SnapshotCommand::AdvanceRevert { proposer, completed: revert.stage })
                 .expect("advance revert");
         }
         let history = &self.state.volumes[&id].history;
         let segments = self.usage(id);
         let is_due = history.revision != history.reported_revision && history.cut.is_none();
         let next = match self.state.volumes[&id].flatten_stage() {
-            Some(completed) => Some(SnapshotChange::AdvanceFlatten { proposer, completed }),
-            None => is_due.then_some(SnapshotChange::ReportUsage {
+            Some(completed) => Some(SnapshotCommand::AdvanceFlatten { proposer, completed }),
+            None => is_due.then_some(SnapshotCommand::ReportUsage {
                 proposer,
                 revision: history.revision,
                 segments,
@@ -304,7 +315,8 @@ impl Model {
         for (&pool, tombstones) in &self.state.tombstones.clone() {
             if self.live_nodes.contains(&NodeId(pool.0)) {
                 let replicas = tombstones.keys().copied().collect();
-                self.apply(Command::ClearTombstones { pool, replicas }).expect("clear tombstones");
+                self.apply(Command::Volume(VolumeCommand::ClearTombstones { pool, replicas }))
+                    .expect("clear tombstones");
             }
         }
     }
@@ -352,9 +364,9 @@ impl Model {
             };
             let volumes = last.volumes.keys().filter_map(report).collect();
             let command = if self.live_nodes.contains(&node) {
-                Command::ReportVolumes { node, volumes, is_last: true }
+                Command::Recovery(RecoveryCommand::ReportVolumes { node, volumes, is_last: true })
             } else {
-                Command::MarkNodeLost { node }
+                Command::Recovery(RecoveryCommand::MarkNodeLost { node })
             };
             self.apply(command).expect("report volumes");
         }

@@ -1,12 +1,16 @@
 //! Tests of where a volume and its clones are placed by drains, rebuilds and rebalancing.
 
+use crate::command::FailoverCommand;
+use crate::command::GrayFailureCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
 use std::collections::BTreeSet;
 
 use super::model::{HELD_BYTES, Model};
 use super::tests::{PACKED_BYTES, cluster, refusal, update};
 use crate::Command;
 use crate::apply::SnapshotError;
-use crate::command::{PathChange, ReplicaLoss, SnapshotChange, UnwrittenSet, VolumePatch};
+use crate::command::{PathChange, ReplicaLoss, SnapshotCommand, UnwrittenSet, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id, set_scheduling, view};
 use crate::ids::{DeviceId, NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::{PlanError, Request, Source};
@@ -91,13 +95,17 @@ fn source_of_a_clone_keeps_its_new_replica_in_a_slow_pool() {
     model.set_capacity(3, 20);
     let node = NodeId(id(3));
     let impairment = Some(Impairment::CpuStarved);
-    model.apply(Command::SetImpairment { node, impairment }).expect("impair node");
+    model
+        .apply(Command::GrayFailure(GrayFailureCommand::SetImpairment { node, impairment }))
+        .expect("impair node");
     drain(&mut model, 1).expect("drain node");
     for pass in 0..10 {
         model.reconcile();
         assert_eq!(model.pools(root), [1, 2, 3].into(), "pass {pass}");
     }
-    model.apply(Command::SetImpairment { node, impairment: None }).expect("clear impairment");
+    model
+        .apply(Command::GrayFailure(GrayFailureCommand::SetImpairment { node, impairment: None }))
+        .expect("clear impairment");
     assert!(model.settle());
     assert_eq!([root, clone].map(|volume| model.pools(volume)), [[2, 3]; 2].map(BTreeSet::from));
 }
@@ -110,7 +118,7 @@ fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
         let pool = PoolId(id(node));
         let path = String::new();
         let capacity_bytes = segments * SEGMENT_BYTES;
-        let command = Command::SetDevice {
+        let command = Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path,
@@ -118,7 +126,7 @@ fn add_node(model: &mut Model, node: u128, count: u64, segments: u64) {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes,
-        };
+        });
         model.apply(command).expect("add device");
     }
 }
@@ -206,7 +214,10 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     let replica =
         |model: &Model, segment| model.state.segment(segment).and_then(|item| item.replica_in(pool));
     let old = [parent, child].map(|segment| replica(&model, segment).expect("replica exists").0);
-    let invalidate = Command::ReportReplicaLoss { replicas: vec![(parent, old[0])], loss: ReplicaLoss::Data };
+    let invalidate = Command::Node(NodeCommand::ReportReplicaLoss {
+        replicas: vec![(parent, old[0])],
+        loss: ReplicaLoss::Data,
+    });
     model.set_in_sync(parent, pool, false).expect("evict source");
     assert!(matches!(refusal(model.apply(invalidate.clone())), SnapshotError::ReplicaHasClone { .. }));
     model.set_in_sync(child, pool, false).expect("evict clone");
@@ -218,10 +229,14 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     let members = [(pool, model.state.nodes[&NodeId(pool.0)].instance)].into();
     let primary = proposer.primary;
     let sets = vec![UnwrittenSet { members, segments: [(0, epoch)].into() }];
-    let replace =
-        Command::ReplaceUnwrittenSets { volume: clone, primary, primary_epoch: proposer.epoch, sets };
+    let replace = Command::Replica(ReplicaCommand::ReplaceUnwrittenSets {
+        volume: clone,
+        primary,
+        primary_epoch: proposer.epoch,
+        sets,
+    });
     assert!(matches!(refusal(model.apply(replace)), SnapshotError::SourceNotInSync { .. }));
-    let missing = Command::SetDevice {
+    let missing = Command::Node(NodeCommand::SetDevice {
         device,
         pool,
         path: String::new(),
@@ -229,8 +244,10 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
         is_read_only: false,
         is_volatile: false,
         capacity_bytes: 0,
-    };
-    for command in [missing, Command::DrainDevice { device, replicas: Some([old[0]].into()) }] {
+    });
+    for command in
+        [missing, Command::Node(NodeCommand::DrainDevice { device, replicas: Some([old[0]].into()) })]
+    {
         model.apply(command).expect("remove device");
     }
     assert!(model.settle());
@@ -306,7 +323,9 @@ fn connect_from(model: &mut Model, volume: VolumeId, origin: u128) {
     let change =
         PathChange { volume, host, state: Some(PathState::Connected), origin: Some(NodeId(id(origin))) };
     for node in model.live_nodes.clone() {
-        model.apply(Command::ReportPaths { node, changes: vec![change.clone()] }).expect("report path");
+        model
+            .apply(Command::Failover(FailoverCommand::ReportPaths { node, changes: vec![change.clone()] }))
+            .expect("report path");
     }
 }
 
@@ -348,6 +367,6 @@ fn family_follows_its_hosts_only_after_a_flatten() {
     let obstacles = [LocalityObstacle::HasClones, LocalityObstacle::SharesSource];
     assert_eq!(statuses(&mut model), obstacles.map(LocalityStatus::Blocked));
     assert_eq!(model.pools(clone), [1, 2].into());
-    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
+    model.change(SnapshotCommand::Flatten { volume: clone }).expect("start flatten");
     assert_eq!(statuses(&mut model), [LocalityStatus::Local, LocalityStatus::Local]);
 }

@@ -1,5 +1,6 @@
 //! Tests of policies, with the real state machine and reconcilers (BACKUP B19).
 
+use crate::command::ProjectCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use ashlar_io::Bugs;
 
 use super::model::Model;
 use crate::command::{
-    BackupChange, DeletionCause, PolicyChange, PolicyRef, ProjectChange, SeriesChange, VolumePatch,
+    BackupCommand, DeletionCause, PolicyCommand, PolicyRef, ProjectChange, SeriesChange, VolumePatch,
 };
 use crate::fixture::{id, minutely_policy, set_own_policy};
 use crate::health::{Condition, Kind, policy_condition};
@@ -44,21 +45,21 @@ fn cluster<const N: usize>() -> (Model, [VolumeId; N]) {
     let target: BackupTarget =
         serde_json::from_value(serde_json::json!({ "url": "/b", "is_read_only": false }))
             .expect("valid target");
-    model.change_backups(BackupChange::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
+    model.change_backups(BackupCommand::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
     (model, volumes)
 }
 
 impl Model {
-    fn change_backups(&mut self, change: BackupChange) -> Result<(), Rejection> {
-        self.apply(Command::ChangeBackups { change: Box::new(change) })
+    fn change_backups(&mut self, change: BackupCommand) -> Result<(), Rejection> {
+        self.apply(Command::Backup(Box::new(change)))
     }
 
-    fn change_policies(&mut self, change: PolicyChange) -> Result<(), Rejection> {
-        self.apply(Command::ChangePolicies { change: Box::new(change) })
+    fn change_policies(&mut self, change: PolicyCommand) -> Result<(), Rejection> {
+        self.apply(Command::Policy(Box::new(change)))
     }
 
     fn set_policy(&mut self, policy: Policy) {
-        self.change_policies(PolicyChange::Set { policy, volume: None }).expect("set policy");
+        self.change_policies(PolicyCommand::Set { policy, volume: None }).expect("set policy");
     }
 
     fn set_own_policy(&mut self, volume: VolumeId, name: &str, target: Option<&str>) {
@@ -66,7 +67,7 @@ impl Model {
     }
 
     fn delete_policy(&mut self, policy: PolicyRef) {
-        self.change_policies(PolicyChange::Delete { policy }).expect("delete policy");
+        self.change_policies(PolicyCommand::Delete { policy }).expect("delete policy");
     }
 
     fn label(&mut self, volume: VolumeId, pairs: &[(&str, &str)]) {
@@ -79,7 +80,8 @@ impl Model {
 
     fn create_project(&mut self, name: &str) {
         let change = ProjectChange::Create { quota_bytes: None };
-        self.apply(Command::ChangeProject { name: name.to_owned(), change }).expect("create project");
+        self.apply(Command::Project(ProjectCommand { name: name.to_owned(), change }))
+            .expect("create project");
     }
 
     fn rename(&mut self, volume: VolumeId, name: &str) {
@@ -92,7 +94,7 @@ impl Model {
 
     fn change_series(&mut self, volume: VolumeId, change: SeriesChange) {
         let id = self.state.backups.series[&key(volume)].id;
-        self.change_backups(BackupChange::Series { key: key(volume), id, change }).expect("change series");
+        self.change_backups(BackupCommand::Series { key: key(volume), id, change }).expect("change series");
     }
 
     /// Completes the volume's pending backup, if it has one, as a full backup.
@@ -165,7 +167,7 @@ fn default_yields_to_other_policies_for_the_same_target_and_covers_future_volume
     model.label(plain, &[("tier", "gold")]);
     assert_eq!(model.policies_of(gold), [format!("{gold}@gold")]);
     assert_eq!(model.policies_of(plain), ["gold"]);
-    let remove = |force| BackupChange::RemoveTarget { name: TARGET.to_owned(), force };
+    let remove = |force| BackupCommand::RemoveTarget { name: TARGET.to_owned(), force };
     assert!(matches!(model.change_backups(remove(false)), Err(Rejection::InUse(_))));
     model.change_backups(remove(true)).expect("remove target");
     assert_eq!(Vec::from_iter(model.state.policies.keys()), ["named"]);
@@ -239,7 +241,7 @@ fn damaged_backup_displaces_no_good_one() {
     model.change_series(volume, damage);
     let id = model.state.backups.series[&key(volume)].id;
     let change = SeriesChange::Delete { number: 1, cause: DeletionCause::Expired };
-    let late = model.change_backups(BackupChange::Series { key: key(volume), id, change });
+    let late = model.change_backups(BackupCommand::Series { key: key(volume), id, change });
     assert!(matches!(late, Err(Rejection::InUse(_))), "{late:?}");
     let retention = Retention { last: 2, ..Retention::default() };
     model.set_policy(Policy { retention, ..minutely("often", Some(TARGET), PolicyScope::Default) });
@@ -411,10 +413,10 @@ fn policies_come_back_from_the_records_of_volumes() {
 fn own_policy_cannot_join_the_group_of_a_shared_one_with_its_name() {
     let (mut model, [volume]) = cluster();
     let policy = minutely("all", None, PolicyScope::Own);
-    let grouped = model.change_policies(PolicyChange::Recover { volume, policy: policy.clone() });
+    let grouped = model.change_policies(PolicyCommand::Recover { volume, policy: policy.clone() });
     assert!(matches!(grouped, Err(Rejection::Invalid(_))), "{grouped:?}");
     let policy = Policy { group_by: None, ..policy };
-    model.change_policies(PolicyChange::Recover { volume, policy }).expect("recover policy");
+    model.change_policies(PolicyCommand::Recover { volume, policy }).expect("recover policy");
 }
 
 #[test]
@@ -430,7 +432,7 @@ fn dismissal_deletes_own_policies_for_lost_targets_and_names_a_shared_one() {
     let records = model.state.clone();
     model.restore(&empty, |_| records.clone());
     assert_eq!(model.state.lost_backup_targets(volume), [TARGET]);
-    let dismiss = || BackupChange::DismissStopped { volume: Some(volume) };
+    let dismiss = || BackupCommand::DismissStopped { volume: Some(volume) };
     let refused = model.change_backups(dismiss());
     assert!(
         matches!(&refused, Err(Rejection::InUse(text)) if text.contains("policy delete all")),
@@ -509,7 +511,7 @@ fn policy_of_a_project_covers_only_its_volumes_and_has_its_own_limit() {
 
     let accepted = (0..64).take_while(|number| {
         let policy = of_shop(&format!("p{number}"), PolicyScope::Default);
-        model.change_policies(PolicyChange::Set { policy, volume: None }).is_ok()
+        model.change_policies(PolicyCommand::Set { policy, volume: None }).is_ok()
     });
     assert_eq!(accepted.count(), 14);
     model.set_policy(minutely("more", None, PolicyScope::Default));
@@ -537,7 +539,7 @@ fn policy_reports_a_target_that_is_for_other_projects() {
     let (mut model, [outside, inside]) = cluster();
     model.create_project("shop");
     model.rename(inside, "shop/db");
-    let update = BackupChange::UpdateTarget {
+    let update = BackupCommand::UpdateTarget {
         name: TARGET.to_owned(),
         bandwidth_limit: None,
         verify_interval_s: None,

@@ -1,5 +1,9 @@
 //! Random operations and faults, followed by the loss or drain of nodes and the deletion of everything.
 
+use crate::command::HostCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::str::FromStr;
@@ -10,7 +14,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use super::model::Model;
 use crate::command::{
-    Deletion, GrantHost, PolicyChange, PolicyRef, ReplicaLoss, SnapshotChange, VolumePatch,
+    Deletion, GrantHost, PolicyCommand, PolicyRef, ReplicaLoss, SnapshotCommand, VolumePatch,
 };
 use crate::fixture::{SEGMENT_BYTES, id, minutely_policy, set_own_policy, view};
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
@@ -100,7 +104,7 @@ impl Run {
                 let source = self.snapshot()?;
                 self.model.revert(source).ok()
             }
-            9 => self.model.change(SnapshotChange::Flatten { volume }).ok(),
+            9 => self.model.change(SnapshotCommand::Flatten { volume }).ok(),
             10 | 11 => self.delete(),
             12 => {
                 let patch =
@@ -113,7 +117,7 @@ impl Run {
             }
             14 => {
                 let layer = self.model.state.volumes[&volume].history.cut.as_ref()?.layer;
-                self.model.change(SnapshotChange::Abort { volume, layer, cause: AbortCause::Failed }).ok()
+                self.model.change(SnapshotCommand::Abort { volume, layer, cause: AbortCause::Failed }).ok()
             }
             15 => self.set_policy(volume, 1 + count % 2),
             16 => self.advance_host(volume),
@@ -131,7 +135,7 @@ impl Run {
                     layout_copy(view(&self.model.state, &self.model.live_nodes), source, &mut ids).ok()?;
                 let replicas = layout.segments.iter().flatten().map(|placement| placement.replica);
                 let leaving = replicas.step_by(segments as usize).collect();
-                self.model.change(SnapshotChange::CreateCopy { layout, leaving }).ok()
+                self.model.change(SnapshotCommand::CreateCopy { layout, leaving }).ok()
             }
             _ => {
                 self.model.unwritten.retain(|segment| segment.volume != volume);
@@ -147,7 +151,7 @@ impl Run {
 
     fn delete_policy(&mut self, volume: VolumeId) -> Option<()> {
         let policy = PolicyRef::Own { volume, name: "often".to_owned(), target: None };
-        self.model.apply(Command::ChangePolicies { change: Box::new(PolicyChange::Delete { policy }) }).ok()
+        self.model.apply(Command::Policy(Box::new(PolicyCommand::Delete { policy }))).ok()
     }
 
     /// Takes the next step in granting and revoking the access of a host.
@@ -155,11 +159,11 @@ impl Run {
         let record = &self.model.state.volumes[&volume];
         let host = "h".to_owned();
         let command = if record.grants.lists(&host) {
-            Command::RevokeHost { volume, host }
+            Command::Host(HostCommand::Revoke { volume, host })
         } else if record.grants.is_revoking(&host) {
-            Command::CompleteRevocation { volume, host }
+            Command::Host(HostCommand::CompleteRevocation { volume, host })
         } else {
-            Command::GrantHost(GrantHost::new(volume, host))
+            Command::Host(HostCommand::Grant(GrantHost::new(volume, host)))
         };
         self.model.apply(command).ok()
     }
@@ -171,7 +175,7 @@ impl Run {
         }
         let SnapshotRef { volume, snapshot } = self.snapshot()?;
         let volume = (self.below(2) == 0).then_some(volume);
-        self.model.change(SnapshotChange::Delete { snapshot, volume }).ok()
+        self.model.change(SnapshotCommand::Delete { snapshot, volume }).ok()
     }
 
     fn inject_fault(&mut self) -> Option<()> {
@@ -185,11 +189,18 @@ impl Run {
             0 | 1 => self.model.live_nodes.remove(&NodeId(info.pool.0)).then_some(()),
             2 | 3 => self.model.live_nodes.insert(node).then_some(()),
             4 => self.model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).ok(),
-            5 => self.model.apply(Command::SetScheduling { node, scheduling: SchedulingState::Ready }).ok(),
+            5 => self
+                .model
+                .apply(Command::Node(NodeCommand::SetScheduling { node, scheduling: SchedulingState::Ready }))
+                .ok(),
             6 => self.model.execute(&Request::MoveVolume { volume, to: node, paths: PathPolicy::Force }).ok(),
             7 => self
                 .model
-                .apply(Command::RemoveReplica { segment, epoch: record.membership_epoch, replica })
+                .apply(Command::Replica(ReplicaCommand::Remove {
+                    segment,
+                    epoch: record.membership_epoch,
+                    replica,
+                }))
                 .ok(),
             8 | 12 => {
                 // A device is lost. The primaries of the clones may notice that first.
@@ -202,7 +213,12 @@ impl Run {
                     self.model.set_in_sync(SegmentId { volume, ..segment }, info.pool, false).ok()?;
                 }
                 let replicas = vec![(segment, replica)];
-                self.model.apply(Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }).ok()?;
+                self.model
+                    .apply(Command::Node(NodeCommand::ReportReplicaLoss {
+                        replicas,
+                        loss: ReplicaLoss::Data,
+                    }))
+                    .ok()?;
                 let clone = self.pick(clones)?;
                 self.model.serve(clone);
                 Some(())
@@ -216,7 +232,13 @@ impl Run {
                 let epoch = self.model.state.volumes[&volume].primary_epoch;
                 let lost = self.model.state.nodes.keys().copied().filter(|node| *node != from).collect();
                 self.model
-                    .apply(Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() })
+                    .apply(Command::Replica(ReplicaCommand::AcceptDataLoss {
+                        volume,
+                        epoch,
+                        from,
+                        lost,
+                        failed_pools: [].into(),
+                    }))
                     .ok()
             }
             10 => {
@@ -237,7 +259,7 @@ impl Run {
         for volume in Vec::from_iter(self.model.state.adoptions.keys().copied()) {
             assert!(!last.volumes.contains_key(&volume), "only deleted volumes cannot be adopted");
             self.model
-                .apply(Command::DeleteVolume { volume, deletion: Deletion::Permanent })
+                .apply(Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }))
                 .expect("delete volume");
         }
         self.model.state.take_changes().expect("serialize rows");
@@ -261,7 +283,9 @@ impl Run {
             let scheduling = SchedulingState::Ready;
             self.model.live_nodes.insert(node);
             self.model.set_capacity(number, 400);
-            self.model.apply(Command::SetScheduling { node, scheduling }).expect("uncordon node");
+            self.model
+                .apply(Command::Node(NodeCommand::SetScheduling { node, scheduling }))
+                .expect("uncordon node");
         }
         self.check_settled(&[])?;
         let mut nodes = Vec::new();

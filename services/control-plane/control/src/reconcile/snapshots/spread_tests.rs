@@ -1,10 +1,11 @@
 //! Tests of clones that leave the pools of their source (CONTROL C48).
 
+use crate::command::NodeCommand;
 use std::collections::BTreeSet;
 
 use super::model::Model;
 use crate::Command;
-use crate::command::{SnapshotChange, VolumePatch};
+use crate::command::{SnapshotCommand, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::operator::{Request, Source};
@@ -46,7 +47,14 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
         let class = "ssd".to_owned();
         let capacity_bytes = 20 * SEGMENT_BYTES;
         model
-            .apply(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false })
+            .apply(Command::Node(NodeCommand::SetPool {
+                pool,
+                node,
+                name,
+                class,
+                capacity_bytes,
+                is_volatile: false,
+            }))
             .expect("set class");
     }
     model.set_capacity(5, 20);
@@ -136,7 +144,7 @@ fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
     assert_eq!(model.pools(copy), BTreeSet::from([3, 4]));
     assert_eq!(model.state.snapshots().count(), 1, "the snapshot of the copy is not listed");
     model
-        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .change(SnapshotCommand::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");
     assert!(model.settle());
     assert!(copies(&model, source).is_empty());

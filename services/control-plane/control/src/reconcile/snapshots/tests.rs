@@ -1,5 +1,10 @@
 //! Tests of individual rules for snapshots and clones, through requests and the reconcilers.
 
+use crate::command::HostCommand;
+use crate::command::NodeCommand;
+use crate::command::RecoveryCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
@@ -53,7 +58,7 @@ fn last_event(model: &Model) -> String {
 
 fn delete(model: &mut Model, source: SnapshotRef) {
     model
-        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .change(SnapshotCommand::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");
 }
 
@@ -81,13 +86,13 @@ fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
     let cause = PrimaryChangeCause::Requested;
     let moves =
         vec![PrimaryChange { volume: second, epoch: stale.epoch, primary: Some(stale.primary), cause }];
-    model.apply(Command::ChangePrimaries { moves }).expect("raise epoch");
+    model.apply(Command::Replica(ReplicaCommand::ChangePrimaries { moves })).expect("raise epoch");
     assert_eq!(states(&model, first), []);
     assert_eq!(states(&model, second), []);
     assert!(last_event(&model).ends_with("was aborted: a primary changed"));
 
     model.request(&[first, second]).expect("request group");
-    let late = SnapshotChange::Seal {
+    let late = SnapshotCommand::Seal {
         proposer: stale,
         layer: Layer(1),
         segments: BTreeMap::new(),
@@ -95,7 +100,7 @@ fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
     };
     assert_eq!(model.change(late), Err(Rejection::NotPrimary(second)));
     model
-        .change(SnapshotChange::Abort { volume: first, layer: Layer(0), cause: AbortCause::Failed })
+        .change(SnapshotCommand::Abort { volume: first, layer: Layer(0), cause: AbortCause::Failed })
         .expect("abort");
     for volume in [first, second] {
         model.seal(volume);
@@ -111,7 +116,7 @@ fn creation_is_idempotent_by_name() {
     let again = |model: &mut Model, volume| {
         let snapshot = SnapshotId(id(9));
         let name = source.snapshot.to_string();
-        model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None })
+        model.change(SnapshotCommand::Create { snapshot, name, volumes: [volume].into(), policy: None })
     };
     assert_eq!(again(&mut model, volume), Ok(()));
     assert_eq!(states(&model, volume).len(), 1);
@@ -121,7 +126,7 @@ fn creation_is_idempotent_by_name() {
     let snapshot = SnapshotId(id(10));
     let name = source.snapshot.to_string();
     let volumes = [volume, other].into();
-    let group = model.change(SnapshotChange::Create { snapshot, name, volumes, policy: None });
+    let group = model.change(SnapshotCommand::Create { snapshot, name, volumes, policy: None });
     assert!(matches!(group, Err(Rejection::AlreadyExists(_))), "two snapshots do not make a group");
 }
 
@@ -134,7 +139,7 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES);
     let proposer = model.proposer(volume).expect("primary");
     let revision = model.state.volumes[&volume].history.revision;
-    let report = |revision, held_bytes, cells| SnapshotChange::ReportUsage {
+    let report = |revision, held_bytes, cells| SnapshotCommand::ReportUsage {
         proposer,
         revision,
         segments: [(0, SnapshotUsage { held_bytes, cells, allocated_bytes: 0 })].into(),
@@ -150,7 +155,9 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
         text.contains("needs another 72 MiB in pool n1/p to stay fully writable, but only 56 MiB"),
         "{text}"
     );
-    model.apply(Command::SetOvercommit { pool: PoolId(id(1)), percent: 200 }).expect("allow overcommit");
+    model
+        .apply(Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 200 }))
+        .expect("allow overcommit");
     let second = model.snapshot(volume);
     for source in [SnapshotRef { volume, snapshot: first }, second] {
         delete(&mut model, source);
@@ -209,7 +216,7 @@ fn families_must_fit_the_devices_of_their_pool() {
         let device = DeviceId(id(number));
         let path = String::new();
         let capacity_bytes = mib << 20;
-        let command = Command::SetDevice {
+        let command = Command::Node(NodeCommand::SetDevice {
             device,
             pool,
             path,
@@ -217,7 +224,7 @@ fn families_must_fit_the_devices_of_their_pool() {
             is_read_only: false,
             is_volatile: false,
             capacity_bytes,
-        };
+        });
         model.apply(command).expect("add device");
     };
     for number in 1..=10 {
@@ -238,13 +245,13 @@ fn families_must_fit_the_devices_of_their_pool() {
     }
     let grow = update(&mut model, clone, |patch| patch.bytes = Some(256 << 20));
     assert!(matches!(refusal(grow), SnapshotError::FamilyTooLarge { .. }));
-    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
+    model.change(SnapshotCommand::Flatten { volume: clone }).expect("start flatten");
     assert!(model.settle());
     model.clone_snapshot(source, |_| {}).expect("the flattened clone has left the family");
     add_device(&mut model, 11, 44);
     model.clone_snapshot(source, |_| {}).expect("the new device takes one family");
     assert!(matches!(refusal(model.clone_snapshot(source, |_| {})), SnapshotError::FamilyTooLarge { .. }));
-    model.apply(Command::SetOvercommit { pool, percent: 200 }).expect("allow overcommit");
+    model.apply(Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 })).expect("allow overcommit");
     model.clone_snapshot(source, |_| {}).expect("overcommit applies to devices");
 }
 
@@ -293,7 +300,7 @@ fn remedy_for_a_dependency_suits_the_kind_of_clone() {
             model.snapshot(leaf);
             model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
         }
-        let text = refusal(model.change(SnapshotChange::Flatten { volume })).to_string();
+        let text = refusal(model.change(SnapshotCommand::Flatten { volume })).to_string();
         assert!(text.contains(&format!("; first {remedy}")), "{text}");
         let text =
             refusal(update(&mut model, volume, |patch| patch.spec.replica_count = Some(1))).to_string();
@@ -336,20 +343,20 @@ fn flatten_releases_a_deleted_source() {
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
     assert_eq!(model.state.find_volume(&name), None);
     assert_eq!(model.state.find_volume(&root.to_string()), None);
-    assert!(model.apply(Command::GrantHost(GrantHost::new(root, "h"))).is_err());
+    assert!(model.apply(Command::Host(HostCommand::Grant(GrantHost::new(root, "h")))).is_err());
     let clone = model.clone_snapshot(source, |new| new.name = name).expect("reuse the name");
     delete(&mut model, source);
     assert_eq!(states(&model, root), [(0, SnapshotState::Hidden)]);
     let own = model.snapshot(clone);
     let leaf = model.clone_snapshot(own, |_| {}).expect("clone snapshot");
-    let flatten = SnapshotChange::Flatten { volume: clone };
+    let flatten = SnapshotCommand::Flatten { volume: clone };
     assert!(matches!(refusal(model.change(flatten.clone())), SnapshotError::HasClones { .. }));
     model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete volume");
     model.change(flatten).expect("start flatten");
     assert!(matches!(refusal(model.clone_snapshot(own, |_| {})), SnapshotError::Flattening(_)));
     let proposer = model.proposer(clone).expect("primary");
     let segment = SegmentId { volume: clone, index: 0 };
-    let advance = |completed| SnapshotChange::AdvanceFlatten { proposer, completed };
+    let advance = |completed| SnapshotCommand::AdvanceFlatten { proposer, completed };
     assert!(model.change(advance(CopyStage::Copied)).is_err(), "nothing has been copied");
     model.set_in_sync(segment, PoolId(id(2)), false).expect("evict replica");
     model.change(advance(CopyStage::Copying)).expect("report copy");
@@ -373,9 +380,10 @@ fn revert_needs_a_detached_volume_and_keeps_its_size_and_snapshots() {
     })
     .expect("update volume");
     let host = "h".to_owned();
-    for command in
-        [Command::RevokeHost { volume, host: host.clone() }, Command::CompleteRevocation { volume, host }]
-    {
+    for command in [
+        Command::Host(HostCommand::Revoke { volume, host: host.clone() }),
+        Command::Host(HostCommand::CompleteRevocation { volume, host }),
+    ] {
         assert!(matches!(refusal(model.revert(older)), SnapshotError::Attached { .. }));
         model.apply(command).expect("revoke host");
     }
@@ -400,7 +408,10 @@ fn data_loss_deletes_only_missed_snapshots_and_spares_clones() {
     model.snapshot(volume);
     let node = NodeId(id(1));
     model.live_nodes.remove(&node);
-    for command in [Command::SetNodeDown { node, is_down: true }, Command::MarkNodeLost { node }] {
+    for command in [
+        Command::Node(NodeCommand::SetDown { node, is_down: true }),
+        Command::Recovery(RecoveryCommand::MarkNodeLost { node }),
+    ] {
         model.apply(command).expect("declare the node lost");
     }
     let recover =
@@ -430,7 +441,7 @@ fn adoption_reconciles_records_of_different_ages() {
     // The source may be gone as soon as the copy is on record, but not earlier.
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
     delete(&mut model, source);
-    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
+    model.change(SnapshotCommand::Flatten { volume: clone }).expect("start flatten");
     let copying = model.state.clone();
     model.serve(clone);
     let copied = model.state.clone();
@@ -456,14 +467,18 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
         apply_ok(
             &mut state,
-            Command::ReportVolumes { node: NodeId(id(node)), volumes: Vec::new(), is_last: true },
+            Command::Recovery(RecoveryCommand::ReportVolumes {
+                node: NodeId(id(node)),
+                volumes: Vec::new(),
+                is_last: true,
+            }),
         );
         let condition = adoption_condition(&state, volume).expect("the clone awaits adoption");
         assert!(condition.cause.ends_with(cause), "{condition:?}");
         let delete = Entry {
             now_ms: 0,
             request: None,
-            command: Command::DeleteVolume { volume, deletion: Deletion::Permanent },
+            command: Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }),
         };
         assert_eq!(apply(&mut state, &delete).is_ok(), node == 3);
     }
@@ -496,7 +511,7 @@ fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
         let backup = model.state.clone();
         model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete clone");
         if stages > 0 {
-            model.change(SnapshotChange::Flatten { volume }).expect("start flatten");
+            model.change(SnapshotCommand::Flatten { volume }).expect("start flatten");
             for _ in 1..stages {
                 model.serve(volume);
             }
@@ -505,7 +520,7 @@ fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
         model.restore(&backup, |id| if id == leaf { backup.clone() } else { last.clone() });
         assert_eq!(model.state.volumes.contains_key(&leaf), stages == 0);
         model
-            .apply(Command::DeleteVolume { volume: leaf, deletion: Deletion::Permanent })
+            .apply(Command::Volume(VolumeCommand::Delete { volume: leaf, deletion: Deletion::Permanent }))
             .expect("delete clone again");
         assert!(model.settle());
     }
@@ -550,7 +565,7 @@ fn leader_deletes_an_abandoned_temporary_snapshot() {
     model.snapshot(volume);
     let snapshot = SnapshotId(id(1));
     let name = format!("{TEMPORARY_PREFIX}1");
-    let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), policy: None };
+    let create = SnapshotCommand::Create { snapshot, name, volumes: [volume].into(), policy: None };
     model.change(create).expect("request snapshot");
     model.seal(volume);
     for _ in 0..6 {

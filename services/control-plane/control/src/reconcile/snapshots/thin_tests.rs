@@ -2,7 +2,7 @@
 
 use super::model::{HELD_BYTES, Model};
 use crate::apply::SnapshotError;
-use crate::command::{SnapshotChange, VolumePatch};
+use crate::command::{SnapshotCommand, VolumePatch};
 use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
 use crate::health::{self, Kind};
 use crate::ids::{NodeId, PoolId, VolumeId};
@@ -85,7 +85,7 @@ fn filling_shared_space_is_reported_and_not_provisioned_again() {
 
 fn delete(model: &mut Model, source: SnapshotRef) {
     model
-        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .change(SnapshotCommand::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");
 }
 
@@ -132,9 +132,9 @@ fn revert_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
     model.revert(source).expect("start revert");
     assert_eq!(provisioned(&model), before);
     model
-        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .change(SnapshotCommand::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");
-    let stale = SnapshotChange::AdvanceRevert { proposer: old_primary, completed: CopyStage::Copying };
+    let stale = SnapshotCommand::AdvanceRevert { proposer: old_primary, completed: CopyStage::Copying };
     assert_eq!(model.change(stale), Err(Rejection::NotPrimary(volume)));
     let grant = Command::update_volume(
         volume,
@@ -146,7 +146,7 @@ fn revert_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
         }
         assert_eq!(model.state.volumes[&volume].history.snapshots.len(), 1, "the source is kept");
         let proposer = model.proposer(volume).expect("primary");
-        model.change(SnapshotChange::AdvanceRevert { proposer, completed }).expect("advance revert");
+        model.change(SnapshotCommand::AdvanceRevert { proposer, completed }).expect("advance revert");
     }
     model.apply(grant).expect("grant host");
     assert!(model.state.volumes[&volume].history.snapshots.is_empty());

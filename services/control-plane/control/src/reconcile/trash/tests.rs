@@ -1,7 +1,10 @@
 //! Tests of the trash: its commands, its expiry, and the choice of what is purged early (CONTROL C62, C64).
 
 use super::*;
-use crate::command::{ClusterUpdate, Deletion, PrimaryChange, SnapshotChange, TrashUpdate, VolumePatch};
+use crate::command::ClusterCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
+use crate::command::{ClusterUpdate, Deletion, PrimaryChange, SnapshotCommand, TrashUpdate, VolumePatch};
 use crate::fixture::{
     SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, report_usage, set_scheduling, view,
 };
@@ -30,16 +33,19 @@ fn try_apply(state: &mut State, command: Command) -> Result<Outcome, Rejection> 
     apply(state, &Entry { now_ms: 0, request: None, command })
 }
 
-fn change(state: &mut State, change: TrashChange) -> Result<Outcome, Rejection> {
-    try_apply(state, Command::ChangeTrash { change })
+fn change(state: &mut State, change: TrashCommand) -> Result<Outcome, Rejection> {
+    try_apply(state, Command::Trash(change))
 }
 
 fn delete(state: &mut State, number: u128) {
-    apply_ok(state, Command::DeleteVolume { volume: volume(number), deletion: Deletion::ToTrash });
+    apply_ok(
+        state,
+        Command::Volume(VolumeCommand::Delete { volume: volume(number), deletion: Deletion::ToTrash }),
+    );
 }
 
 fn undelete(state: &mut State, number: u128, name: &str) -> Result<Outcome, Rejection> {
-    change(state, TrashChange::Undelete { volume: volume(number), name: name.to_owned() })
+    change(state, TrashCommand::Undelete { volume: volume(number), name: name.to_owned() })
 }
 
 fn trashed(state: &State) -> Vec<u128> {
@@ -69,7 +75,7 @@ fn cluster_with(segments: &[u64], replica_count: u32) -> State {
 fn purged_by(commands: &[Command]) -> Vec<u128> {
     let mut numbers = Vec::new();
     for command in commands {
-        if let Command::ChangeTrash { change: TrashChange::Purge { volumes, .. } } = command {
+        if let Command::Trash(TrashCommand::Purge { volumes, .. }) = command {
             numbers.extend(volumes.iter().map(|reference| reference.volume.0.as_u128()));
         }
     }
@@ -140,8 +146,11 @@ fn protected_volume_is_not_deleted_in_any_way() {
         )
     };
     apply_ok(&mut state, protect(true));
-    let to_trash = Command::DeleteVolume { volume: volume(1), deletion: Deletion::ToTrash };
-    for command in [Command::DeleteVolume { volume: volume(1), deletion: Deletion::Permanent }, to_trash] {
+    let to_trash = Command::Volume(VolumeCommand::Delete { volume: volume(1), deletion: Deletion::ToTrash });
+    for command in [
+        Command::Volume(VolumeCommand::Delete { volume: volume(1), deletion: Deletion::Permanent }),
+        to_trash,
+    ] {
         assert!(matches!(try_apply(&mut state, command), Err(Rejection::Protected(_))));
     }
     apply_ok(&mut state, protect(false));
@@ -153,7 +162,7 @@ fn late_purge_spares_a_volume_that_was_undeleted() {
     let mut state = new_cluster(1);
     delete(&mut state, 1);
     let purge =
-        TrashChange::Purge { volumes: vec![state.trashed()[0].reference()], cause: PurgeCause::Expired };
+        TrashCommand::Purge { volumes: vec![state.trashed()[0].reference()], cause: PurgeCause::Expired };
     undelete(&mut state, 1, "v1").expect("undelete volume");
     assert!(change(&mut state, purge.clone()).is_err());
     delete(&mut state, 1);
@@ -166,7 +175,7 @@ fn full_trash_drops_its_oldest_volume() {
     let mut state = new_cluster(3);
     let trash = Some(TrashUpdate { retention_s: None, volumes_max: Some(2) });
     let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
-    apply_ok(&mut state, Command::UpdateCluster { update });
+    apply_ok(&mut state, Command::Cluster(ClusterCommand::Update { update }));
     for number in [2, 3, 1] {
         delete(&mut state, number);
     }
@@ -183,15 +192,15 @@ fn purged_volume_remains_for_its_snapshots() {
         primary: Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) }),
         cause: PrimaryChangeCause::Unassigned,
     };
-    apply_ok(&mut state, Command::ChangePrimaries { moves: vec![assignment] });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![assignment] }));
     let volumes = [volume(1)].into();
     let create =
-        SnapshotChange::Create { snapshot: SnapshotId(id(5)), name: "s".into(), volumes, policy: None };
-    apply_ok(&mut state, Command::ChangeSnapshots { change: create });
+        SnapshotCommand::Create { snapshot: SnapshotId(id(5)), name: "s".into(), volumes, policy: None };
+    apply_ok(&mut state, Command::Snapshot(create));
     crate::apply::assume_sealed(&mut state, volume(1));
     delete(&mut state, 1);
     let volumes = vec![state.trashed()[0].reference()];
-    change(&mut state, TrashChange::Purge { volumes, cause: PurgeCause::Requested }).expect("purge volume");
+    change(&mut state, TrashCommand::Purge { volumes, cause: PurgeCause::Requested }).expect("purge volume");
     assert_eq!(state.volumes.get(&volume(1)).map(Volume::has_head), Some(false));
     assert!(undelete(&mut state, 1, "v1").is_err());
 }
@@ -230,7 +239,10 @@ fn request_purges_the_oldest_volumes_that_it_needs_and_none_if_it_fails_anyway()
 fn request_waits_for_space_that_is_being_freed() {
     let mut state = cluster_with(&[50, 50], 3);
     delete(&mut state, 1);
-    apply_ok(&mut state, Command::DeleteVolume { volume: volume(2), deletion: Deletion::Permanent });
+    apply_ok(
+        &mut state,
+        Command::Volume(VolumeCommand::Delete { volume: volume(2), deletion: Deletion::Permanent }),
+    );
     let live = nodes([1, 2, 3]);
     let relief = view(&state, &live).relief_for_request(|view| plan_creation(view, 99, 50, 3).is_some());
     assert_eq!(relief, Relief::Pending);

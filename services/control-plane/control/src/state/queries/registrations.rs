@@ -27,7 +27,7 @@ impl State {
             || self.shares(SharedTable::CsiNodes).of(node.project).is_full()
     }
 
-    /// Returns whether [`Command::RegisterHost`](crate::Command::RegisterHost) is worth a commit.
+    /// Returns whether [`HostCommand::Register`](crate::command::HostCommand::Register) is worth a commit.
     pub fn needs_registration(&self, node: QualifiedName<'_>, now_ms: u64) -> bool {
         let age_ms = |renewed_ms: u64| now_ms.max(self.now_ms).saturating_sub(renewed_ms);
         if let Some(renewed_ms) = self.csi_node_renewed_ms(node) {

@@ -33,27 +33,40 @@ fn log(last: FeatureLevel) -> Vec<String> {
     lines
 }
 
-/// Returns all command names, extracted from serde's unknown-variant error.
-fn commands() -> BTreeSet<String> {
-    let rejected =
-        serde_json::from_str::<Command>(r#"{"nothing":{}}"#).expect_err("there is no such command");
-    rejected.to_string().split('`').skip(3).step_by(2).map(str::to_owned).collect()
+/// Returns the variants of the enum that rejects the name `nothing` in `json`, as serde lists them in its error.
+fn expected_variants(json: &str) -> Vec<String> {
+    let error = serde_json::from_str::<Command>(json).expect_err("there is no such command").to_string();
+    if !error.starts_with("unknown variant") {
+        return Vec::new();
+    }
+    error.split('`').skip(3).step_by(2).map(str::to_owned).collect()
+}
+
+/// Returns how the JSON of each command starts, including those of the features.
+fn command_prefixes() -> BTreeSet<String> {
+    let mut prefixes = BTreeSet::new();
+    for outer in expected_variants(r#"{"nothing":{}}"#) {
+        let prefix = format!(r#"{{"{outer}":{{"#);
+        for inner in expected_variants(&format!(r#"{prefix}"nothing":{{}}}}}}"#)) {
+            prefixes.insert(format!(r#"{prefix}"{inner}":"#));
+        }
+        prefixes.insert(prefix);
+    }
+    prefixes
 }
 
 #[test]
 fn golden_log_covers_all_commands_and_round_trips() {
-    let mut seen = BTreeSet::new();
+    let mut missing = command_prefixes();
+    assert!(missing.len() > 100, "{missing:?}");
     for line in log(FeatureLevel::NEWEST) {
         let entry =
             Entry::decode(line.as_bytes()).unwrap_or_else(|error: UnknownCommand| panic!("{line}: {error}"));
         let text = String::from_utf8(entry.encode().expect("serialize value")).expect("valid UTF-8");
         assert_eq!(text, line);
-        let name = text.split("\"command\":{\"").nth(1).and_then(|rest| rest.split('"').next());
-        seen.extend(name.map(str::to_owned));
+        missing.retain(|prefix| !text.contains(&format!(r#""command":{prefix}"#)));
     }
-    let all = commands();
-    assert!(all.len() > 30, "{all:?}");
-    assert_eq!(all.difference(&seen).collect::<Vec<_>>(), Vec::<&String>::new());
+    assert_eq!(missing, BTreeSet::new());
 }
 
 #[test]

@@ -3,6 +3,10 @@
 mod golden;
 mod recovery;
 
+use crate::command::HostCommand;
+use crate::command::NodeCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
@@ -80,7 +84,7 @@ fn scheduling() -> impl Strategy<Value = SchedulingState> {
 }
 
 fn creation(volume: VolumeId, segment_count: u64, segments: Vec<Vec<Placement>>) -> Command {
-    Command::CreateVolume(Box::new(CreateVolume {
+    Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume,
         name: volume.to_string(),
         bytes: segment_count * SEGMENT_BYTES,
@@ -88,51 +92,100 @@ fn creation(volume: VolumeId, segment_count: u64, segments: Vec<Vec<Placement>>)
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 2)),
         segments,
-    }))
+    })))
 }
 
 fn expansion(volume: VolumeId, half_segments: u64, new_segments: Vec<Vec<Placement>>) -> Command {
     let patch = VolumePatch { bytes: Some(half_segments * SEGMENT_BYTES / 2), ..VolumePatch::default() };
-    Command::UpdateVolume(Box::new(UpdateVolume { volume, patch, new_segments }))
+    Command::Volume(VolumeCommand::Update(Box::new(UpdateVolume { volume, patch, new_segments })))
+}
+
+fn node_command() -> impl Strategy<Value = NodeCommand> {
+    prop_oneof![
+        3 => (node(), instance()).prop_map(|(node, instance)| NodeCommand::Register { member: MemberId(1),
+            node,
+            name: node.to_string(),
+            instance,
+            addresses: Vec::new(),
+            topology: BTreeMap::new(),
+        }),
+        3 => (pool(), node(), 0..6u64).prop_map(|(pool, node, segments)| NodeCommand::SetPool {
+            pool,
+            node,
+            name: pool.to_string(),
+            class: "nvme".to_owned(),
+            capacity_bytes: segments * SEGMENT_BYTES,
+            is_volatile: false,
+        }),
+        1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| NodeCommand::SetDevice {
+            device, pool, path: device.to_string(), is_missing, is_read_only: false, is_volatile: false,
+            capacity_bytes: 0,
+        }),
+        1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
+            .prop_map(|(device, replicas)| NodeCommand::DrainDevice { device, replicas }),
+        1 => device().prop_map(|device| NodeCommand::RemoveDevice { device }),
+        2 => prop::collection::vec((segment(), replica()), 1..4)
+            .prop_map(|replicas| NodeCommand::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }),
+        1 => node().prop_map(|node| NodeCommand::Remove { node }),
+        1 => (node(), any::<bool>()).prop_map(|(node, is_down)| NodeCommand::SetDown { node, is_down }),
+        1 => (node(), scheduling()).prop_map(|(node, scheduling)| NodeCommand::SetScheduling { node, scheduling }),
+    ]
+}
+
+fn host_command() -> impl Strategy<Value = HostCommand> {
+    prop_oneof![
+        2 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_exclusive)| {
+            HostCommand::Grant(GrantHost { is_exclusive, ..GrantHost::new(volume, host) })
+        }),
+        1 => (volume(), "[a-c]").prop_map(|(volume, host)| HostCommand::Revoke { volume, host }),
+        1 => (volume(), "[a-c]").prop_map(|(volume, host)| HostCommand::CompleteRevocation { volume, host }),
+    ]
+}
+
+fn volume_command() -> impl Strategy<Value = VolumeCommand> {
+    prop_oneof![
+        1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
+            VolumeCommand::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
+        }),
+        1 => volume().prop_map(|volume| VolumeCommand::Delete { volume, deletion: Deletion::Permanent }),
+        2 => (pool(), prop::collection::btree_set(replica(), 0..20))
+            .prop_map(|(pool, replicas)| VolumeCommand::ClearTombstones { pool, replicas }),
+    ]
+}
+
+fn replica_command() -> impl Strategy<Value = ReplicaCommand> {
+    prop_oneof![
+        4 => (volume(), primary_epoch(), prop::option::of(primary()))
+            .prop_map(|(volume, epoch, primary)| ReplicaCommand::ChangePrimaries {
+                moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
+            }),
+        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
+            .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
+                let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
+                ReplicaCommand::ChangeInSyncSets { primary, changes: vec![change] }
+            }),
+        3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
+            |(segment, epoch, replica, pool, old)| ReplicaCommand::Place {
+                segment, epoch, new: Placement { replica, pool }, old,
+            }
+        ),
+        3 => (segment(), membership_epoch(), replica())
+            .prop_map(|(segment, epoch, replica)| ReplicaCommand::Remove { segment, epoch, replica }),
+        1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
+            .prop_map(|(volume, epoch, from, lost)| {
+                ReplicaCommand::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
+            }),
+    ]
 }
 
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
-            3 => (node(), instance()).prop_map(|(node, instance)| Command::RegisterNode { member: MemberId(1),
-                node,
-                name: node.to_string(),
-                instance,
-                addresses: Vec::new(),
-                topology: BTreeMap::new(),
-            }),
-            3 => (pool(), node(), 0..6u64).prop_map(|(pool, node, segments)| Command::SetPool {
-                pool,
-                node,
-                name: pool.to_string(),
-                class: "nvme".to_owned(),
-                capacity_bytes: segments * SEGMENT_BYTES,
-                is_volatile: false,
-            }),
-            1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| Command::SetDevice {
-                device, pool, path: device.to_string(), is_missing, is_read_only: false, is_volatile: false,
-                capacity_bytes: 0,
-            }),
-            1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
-                .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
-            1 => device().prop_map(|device| Command::RemoveDevice { device }),
-            2 => prop::collection::vec((segment(), replica()), 1..4)
-                .prop_map(|replicas| Command::ReportReplicaLoss { replicas, loss: ReplicaLoss::Data }),
-            1 => node().prop_map(|node| Command::RemoveNode { node }),
+        14 => node_command().prop_map(Command::Node),
+        4 => host_command().prop_map(Command::Host),
+        4 => volume_command().prop_map(Command::Volume),
+        17 => replica_command().prop_map(Command::Replica),
         4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, layout)| creation(volume, count, layout)),
         2 => (volume(), 1..5u64, placements()).prop_map(|(volume, halves, layout)| expansion(volume, halves, layout)),
-        2 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_exclusive)| {
-            Command::GrantHost(GrantHost { is_exclusive, ..GrantHost::new(volume, host) })
-        }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::RevokeHost { volume, host }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::CompleteRevocation { volume, host }),
-        1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
-            Command::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
-        }),
         1 => (volume(), prop::option::of("[a-b]")).prop_map(|(volume, class)| {
             Command::update_volume(volume, SpecPatch { class: Some(class), ..SpecPatch::default() })
         }),
@@ -140,31 +193,6 @@ fn command() -> impl Strategy<Value = Command> {
             let resync_limit = Some(NonZeroU64::new(bytes));
             Command::update_volume(volume, SpecPatch { resync_limit, ..SpecPatch::default() })
         }),
-        1 => volume().prop_map(|volume| Command::DeleteVolume { volume, deletion: Deletion::Permanent }),
-        4 => (volume(), primary_epoch(), prop::option::of(primary()))
-            .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
-                moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
-            }),
-        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
-            .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
-                let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
-                Command::ChangeInSyncSets { primary, changes: vec![change] }
-            }),
-        3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
-            |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
-                segment, epoch, new: Placement { replica, pool }, old,
-            }
-        ),
-        3 => (segment(), membership_epoch(), replica())
-            .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
-        1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
-        1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
-        1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
-            .prop_map(|(volume, epoch, from, lost)| {
-                Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
-            }),
-        2 => (pool(), prop::collection::btree_set(replica(), 0..20))
-            .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
     ]
 }
 
@@ -209,7 +237,7 @@ proptest! {
             for (number, event) in (old + 1..).zip(state.events.range(old + 1..)) {
                 prop_assert_eq!((*event.0, event.1.revision), (number, state.revision));
             }
-            if let Command::RemoveReplica { segment: SegmentId { volume, index }, .. } = command {
+            if let Command::Replica(ReplicaCommand::Remove { segment: SegmentId { volume, index }, .. }) = command {
                 // Removal never takes the in-sync count below the desired count.
                 let count = |state: &State| {
                     let volume = state.volumes.get(&volume)?;
@@ -248,8 +276,8 @@ proptest! {
 #[test]
 fn hosts_are_granted_and_revoked_individually() {
     let (mut state, volume, ..) = fixture();
-    let grant = |name: &str| Command::GrantHost(GrantHost::new(volume, name));
-    let revoke = |name: &str| Command::RevokeHost { volume, host: name.to_owned() };
+    let grant = |name: &str| Command::Host(HostCommand::Grant(GrantHost::new(volume, name)));
+    let revoke = |name: &str| Command::Host(HostCommand::Revoke { volume, host: name.to_owned() });
     for command in [grant("a"), grant("b"), revoke("a"), grant("c")] {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
     }
@@ -263,16 +291,21 @@ fn hosts_are_granted_and_revoked_individually() {
 fn exclusive_grant_waits_for_revocation() {
     let (mut state, volume, ..) = fixture();
     let grant = |state: &mut State, name: &str| {
-        let command = Command::GrantHost(GrantHost { is_exclusive: true, ..GrantHost::new(volume, name) });
+        let command = Command::Host(HostCommand::Grant(GrantHost {
+            is_exclusive: true,
+            ..GrantHost::new(volume, name)
+        }));
         apply(state, &entry(command)).map(drop)
     };
     assert_eq!(grant(&mut state, "a"), Ok(()));
     assert_eq!(grant(&mut state, "a"), Ok(()), "repeating a grant succeeds");
     assert!(matches!(grant(&mut state, "b"), Err(Rejection::InUse(_))));
     let host = || "a".to_owned();
-    apply(&mut state, &entry(Command::RevokeHost { volume, host: host() })).expect("volume exists");
+    apply(&mut state, &entry(Command::Host(HostCommand::Revoke { volume, host: host() })))
+        .expect("volume exists");
     assert!(matches!(grant(&mut state, "b"), Err(Rejection::InUse(_))), "the revoked host may still write");
-    apply(&mut state, &entry(Command::CompleteRevocation { volume, host: host() })).expect("volume exists");
+    apply(&mut state, &entry(Command::Host(HostCommand::CompleteRevocation { volume, host: host() })))
+        .expect("volume exists");
     assert_eq!(grant(&mut state, "b"), Ok(()));
 }
 
@@ -283,7 +316,8 @@ fn a_volume_is_formatted_once() {
     let host = || "a".to_owned();
     let record = |state: &mut State, filesystem: &str, is_done: bool| {
         let format = Format { filesystem: filesystem.to_owned(), is_done };
-        apply(state, &entry(Command::RecordFormat { volume, host: host(), format })).map(drop)
+        apply(state, &entry(Command::Volume(VolumeCommand::RecordFormat { volume, host: host(), format })))
+            .map(drop)
     };
     assert!(
         matches!(record(&mut state, "ext4", false), Err(Rejection::NotFound(_))),
@@ -291,7 +325,10 @@ fn a_volume_is_formatted_once() {
     );
     apply(
         &mut state,
-        &entry(Command::GrantHost(GrantHost { is_exclusive: true, ..GrantHost::new(volume, host()) })),
+        &entry(Command::Host(HostCommand::Grant(GrantHost {
+            is_exclusive: true,
+            ..GrantHost::new(volume, host())
+        }))),
     )
     .expect("grant access");
     assert!(
@@ -314,7 +351,7 @@ fn a_volume_is_formatted_once() {
 fn duplicate_replica_ids_are_rejected() {
     let (mut state, volume, [first, _], _) = fixture();
     let create = |replica| {
-        Command::CreateVolume(Box::new(CreateVolume {
+        Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
             volume: VolumeId(uuid(3, 9)),
             name: "other".to_owned(),
             bytes: SEGMENT_BYTES,
@@ -322,18 +359,22 @@ fn duplicate_replica_ids_are_rejected() {
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),
             segments: vec![vec![Placement { replica, pool: PoolId(uuid(2, 0)) }]],
-        }))
+        })))
     };
     let known = Err(Rejection::AlreadyExists(format!("replica {first}")));
     assert_eq!(apply(&mut state, &entry(create(first))), known);
     let epoch = state.volumes[&volume].primary_epoch;
     let unassign = PrimaryChange { volume, epoch, primary: None, cause: PrimaryChangeCause::Requested };
-    apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![unassign] })).expect("clear primary");
-    apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent }))
-        .expect("delete volume");
+    apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![unassign] })))
+        .expect("clear primary");
+    apply(
+        &mut state,
+        &entry(Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent })),
+    )
+    .expect("delete volume");
     assert_eq!(apply(&mut state, &entry(create(first))), known);
     let pool = PoolId(uuid(2, 0));
-    let freed = Command::ClearTombstones { pool, replicas: BTreeSet::from([first]) };
+    let freed = Command::Volume(VolumeCommand::ClearTombstones { pool, replicas: BTreeSet::from([first]) });
     apply(&mut state, &entry(freed)).expect("clear tombstone");
     assert_eq!(apply(&mut state, &entry(create(first))), Ok(Outcome::Done));
 }
@@ -345,28 +386,28 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
     for number in 0..2 {
         let node = NodeId(uuid(1, number));
         let instance = Instance(uuid(5, number));
-        apply_ok(Command::RegisterNode {
+        apply_ok(Command::Node(NodeCommand::Register {
             member: MemberId(1),
             node,
             name: format!("n{number}"),
             instance,
             addresses: Vec::new(),
             topology: BTreeMap::new(),
-        });
-        apply_ok(Command::SetPool {
+        }));
+        apply_ok(Command::Node(NodeCommand::SetPool {
             pool: PoolId(uuid(2, number)),
             node,
             name: "fast".to_owned(),
             class: "nvme".to_owned(),
             capacity_bytes: 4 * SEGMENT_BYTES,
             is_volatile: false,
-        });
+        }));
     }
     let volume = VolumeId(uuid(3, 0));
     let replicas = [ReplicaId(uuid(4, 0)), ReplicaId(uuid(4, 1))];
     let placed =
         |number: u8| Placement { replica: replicas[usize::from(number)], pool: PoolId(uuid(2, number)) };
-    apply_ok(Command::CreateVolume(Box::new(CreateVolume {
+    apply_ok(Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
         volume,
         name: "db".to_owned(),
         bytes: SEGMENT_BYTES,
@@ -374,7 +415,7 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 2)),
         segments: vec![vec![placed(0), placed(1)]],
-    })));
+    }))));
     let primary = Primary { node: NodeId(uuid(1, 0)), instance: Instance(uuid(5, 0)) };
     let moves = vec![PrimaryChange {
         volume,
@@ -382,7 +423,7 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     }];
-    let moved = apply(&mut state, &entry(Command::ChangePrimaries { moves }));
+    let moved = apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves })));
     assert_eq!(moved, Ok(Outcome::Items(vec![Ok(1)])));
     (state, volume, replicas, primary)
 }
@@ -405,7 +446,7 @@ fn change(
         joins,
         is_incomplete: false,
     }];
-    match apply(state, &entry(Command::ChangeInSyncSets { primary, changes })) {
+    match apply(state, &entry(Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes }))) {
         Ok(Outcome::Items(items)) => items.into_iter().next().expect("batch has one item"),
         other => panic!("{other:?}"),
     }
@@ -423,7 +464,8 @@ fn batch_does_not_undo_a_concurrent_removal() {
     };
     let changes = [(MembershipEpoch(1), first), (MembershipEpoch(2), second)].map(confirm).into();
     assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
-    let outcome = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes }));
+    let outcome =
+        apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes })));
     assert_eq!(outcome, Ok(Outcome::Items(vec![Err(Rejection::StaleEpoch { epoch: 2 }); 2])));
     assert!(state.volumes[&volume].segments[0].in_sync().eq([first]));
 }
@@ -470,7 +512,11 @@ fn retried_request_returns_cached_result() {
         let request = Some(id.to_string());
         apply(
             &mut state,
-            &Entry { now_ms, request, command: Command::ChangePrimaries { moves: moves.clone() } },
+            &Entry {
+                now_ms,
+                request,
+                command: Command::Replica(ReplicaCommand::ChangePrimaries { moves: moves.clone() }),
+            },
         )
     };
     let first = submit(1, 10);
@@ -488,20 +534,24 @@ fn retried_request_returns_cached_result() {
 #[test]
 fn deleted_volume_stays_provisioned_until_freed() {
     let (mut state, volume, [first, _], _) = fixture();
-    let delete = entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent });
+    let delete = entry(Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }));
     let moves = vec![PrimaryChange {
         volume,
         epoch: PrimaryEpoch(1),
         primary: None,
         cause: PrimaryChangeCause::Requested,
     }];
-    apply(&mut state, &entry(Command::ChangePrimaries { moves })).expect("volume exists");
+    apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves })))
+        .expect("volume exists");
     apply(&mut state, &delete).expect("delete volume");
     let pool = PoolId(uuid(2, 0));
     assert_eq!(state.pools[&pool].provisioned_bytes, SEGMENT_BYTES);
     for _ in 0..2 {
-        apply(&mut state, &entry(Command::ClearTombstones { pool, replicas: [first].into() }))
-            .expect("clearing tombstones is idempotent");
+        apply(
+            &mut state,
+            &entry(Command::Volume(VolumeCommand::ClearTombstones { pool, replicas: [first].into() })),
+        )
+        .expect("clearing tombstones is idempotent");
         assert_eq!(state.pools[&pool].provisioned_bytes, 0);
     }
     assert_eq!(state.check_invariants(), Ok(()));
@@ -514,7 +564,7 @@ fn capacity_is_provisioned_in_whole_extents() {
     let pool = PoolId(uuid(2, 0));
     let volume = VolumeId(uuid(3, 9));
     let create = |volume, replica, bytes| {
-        Command::CreateVolume(Box::new(CreateVolume {
+        Command::Volume(VolumeCommand::Create(Box::new(CreateVolume {
             volume,
             name: format!("{volume}"),
             bytes,
@@ -522,7 +572,7 @@ fn capacity_is_provisioned_in_whole_extents() {
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(2 * SEGMENT_BYTES, 1)),
             segments: vec![vec![Placement { replica: ReplicaId(uuid(4, replica)), pool }]],
-        }))
+        })))
     };
     let mut provisioned = |command| {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
@@ -531,11 +581,11 @@ fn capacity_is_provisioned_in_whole_extents() {
     };
     assert_eq!(provisioned(create(volume, 9, 50 * MIB)), 52 * MIB);
     let mut grow = |mib| {
-        provisioned(Command::UpdateVolume(Box::new(UpdateVolume {
+        provisioned(Command::Volume(VolumeCommand::Update(Box::new(UpdateVolume {
             volume,
             patch: VolumePatch { bytes: Some(mib * MIB), ..VolumePatch::default() },
             new_segments: Vec::new(),
-        })))
+        }))))
     };
     assert_eq!(grow(52), 52 * MIB);
     assert_eq!(grow(53), 56 * MIB);
@@ -566,8 +616,12 @@ fn in_sync_change_from_old_primary_epoch_is_rejected() {
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     };
-    apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![again] })).expect("assign primary");
-    let late = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes: vec![late] }));
+    apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![again] })))
+        .expect("assign primary");
+    let late = apply(
+        &mut state,
+        &entry(Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: vec![late] })),
+    );
     assert_eq!(late, Ok(Outcome::Items(vec![Err(Rejection::NotPrimary(volume))])));
     assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
 }
@@ -601,15 +655,16 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
             let pool = PoolId(uuid(2, number));
             let name = "fast".to_owned();
             let capacity_bytes = 4 * SEGMENT_BYTES;
-            let pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile };
-            let started = Command::RegisterNode {
+            let pool =
+                Command::Node(NodeCommand::SetPool { pool, node, name, class, capacity_bytes, is_volatile });
+            let started = Command::Node(NodeCommand::Register {
                 member: MemberId(1),
                 node,
                 name: format!("n{number}"),
                 instance: Instance(uuid(6, number)),
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
-            };
+            });
             for command in [pool, started] {
                 assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
             }
@@ -621,7 +676,8 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
             primary: Some(primary),
             cause: PrimaryChangeCause::NodeDown,
         };
-        apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![again] })).expect("assign primary");
+        apply(&mut state, &entry(Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![again] })))
+            .expect("assign primary");
         let begin = |state: &State, reachable: &[(ReplicaId, u8)]| {
             let reached = reachable.iter().map(|(id, node)| ((0, *id), Instance(uuid(6, *node)))).collect();
             let begun = takeover::begin(state, volume, &state.volumes[&volume], &reached);
@@ -640,7 +696,7 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
                 Err(Rejection::LastInSyncReplica)
             );
         }
-        let opened = Command::ChangeInSyncSets { primary, changes: confirmed };
+        let opened = Command::Replica(ReplicaCommand::ChangeInSyncSets { primary, changes: confirmed });
         assert_eq!(apply(&mut state, &entry(opened)), Ok(Outcome::Items(vec![Ok(2), Ok(3)])));
         assert_eq!(
             change(&mut state, primary, volume, 3, second, None),
@@ -656,7 +712,9 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
     let (mut state, volume, [first, second], primary) = fixture();
     let segment = SegmentId { volume, index: 0 };
     let loss = ReplicaLoss::Data;
-    let invalidate = |replica| entry(Command::ReportReplicaLoss { replicas: vec![(segment, replica)], loss });
+    let invalidate = |replica| {
+        entry(Command::Node(NodeCommand::ReportReplicaLoss { replicas: vec![(segment, replica)], loss }))
+    };
     assert!(
         matches!(apply(&mut state, &invalidate(second)), Err(Rejection::InUse(_))),
         "the replica is in sync"
@@ -668,13 +726,13 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
     let from = NodeId(uuid(1, 1));
     let lost = BTreeSet::from([primary.node]);
-    let accept = entry(Command::AcceptDataLoss {
+    let accept = entry(Command::Replica(ReplicaCommand::AcceptDataLoss {
         volume,
         epoch: PrimaryEpoch(1),
         from,
         lost,
         failed_pools: [].into(),
-    });
+    }));
     assert!(matches!(apply(&mut state, &accept), Err(Rejection::Invalid(_))));
     assert_eq!(change(&mut state, primary, volume, 3, second, Some(current)), Ok(4));
     assert_eq!(change(&mut state, primary, volume, 4, first, None), Ok(5), "the rebuilt replica is in sync");
@@ -687,7 +745,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
     let mut set = |is_missing, capacity_bytes| {
         let device = DeviceId(uuid(6, 0));
         for command in [
-            Command::SetDevice {
+            Command::Node(NodeCommand::SetDevice {
                 device,
                 pool,
                 path: "/dev/x".to_owned(),
@@ -695,15 +753,15 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
                 is_read_only: false,
                 is_volatile: false,
                 capacity_bytes: 0,
-            },
-            Command::SetPool {
+            }),
+            Command::Node(NodeCommand::SetPool {
                 pool,
                 node: NodeId(uuid(1, 1)),
                 name: "fast".to_owned(),
                 class: "nvme".to_owned(),
                 capacity_bytes,
                 is_volatile: false,
-            },
+            }),
         ] {
             assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
         }
@@ -717,7 +775,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
         messages.ends_with(&["device /dev/x in pool fast on node n1 failed or is missing".to_owned()]),
         "{messages:?}"
     );
-    let remove = entry(Command::RemoveDevice { device: DeviceId(uuid(6, 0)) });
+    let remove = entry(Command::Node(NodeCommand::RemoveDevice { device: DeviceId(uuid(6, 0)) }));
     assert_eq!(apply(&mut state, &remove), Ok(Outcome::Done));
     assert!(state.undersized_pools().contains(&pool), "the pool has no devices");
 }
@@ -726,7 +784,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
 #[test]
 fn removing_node_discards_its_replicas() {
     let (mut state, volume, [_, second], primary) = fixture();
-    let remove = entry(Command::RemoveNode { node: NodeId(uuid(1, 1)) });
+    let remove = entry(Command::Node(NodeCommand::Remove { node: NodeId(uuid(1, 1)) }));
     assert!(matches!(apply(&mut state, &remove), Err(Rejection::InUse(_))), "the node's replica is in sync");
     assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     assert_eq!(apply(&mut state, &remove), Ok(Outcome::Done));

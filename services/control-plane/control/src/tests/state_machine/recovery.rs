@@ -1,5 +1,9 @@
 //! Tests that a restored control plane adopts the newer state held by its nodes (PROTOCOL R10, CONTROL C13).
 
+use crate::command::NodeCommand;
+use crate::command::RecoveryCommand;
+use crate::command::ReplicaCommand;
+use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
@@ -35,7 +39,7 @@ enum Bug {
 impl NodeModel {
     /// Updates the model after a command.
     fn observe(&mut self, before: &State, state: &State, command: &Command) {
-        if let Command::ClearTombstones { pool, replicas } = command
+        if let Command::Volume(VolumeCommand::ClearTombstones { pool, replicas }) = command
             && let Some(tombstones) = before.tombstones.get(pool)
         {
             let freed = |id: &ReplicaId| replicas.contains(id) && tombstones.contains_key(id);
@@ -110,22 +114,26 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
         let member = MemberId(10);
         let addresses = Vec::new();
         let topology = BTreeMap::new();
-        apply_ok(Command::RegisterNode { node, name, instance, member, addresses, topology });
+        apply_ok(Command::Node(NodeCommand::Register { node, name, instance, member, addresses, topology }));
     }
     for (&pool, Pool { node, name, class, capacity_bytes, .. }) in &last.pools {
         let name = name.clone();
         let class = class.clone();
-        apply_ok(Command::SetPool {
+        apply_ok(Command::Node(NodeCommand::SetPool {
             pool,
             node: *node,
             name,
             class,
             capacity_bytes: *capacity_bytes,
             is_volatile: false,
-        });
+        }));
     }
     for &node in last.nodes.keys() {
-        apply_ok(Command::ReportVolumes { node, volumes: nodes.reports(node, bug), is_last: true });
+        apply_ok(Command::Recovery(RecoveryCommand::ReportVolumes {
+            node,
+            volumes: nodes.reports(node, bug),
+            is_last: true,
+        }));
     }
     state
 }
@@ -204,7 +212,7 @@ fn stale_backup() -> StaleBackup {
         primary: Some(primary),
         cause: PrimaryChangeCause::Requested,
     }];
-    let command = Command::ChangePrimaries { moves };
+    let command = Command::Replica(ReplicaCommand::ChangePrimaries { moves });
     apply(&mut state, &entry(command.clone())).expect("volume exists");
     nodes.observe(&backup, &state, &command);
     StaleBackup { backup, last: state, nodes, volume }
@@ -239,16 +247,27 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let [first, second] = [0, 1].map(|number| NodeId(uuid(1, number)));
     assert_eq!(state.pending_nodes(), ["n0".to_owned(), "n1".to_owned()].into());
-    let report =
-        |node| Command::ReportVolumes { node, volumes: nodes.reports(node, Bug::None), is_last: true };
+    let report = |node| {
+        Command::Recovery(RecoveryCommand::ReportVolumes {
+            node,
+            volumes: nodes.reports(node, Bug::None),
+            is_last: true,
+        })
+    };
     assert_eq!(apply(&mut state, &entry(report(first))), Ok(Outcome::Done));
     assert!(state.volumes.is_empty());
     assert!(state.adoptions.contains_key(&volume));
-    let delete = apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent }));
+    let delete = apply(
+        &mut state,
+        &entry(Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent })),
+    );
     assert!(matches!(delete, Err(Rejection::InUse(_))), "{delete:?}");
-    let remove = apply(&mut state, &entry(Command::RemoveNode { node: first }));
+    let remove = apply(&mut state, &entry(Command::Node(NodeCommand::Remove { node: first })));
     assert!(matches!(remove, Err(Rejection::InUse(_))), "{remove:?}");
-    assert_eq!(apply(&mut state, &entry(Command::MarkNodeLost { node: second })), Ok(Outcome::Done));
+    assert_eq!(
+        apply(&mut state, &entry(Command::Recovery(RecoveryCommand::MarkNodeLost { node: second }))),
+        Ok(Outcome::Done)
+    );
     assert_eq!(state.check_invariants(), Ok(()));
     let old = &last.volumes[&volume];
     let new = &state.volumes[&volume];
@@ -275,12 +294,20 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         let member = MemberId(10);
         let addresses = Vec::new();
         let topology = BTreeMap::new();
-        let register = Command::RegisterNode { node, name, instance, member, addresses, topology };
+        let register =
+            Command::Node(NodeCommand::Register { node, name, instance, member, addresses, topology });
         let pool = PoolId(uuid(2, number));
         let capacity_bytes = 4 * SEGMENT_BYTES;
         let name = "fast".to_owned();
         let class = "nvme".to_owned();
-        let pool = Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile: false };
+        let pool = Command::Node(NodeCommand::SetPool {
+            pool,
+            node,
+            name,
+            class,
+            capacity_bytes,
+            is_volatile: false,
+        });
         for command in [register, pool] {
             assert_eq!(apply(state, &entry(command)), Ok(Outcome::Done));
         }
@@ -298,22 +325,27 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
             ..segment.clone()
         });
     }
-    let report =
-        |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
-            let record = VolumeRecord {
-                as_of: Revision { incarnation: 0, revision: StateRevision(revision) },
-                volume: known.clone(),
-            };
-            let with_pool = |id| (id, known.segments[0].replicas[&id].pool);
-            let epoch = known.primary_epoch;
-            let stored_replicas = stored_replicas.into_iter().map(with_pool).collect();
-            let volumes =
-                vec![VolumeReport { volume, epoch, fence: None, record: Some(record), stored_replicas }];
-            assert_eq!(
-                apply(state, &entry(Command::ReportVolumes { node, volumes, is_last: true })),
-                Ok(Outcome::Done)
-            );
+    let report = |state: &mut State,
+                  node,
+                  (revision, known): (u64, &Volume),
+                  stored_replicas: Option<ReplicaId>| {
+        let record = VolumeRecord {
+            as_of: Revision { incarnation: 0, revision: StateRevision(revision) },
+            volume: known.clone(),
         };
+        let with_pool = |id| (id, known.segments[0].replicas[&id].pool);
+        let epoch = known.primary_epoch;
+        let stored_replicas = stored_replicas.into_iter().map(with_pool).collect();
+        let volumes =
+            vec![VolumeReport { volume, epoch, fence: None, record: Some(record), stored_replicas }];
+        assert_eq!(
+            apply(
+                state,
+                &entry(Command::Recovery(RecoveryCommand::ReportVolumes { node, volumes, is_last: true }))
+            ),
+            Ok(Outcome::Done)
+        );
+    };
     register(&mut state, drained, 0);
     register(&mut state, dead, 1);
     let mut without = state.clone();
@@ -329,7 +361,10 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     // Repeat with the drained node lost as well.
     register(&mut without, third, 2);
     report(&mut without, dead, (10, &older), Some(second));
-    assert_eq!(apply(&mut without, &entry(Command::MarkNodeLost { node: drained })), Ok(Outcome::Done));
+    assert_eq!(
+        apply(&mut without, &entry(Command::Recovery(RecoveryCommand::MarkNodeLost { node: drained }))),
+        Ok(Outcome::Done)
+    );
     assert_eq!(without.volumes.len(), 0);
     assert_eq!(without.pending_nodes(), ["n2".to_owned()].into());
 }
@@ -350,27 +385,34 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let pool_name = pool_name.clone();
     let class = class.clone();
     let capacity_bytes = *capacity_bytes;
-    let set_pool = Command::SetPool {
+    let set_pool = Command::Node(NodeCommand::SetPool {
         pool: *pool,
         node: survivor,
         name: pool_name,
         class,
         capacity_bytes,
         is_volatile: false,
-    };
+    });
     for command in [
-        Command::RegisterNode { node: survivor, name, instance, member, addresses, topology },
+        Command::Node(NodeCommand::Register { node: survivor, name, instance, member, addresses, topology }),
         set_pool,
-        Command::ReportVolumes { node: survivor, volumes: nodes.reports(survivor, Bug::None), is_last: true },
+        Command::Recovery(RecoveryCommand::ReportVolumes {
+            node: survivor,
+            volumes: nodes.reports(survivor, Bug::None),
+            is_last: true,
+        }),
     ] {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
     }
     let lost_pool = pool_of(lost).0.0;
     assert_eq!(state.volumes.len(), 0);
     assert_eq!(state.pending_nodes(), [lost_pool.to_string()].into());
-    let unknown = apply(&mut state, &entry(Command::MarkNodeLost { node: lost }));
+    let unknown = apply(&mut state, &entry(Command::Recovery(RecoveryCommand::MarkNodeLost { node: lost })));
     assert!(matches!(unknown, Err(Rejection::NotFound(_))), "{unknown:?}");
-    let marked_lost = apply(&mut state, &entry(Command::MarkNodeLost { node: NodeId(lost_pool) }));
+    let marked_lost = apply(
+        &mut state,
+        &entry(Command::Recovery(RecoveryCommand::MarkNodeLost { node: NodeId(lost_pool) })),
+    );
     assert_eq!(marked_lost, Ok(Outcome::Done));
     assert_eq!(state.check_invariants(), Ok(()));
     assert_eq!(state.volumes[&volume].segments[0].replicas.len(), 1, "the lost node's replica is discarded");
@@ -383,7 +425,10 @@ fn volume_without_replicas_is_not_recreated() {
     assert!(state.volumes.is_empty());
     assert!(state.pending_nodes().is_empty());
     assert_eq!(
-        apply(&mut state, &entry(Command::DeleteVolume { volume, deletion: Deletion::Permanent })),
+        apply(
+            &mut state,
+            &entry(Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }))
+        ),
         Ok(Outcome::Done)
     );
     assert_eq!(state.adoptions.len(), 0);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
 use ashlar_control::Command;
-use ashlar_control::command::{AdoptedSeries, BackupChange};
+use ashlar_control::command::{AdoptedSeries, BackupCommand};
 use ashlar_control::ids::{SeriesId, SnapshotId, VolumeId};
 use ashlar_control::state::{Chain, Restore, SeriesKey, SnapshotRef, State, Upload, VolumeBackup};
 use ashlar_proto::names::check_snapshot_name;
@@ -149,8 +149,8 @@ impl<B: Bucket> Application<'_, B> {
             damaged,
             restored_number: extensible.map(|restored| restored.name.number),
         };
-        let change = BackupChange::Adopt { key: key.clone(), series: adopted };
-        Ok(Some(Command::ChangeBackups { change: Box::new(change) }))
+        let change = BackupCommand::Adopt { key: key.clone(), series: adopted };
+        Ok(Some(Command::Backup(Box::new(change))))
     }
 
     /// Returns the command that gives a restore which has found damage another backup, unless that has been done.
@@ -166,13 +166,13 @@ impl<B: Bucket> Application<'_, B> {
             is_blank: false,
             ..Restore::new(old.target.clone(), old.source.clone(), old.series, goal)
         };
-        let change = BackupChange::UpdateRestore {
+        let change = BackupCommand::UpdateRestore {
             volume,
             epoch: existing.primary_epoch,
             old: Box::new(old.clone()),
             new: Box::new(new),
         };
-        Ok(Some(Command::ChangeBackups { change: Box::new(change) }))
+        Ok(Some(Command::Backup(Box::new(change))))
     }
 }
 

@@ -1,11 +1,12 @@
 //! The settings in the entry of a plan, and the commands that apply them. An entry is validated like any request.
 
+use ashlar_control::command::ProjectCommand;
 use ashlar_control::state::CopyKind;
 use std::collections::BTreeMap;
 
 use ashlar_backup::Manifest;
 use ashlar_control::Command;
-use ashlar_control::command::{PolicyChange, ProjectChange};
+use ashlar_control::command::{PolicyCommand, ProjectChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request, Source};
 use ashlar_control::state::{
@@ -96,14 +97,17 @@ fn parse_grants(grants: &[RecoveredGrant]) -> Result<BTreeMap<String, SavedGrant
 
 pub(super) fn policy_command(policy: &v1::Policy, key: &SeriesKey, now_ms: u64) -> Result<Command, Status> {
     let policy = parse_recovered(policy.clone(), &key.target, now_ms)?;
-    Ok(Command::ChangePolicies { change: Box::new(PolicyChange::Recover { volume: key.volume, policy }) })
+    Ok(Command::Policy(Box::new(PolicyCommand::Recover { volume: key.volume, policy })))
 }
 
 /// Returns the command that creates the project of a recovered volume, if that is missing.
 pub(super) fn project_command(state: &State, volume_name: &str) -> Option<Command> {
     let project = QualifiedName::parse(volume_name).project;
     let change = ProjectChange::Create { quota_bytes: None };
-    state.project(project).is_none().then(|| Command::ChangeProject { name: project.to_owned(), change })
+    state
+        .project(project)
+        .is_none()
+        .then(|| Command::Project(ProjectCommand { name: project.to_owned(), change }))
 }
 
 /// Returns the request that creates the volume of an entry.

@@ -2,10 +2,11 @@
 //!
 //! [`any_spec`] names all fields, so a new setting does not compile until it is generated here.
 
+use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use ashlar_control::command::{Proposer, SealStage, SnapshotChange};
+use ashlar_control::command::{Proposer, SealStage, SnapshotCommand};
 use ashlar_control::ids::{IdGenerator, Instance, Layer, MemberId, NodeId, PoolId, SnapshotId, VolumeId};
 use ashlar_control::operator::{self, NewVolume, Request, Source};
 use ashlar_control::report::Reports;
@@ -108,26 +109,26 @@ impl Cluster {
         for number in 1..=3 {
             let node = NodeId(cluster.ids.generate());
             let instance = Instance(cluster.ids.generate());
-            cluster.apply(Command::RegisterNode {
+            cluster.apply(Command::Node(NodeCommand::Register {
                 node,
                 name: format!("n{number}"),
                 instance,
                 member: MemberId(number),
                 addresses: Vec::new(),
                 topology: [("zone".to_owned(), format!("z{number}"))].into(),
-            });
+            }));
             for (index, class) in CLASSES.repeat(3).into_iter().enumerate() {
                 let pool = PoolId(cluster.ids.generate());
                 let name = format!("p{index}");
                 let class = class.to_owned();
-                cluster.apply(Command::SetPool {
+                cluster.apply(Command::Node(NodeCommand::SetPool {
                     pool,
                     node,
                     name,
                     class,
                     capacity_bytes: 1 << 40,
                     is_volatile: false,
-                });
+                }));
             }
         }
         cluster
@@ -158,15 +159,20 @@ impl Cluster {
         let to = *self.state.nodes.keys().next().expect("a node exists");
         self.execute(&Request::MoveVolume { volume, to, paths: PathPolicy::Force });
         let snapshot = SnapshotId(self.ids.generate());
-        let change =
-            SnapshotChange::Create { snapshot, name: "s".to_owned(), volumes: [volume].into(), policy: None };
-        self.apply(Command::ChangeSnapshots { change });
+        let change = SnapshotCommand::Create {
+            snapshot,
+            name: "s".to_owned(),
+            volumes: [volume].into(),
+            policy: None,
+        };
+        self.apply(Command::Snapshot(change));
         let record = &self.state.volumes[&volume];
         let proposer =
             Proposer { volume, primary: record.primary.expect("has a primary"), epoch: record.primary_epoch };
         for stage in [SealStage::Recorded, SealStage::Persisted] {
-            let change = SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new(), stage };
-            self.apply(Command::ChangeSnapshots { change });
+            let change =
+                SnapshotCommand::Seal { proposer, layer: Layer(0), segments: BTreeMap::new(), stage };
+            self.apply(Command::Snapshot(change));
         }
         SnapshotRef { volume, snapshot }
     }

@@ -1,6 +1,8 @@
 //! Tests of primaries and replicas that follow their hosts (CONTROL C72, C73).
 
 use super::*;
+use crate::command::FailoverCommand;
+use crate::command::ReplicaCommand;
 use crate::command::{PathChange, PrimaryChange};
 use crate::scheduler::SPREAD_GROUP_LABEL;
 use crate::state::{ANY_HOST, Locality, PathState, PrimaryChangeCause, SpecPatch, Volume};
@@ -39,7 +41,7 @@ impl Model {
             let state = Some(PathState::Connected);
             let change =
                 PathChange { volume, host: host.to_owned(), state, origin: Some(NodeId(id(origin))) };
-            self.apply_now(Command::ReportPaths { node, changes: vec![change] });
+            self.apply_now(Command::Failover(FailoverCommand::ReportPaths { node, changes: vec![change] }));
         }
     }
 
@@ -52,7 +54,7 @@ impl Model {
     fn disconnect(&mut self, host: &str) {
         for node in self.live_nodes.clone() {
             let change = PathChange { volume: VOLUME, host: host.to_owned(), state: None, origin: None };
-            self.apply_now(Command::ReportPaths { node, changes: vec![change] });
+            self.apply_now(Command::Failover(FailoverCommand::ReportPaths { node, changes: vec![change] }));
         }
     }
 
@@ -125,7 +127,7 @@ fn primary_returns_ever_later_to_a_node_that_fails_to_serve() {
         let epoch = model.state.volumes[&VOLUME].primary_epoch;
         let change =
             PrimaryChange { volume: VOLUME, epoch, primary: Some(other), cause: PrimaryChangeCause::Failed };
-        model.apply_now(Command::ChangePrimaries { moves: vec![change] });
+        model.apply_now(Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![change] }));
         model.fail_over_after(backoff_s - 1);
         assert_ne!(model.primary(), home);
         model.fail_over_after(1);

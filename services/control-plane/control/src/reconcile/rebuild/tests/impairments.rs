@@ -1,14 +1,20 @@
 //! Tests of the replacement of replicas on slow or flapping nodes.
 
 use super::*;
+use crate::command::GrayFailureCommand;
+use crate::command::ReplicaCommand;
 
 #[test]
 fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
     let mut state = cluster(1);
     let live_nodes = nodes([1, 2, 3]);
     let delay = Duration::from_secs(60);
-    let impair =
-        |node| Command::SetImpairment { node: NodeId(id(node)), impairment: Some(Impairment::Network) };
+    let impair = |node| {
+        Command::GrayFailure(GrayFailureCommand::SetImpairment {
+            node: NodeId(id(node)),
+            impairment: Some(Impairment::Network),
+        })
+    };
     let mut rebuild = Rebuild::new(Some(delay));
     let mut plan = |state: &State, elapsed| {
         rebuild.plan(view(state, &live_nodes), elapsed, &mut IdGenerator::new(0)).commands
@@ -19,7 +25,7 @@ fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
     assert_eq!(plan(&state, Duration::ZERO), []);
     let commands = plan(&state, delay);
     assert!(
-        matches!(&commands[..], [Command::PlaceReplica { new, .. }] if new.pool == PoolId(id(3))),
+        matches!(&commands[..], [Command::Replica(ReplicaCommand::Place { new, .. })] if new.pool == PoolId(id(3))),
         "{commands:?}"
     );
     apply_ok(&mut state, impair(3));
@@ -39,7 +45,10 @@ fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
     };
     set_primary(&mut state, 1, 1);
     let impairment = Some(Impairment::CpuStarved);
-    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(2)), impairment });
+    apply_ok(
+        &mut state,
+        Command::GrayFailure(GrayFailureCommand::SetImpairment { node: NodeId(id(2)), impairment }),
+    );
     assert_eq!(run_pass(&mut state, &ExpiredOutages::default()), [1, 2].into());
     let without_room = plan_replicas(view(&state, &nodes([1, 2])), expired.clone(), &mut IdGenerator::new(0));
     assert!(without_room.plan.blocked.is_empty(), "a segment that has all its replicas is not failing");
@@ -63,7 +72,7 @@ fn early_replacements(view: ClusterView<'_>) -> Vec<u128> {
     assert!(plan.blocked.is_empty(), "{:?}", plan.blocked);
     assert_eq!(rebuild.outlook().withheld_bytes, 0);
     let volume = |command: &Command| match command {
-        Command::PlaceReplica { segment, old: None, .. } => segment.volume.0.as_u128(),
+        Command::Replica(ReplicaCommand::Place { segment, old: None, .. }) => segment.volume.0.as_u128(),
         other => panic!("unexpected command: {other:?}"),
     };
     plan.commands.iter().map(volume).collect()
@@ -75,7 +84,10 @@ fn slow_replica_of_a_mirror_is_replaced_at_once_if_it_delays_writes() {
     set_primary(&mut state, 1, 1);
     set_primary(&mut state, 2, 1);
     let impairment = Some(Impairment::CpuStarved);
-    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(2)), impairment });
+    apply_ok(
+        &mut state,
+        Command::GrayFailure(GrayFailureCommand::SetImpairment { node: NodeId(id(2)), impairment }),
+    );
     let mut report = NodeReport::default();
     report.summary.instance = Some(Instance(id(1)));
     report.update_volume(VolumeId(id(2)), |volume| volume.delaying_pools = [PoolId(id(2))].into());
@@ -95,7 +107,7 @@ fn flapping_replica_is_replaced_at_once_only_where_it_is_needed() {
     let segment = SegmentId { volume: VolumeId(id(2)), index: 0 };
     let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
     let new = Placement { replica: ReplicaId(id(23)), pool: PoolId(id(3)) };
-    apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
+    apply_ok(&mut state, Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None }));
     state.volumes.get_mut(&segment.volume).expect("volume exists").spec.replica_count = 3;
     hold(&mut state, 2);
     let live_nodes = nodes([1, 2, 3, 4]);

@@ -1,6 +1,7 @@
 //! Tests of the choice between protected and volatile write caches.
 
 use super::*;
+use crate::command::ReplicaCommand;
 use crate::state::WriteCache;
 
 /// Returns a volume in pools 1 and 2. Of the spare pools, 3 is protected, and 4 is volatile but emptier.
@@ -19,7 +20,7 @@ fn with_spare_pools(mode: WriteCache) -> State {
 /// Returns the pool of the only replica that a pass places.
 fn destination(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOutages) -> u128 {
     match &plan_pass(state, live_nodes, expired)[..] {
-        [Command::PlaceReplica { new, .. }] => new.pool.0.as_u128(),
+        [Command::Replica(ReplicaCommand::Place { new, .. })] => new.pool.0.as_u128(),
         other => panic!("unexpected commands: {other:?}"),
     }
 }

@@ -1,0 +1,15 @@
+//! Applies the commands that change what the choice of a primary depends on.
+
+use super::{Rejection, paths};
+use crate::command::FailoverCommand;
+use crate::state::State;
+
+/// Applies a command. A rejected one has no effect.
+pub(super) fn apply(state: &mut State, command: &FailoverCommand) -> Result<(), Rejection> {
+    match command {
+        FailoverCommand::ReportPaths { node, changes } => paths::report(state, *node, changes),
+        FailoverCommand::RequestPrimary { volume, node, paths } => {
+            paths::request(state, *volume, *node, *paths)
+        }
+    }
+}
