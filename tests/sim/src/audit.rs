@@ -5,7 +5,8 @@ use std::error::Error;
 use std::sync::Arc;
 
 use ashlar_control::ids::{PoolId, VolumeId};
-use ashlar_control::state::{EXTENT_BYTES, Volume};
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::Volume;
 use ashlar_io::{BLOCK_BYTES, SegmentIndex, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;

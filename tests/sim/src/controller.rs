@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ashlar_control::state::is_attachment;
+use ashlar_control::hosts::is_attachment;
 use ashlar_io::{ControllerSerial, HostIdentity};
 use ashlar_volume::data_core::HostController;
 use uuid::Uuid;

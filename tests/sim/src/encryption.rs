@@ -4,8 +4,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::KeyId;
 use ashlar_control::Command;
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::ClusterUpdate;
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_proto::v1::MasterKeyState;
 use ashlar_workflows::Workflows;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::raft::Settings;
-use ashlar_control::state::RebalanceUpdate;
+use ashlar_control::rebalance::RebalanceUpdate;
 use ashlar_io::{Bugs, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Random, Simulation};

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
 use ashlar_control::ids::{DeviceId, MemberId, NodeId, VolumeId};
-use ashlar_control::state::{State, Volume, WriteCache};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Volume, WriteCache};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::{Cluster, Process};

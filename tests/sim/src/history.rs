@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
-use ashlar_control::state::{Segment, Volume};
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::PrimaryEpoch;
 use ashlar_sim::model::{Durability, Model};
 

@@ -6,8 +6,10 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::hosts::is_attachment;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{EXTENT_BYTES, Volume, WriteCache, is_attachment};
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{Volume, WriteCache};
 use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::model::{Model, ReadId};

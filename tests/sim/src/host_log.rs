@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::Primary;
+use ashlar_control::volumes::Primary;
 use ashlar_io::{Instant, World};
 use ashlar_sim::SimWorld;
 use ashlar_volume::data_core::IoError;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::{BlockCipher, CipherError, DataKey, Entropy, KeyId, Keyring, MasterKey};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::Volume;
+use ashlar_control::volumes::Volume;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::value::Value;
 use ashlar_sim::{Random, Simulation};

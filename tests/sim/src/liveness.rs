@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_control::cluster::VOTERS_MAX;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::leader::VOTERS_MAX;
-use ashlar_control::state::{FailureDomain, SchedulingState, State, Volume};
+use ashlar_control::nodes::SchedulingState;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{FailureDomain, Volume};
 
 use crate::cluster::{Cluster, Machine};
 use crate::multipath;

@@ -7,7 +7,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate, State};
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::network::{Bandwidth, Component, Subnet};
 use ashlar_sim::value::Value;

@@ -3,26 +3,24 @@
 //! Hardware that breaks stays broken. If it holds the only current data, the operator gives that up (see `remedies`).
 //! In runs without the fault class for dead hardware, it is repaired instead.
 
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::VolumePatch;
-use ashlar_control::operator::Source;
-use ashlar_control::state::SpecPatch;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, Environment, VersionedState};
-use ashlar_control::command::ClusterUpdate;
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, RemovalStep, check_removal, next_removal_step};
+use ashlar_control::failover::PathPolicy;
+use ashlar_control::hosts::ANY_HOST;
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
-use ashlar_control::membership::{RemovalStep, check_removal, next_removal_step};
-use ashlar_control::operator::{NewVolume, Request};
+use ashlar_control::nodes::{self, NodeCommand, SchedulingState};
+use ashlar_control::operator::Request;
 use ashlar_control::raft::MemberChange;
-use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::{
-    ANY_HOST, BlockSize, EXTENT_BYTES, FailureDomain, PathPolicy, RebalanceUpdate, SchedulingState, State,
-    WriteCache,
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::rebuild::DrainSet;
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::{
+    BlockSize, FailureDomain, NewVolume, Source, SpecPatch, VolumePatch, WriteCache,
 };
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::{PrimaryEpoch, World};
@@ -395,7 +393,7 @@ impl Operator {
             return false;
         }
         loop {
-            let progress = self.view(|view| drain::node_progress(view, node)).await;
+            let progress = self.view(|view| nodes::drain_progress(view, node)).await;
             if progress.is_done || progress.blocked.is_some() {
                 return progress.is_done;
             }
@@ -504,8 +502,9 @@ impl Operator {
     async fn is_drain_blocked(&self, device: DeviceId) -> bool {
         self.view(|view| {
             let replicas = view.state.devices.get(&device).and_then(|device| device.draining.clone());
-            replicas
-                .is_some_and(|replicas| drain::check_capacity(view, &DrainSet::replicas(replicas)).is_err())
+            replicas.is_some_and(|replicas| {
+                nodes::check_drain_capacity(view, &DrainSet::replicas(replicas)).is_err()
+            })
         })
         .await
     }

@@ -34,7 +34,9 @@ use std::rc::Rc;
 
 use CopyState::{Corrupt, Intact, Marked, Unverifiable};
 use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
+use ashlar_control::snapshots::CopyStage;
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::SegmentIndex;
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;

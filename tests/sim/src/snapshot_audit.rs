@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use ashlar_control::state::{SnapshotRef, Volume};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::volumes::Volume;
 use ashlar_sim::SimWorld;
 use ashlar_store::lane::{Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, View};
 use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer, SegmentId, ShardId};

@@ -10,8 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use ashlar_control::backups::BACKUP_PREFIX;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{BACKUP_PREFIX, CopyStage, Revert, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::snapshots::{CopyStage, SnapshotRef, SnapshotState};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Revert, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;

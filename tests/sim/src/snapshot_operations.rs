@@ -1,15 +1,18 @@
 //! The operator takes, reads, clones, reverts and deletes snapshots (CONTROL C32–C36).
 
-use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{PolicyRef, SnapshotCommand};
+use ashlar_control::backups::Authority;
+use ashlar_control::hosts::ANY_HOST;
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
-use ashlar_control::operator::{Request, layout_copy};
+use ashlar_control::operator::Request;
+use ashlar_control::policies::PolicyRef;
 use ashlar_control::report::Reports;
-use ashlar_control::state::{ANY_HOST, Access, Authority, EXTENT_BYTES, SnapshotRef, SnapshotState, State};
+use ashlar_control::snapshots::{Access, SnapshotCommand, SnapshotRef, SnapshotState};
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::{VolumePatch, layout_copy};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_proto::v1::{

@@ -1,7 +1,8 @@
 //! Descriptions of the cluster state for traces and failure messages.
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{History, State};
+use ashlar_control::snapshots::History;
+use ashlar_control::state::State;
 
 /// Formats a volume's configuration for the trace. An asterisk marks an in-sync replica.
 pub(crate) fn describe(state: &State, id: VolumeId) -> String {

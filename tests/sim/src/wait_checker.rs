@@ -11,9 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::ReplicaCommand;
 use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
-use ashlar_control::state::{EventKind, Segment, State, VolumeChange};
+use ashlar_control::replicas::ReplicaCommand;
+use ashlar_control::state::{EventKind, State, VolumeChange};
+use ashlar_control::volumes::Segment;
 use ashlar_io::{Instant, World};
 use ashlar_sim::SimWorld;
 

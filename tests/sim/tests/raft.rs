@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use ashlar_cluster_sim::RaftDatabase;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{
     Completion, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket, bootstrap,
 };
-use ashlar_control::state::ControlMember;
 use ashlar_control::{Command, Entry};
 use ashlar_sim::Random;
 use uuid::Uuid;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{DeviceId, Layer, VolumeId};
-use ashlar_control::state::Primary;
+use ashlar_control::volumes::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::revision::HistoryRevision;
-use ashlar_control::state::AbortCause;
+use ashlar_control::snapshots::AbortCause;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_store::ExtentIndex;
 use serde::{Deserialize, Serialize};

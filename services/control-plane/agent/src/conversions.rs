@@ -1,7 +1,8 @@
 //! Converts the control plane's description of a volume into the types of the storage engine.
 
 use ashlar_control::ids::Layer;
-use ashlar_control::state::{CopyStage, Volume};
+use ashlar_control::snapshots::CopyStage;
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_replication::{Ancestor, Ancestry, History, Layout, LayoutError};
 use ashlar_store::lane::Head;

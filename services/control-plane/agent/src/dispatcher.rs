@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::Bug;
 
 use crate::devices::registration::Registration;

@@ -8,11 +8,13 @@ use std::sync::Arc;
 
 use ashlar_cipher::Entropy;
 use ashlar_control::Command;
-use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::hosts::Admission;
 use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::raft::Identity;
+use ashlar_control::recovery::Revision;
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
-use ashlar_control::state::{Admission, BlockSize, Revision, State, WriteCache};
+use ashlar_control::state::{Outcome, Rejection, State};
+use ashlar_control::volumes::{BlockSize, WriteCache};
 use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::data_core::HostController;

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_cipher::CipherError;
-use ashlar_control::apply::Rejection;
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::operator::PlanError;
-use ashlar_control::state::AbortCause;
-use ashlar_control::takeover::TakeoverBlocked;
+use ashlar_control::replicas::TakeoverBlocked;
+use ashlar_control::snapshots::AbortCause;
+use ashlar_control::state::Rejection;
 use ashlar_io::SegmentIndex;
 use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
 use ashlar_volume::data_core::{CoreError, IoError};

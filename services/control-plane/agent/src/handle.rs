@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::Keyring;
 use ashlar_control::ids::{DeviceId, Layer, ReplicaId, VolumeId};
-use ashlar_control::state::Primary;
+use ashlar_control::volumes::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_volume::data_core::CoreTimings;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};

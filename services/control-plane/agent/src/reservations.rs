@@ -10,7 +10,6 @@
 //! A takeover enforces the committed version before it admits I/O. A version that no command has enforced, because an
 //! operator made it or its proposal timed out, is enforced in the background.
 
-use ashlar_control::command::VolumeCommand;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,9 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::apply::Rejection;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{ReservationRecord, Revision, Volume};
+use ashlar_control::recovery::Revision;
+use ashlar_control::state::Rejection;
+use ashlar_control::volumes::{ReservationRecord, Volume, VolumeCommand};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};

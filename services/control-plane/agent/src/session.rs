@@ -3,8 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{Command, IntegrityCommand, Proposer, SnapshotCommand};
+use ashlar_control::command::Command;
 use ashlar_control::ids::VolumeId;
+use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::snapshots::{Proposer, SnapshotCommand};
 use ashlar_replication::SnapshotError;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Shards;

@@ -1,14 +1,15 @@
 //! Withdraws the replicas of a node that is stopping, and switches its volumes over to other nodes.
 
-use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::failover::plan_shutdown;
 use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
-use ashlar_control::reconcile::failover::plan_shutdown;
-use ashlar_control::state::{Primary, State};
+use ashlar_control::nodes::NodeCommand;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Primary;
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
 use ashlar_volume::{InterruptedReplica, Platform};

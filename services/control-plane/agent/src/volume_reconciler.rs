@@ -20,10 +20,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionCommand;
+use ashlar_control::encryption::EncryptionCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
-use ashlar_control::state::{Volume, WriteCache};
+use ashlar_control::volumes::{Volume, WriteCache};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;

@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{BLOCK_BYTES, Volume};
+use ashlar_control::state::BLOCK_BYTES;
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 

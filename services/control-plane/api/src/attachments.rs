@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use ashlar_control::Command;
-use ashlar_control::command::HostCommand;
-use ashlar_control::command::NewAttachment;
+use ashlar_control::hosts::{HostAttachment, HostCommand, KeySet, NewAttachment, Sharing, is_attachment};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{HostAttachment, KeySet, Sharing, State, is_attachment};
+use ashlar_control::state::State;
 use ashlar_nvme::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_server::AttachmentService;

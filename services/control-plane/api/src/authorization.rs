@@ -5,8 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use ashlar_control::credentials::{Credential, CredentialRole};
 use ashlar_control::ids::DiskId;
-use ashlar_control::state::{Credential, CredentialRole};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
 use ashlar_proto::delegation::Delegation;

@@ -1,6 +1,6 @@
 //! `BackupService` handlers.
 
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::BackupCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_proto::v1;

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::backup::Backup;
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::NodeCommand;
-use ashlar_control::health::{Condition, adoption_condition};
+use ashlar_control::cluster::{
+    self, ClusterCommand, ControlMember, JoinRequest, MembershipError, RemovalStep, voter_limit,
+};
+use ashlar_control::health::Condition;
 use ashlar_control::ids::{DiskId, MemberId, NodeId, VolumeId};
-use ashlar_control::leader::voter_limit;
-use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep};
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
-use ashlar_control::state::ControlMember;
+use ashlar_control::recovery::Backup;
+use ashlar_control::volumes::adoption_condition;
 use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
@@ -256,7 +256,7 @@ impl ClusterService for Api {
             let checked = self.plane.read(move |state| {
                 let view =
                     ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: now_ms() };
-                membership::check_removal(view, node)
+                cluster::check_removal(view, node)
             });
             checked.await?.map_err(membership_status)?;
         }
@@ -289,8 +289,8 @@ impl Api {
         let key =
             PublicKey::parse(&request.public_key).as_ref().map(PublicKey::fingerprint).unwrap_or_default();
         let planned = self.plane.read(move |state| {
-            let command = membership::plan_join(state, join, now_ms())?;
-            membership::check_join_key(state, disk, &key).map(|()| command)
+            let command = cluster::plan_join(state, join, now_ms())?;
+            cluster::check_join_key(state, disk, &key).map(|()| command)
         });
         let command = planned.await?.map_err(membership_status)?;
         self.plane.check_joining_node(request.feature_level).await?;
@@ -364,7 +364,7 @@ fn membership_status(error: MembershipError) -> Status {
 /// Removes a member and its node. This runs on the leader, because the caller may be the removed member.
 async fn remove(raft: &RaftHandle, id: MemberId) -> Result<(), Status> {
     let node = loop {
-        let step = raft.read_local(move |leader| membership::next_removal_step(leader, id)).await;
+        let step = raft.read_local(move |leader| cluster::next_removal_step(leader, id)).await;
         match step.map_err(raft_error_status)?.map_err(membership_status)? {
             Some(RemovalStep::TransferLeadership(next)) => {
                 raft.transfer_leadership(next);

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::{State, subsystem};
+use ashlar_control::state::State;
+use ashlar_control::volumes::subsystem;
 use ashlar_proto::CONNECTIONS_BYTES_MAX;
 use ashlar_proto::control::v1::DescribeConnectionsRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ashlar_agent::AgentHandle;
 use ashlar_control::Command;
-use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::state::{Outcome, Rejection};
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::leader::Delivery;
 use ashlar_proto::reason::Reason;

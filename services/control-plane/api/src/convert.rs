@@ -2,7 +2,7 @@
 
 use ashlar_agent::{AgentError, CallError, ControlError, ImportError, RebuildBlocker};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::AbortCause;
+use ashlar_control::snapshots::AbortCause;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::EngineError;
 use prost_types::Timestamp;
@@ -76,8 +76,8 @@ mod tests {
     /// Both crates define these names, because neither depends on the other.
     #[test]
     fn clients_and_state_machine_agree_on_reserved_names() {
-        assert_eq!(ashlar_proto::project::DEFAULT_PROJECT, ashlar_control::state::DEFAULT_PROJECT);
-        assert_eq!(ashlar_proto::SPREAD_GROUP_LABEL, ashlar_control::scheduler::SPREAD_GROUP_LABEL);
+        assert_eq!(ashlar_proto::project::DEFAULT_PROJECT, ashlar_control::projects::DEFAULT_PROJECT);
+        assert_eq!(ashlar_proto::SPREAD_GROUP_LABEL, ashlar_control::placement::SPREAD_GROUP_LABEL);
     }
 
     #[test]

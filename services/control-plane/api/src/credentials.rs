@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::CredentialCommand;
+use ashlar_control::credentials::{self, CredentialCommand, CredentialRole, HostScope};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{self, CredentialRole, HostScope, State, is_project_name};
+use ashlar_control::projects::is_project_name;
+use ashlar_control::state::State;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
@@ -47,7 +48,11 @@ fn volume_scope(caller: &Scope, project: Option<&String>) -> Scope {
 }
 
 /// Returns the stored name and the record of the credential that the caller means by `name`.
-fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Result<(String, &'a state::Credential), Status> {
+fn find<'a>(
+    state: &'a State,
+    scope: &Scope,
+    name: &str,
+) -> Result<(String, &'a credentials::Credential), Status> {
     let qualified = scope.project().map(|project| format!("{project}/{name}"));
     let found = qualified.into_iter().chain([name.to_owned()]).find_map(|key| {
         let credential = state.credentials.get(&key)?;
@@ -68,7 +73,7 @@ fn role_to_proto(role: CredentialRole) -> ProtoRole {
     }
 }
 
-fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Credential {
+fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> Credential {
     let scope = volume_scope(&Scope::Cluster, credential.project.as_ref());
     let describe = |id: &VolumeId| {
         // The host can attach a volume in the trash again once it is undeleted.
@@ -147,7 +152,7 @@ fn parse_request(
     state: &State,
     scope: &Scope,
     request: &CreateCredentialRequest,
-) -> Result<state::Credential, Status> {
+) -> Result<credentials::Credential, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -179,7 +184,7 @@ fn parse_request(
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
     let project = parse_project(scope, role, &request.project)?;
     let host = parse_host(state, &volume_scope(scope, project.as_ref()), request)?;
-    Ok(state::Credential {
+    Ok(credentials::Credential {
         certificate: fingerprint(&request.certificate),
         role,
         expires_at_ms,
@@ -190,7 +195,12 @@ fn parse_request(
 }
 
 /// Returns the name under which a new credential is stored.
-fn stored_name(state: &State, scope: &Scope, name: &str, new: &state::Credential) -> Result<String, Status> {
+fn stored_name(
+    state: &State,
+    scope: &Scope,
+    name: &str,
+    new: &credentials::Credential,
+) -> Result<String, Status> {
     let Some(project) = scope.limit() else { return Ok(name.to_owned()) };
     if find(state, scope, name).is_ok_and(|(_, existing)| existing.expires_at_ms > now_ms()) {
         return Err(Reason::NameTaken.status(format!("credential {name} already exists")));
@@ -294,19 +304,14 @@ impl CredentialService for Api {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::command::CreateVolume;
-    use ashlar_control::command::Deletion;
-    use ashlar_control::command::IndependentSource;
-    use ashlar_control::command::NodeCommand;
-    use ashlar_control::command::VolumeCommand;
-    use ashlar_control::command::VolumeSource;
-    use ashlar_control::state::VolumeSpec;
     use std::collections::BTreeMap;
 
-    use ashlar_control::command::Placement;
     use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
-
-    use ashlar_control::{Entry, apply};
+    use ashlar_control::nodes::NodeCommand;
+    use ashlar_control::volumes::{
+        CreateVolume, Deletion, IndependentSource, Placement, VolumeCommand, VolumeSource, VolumeSpec,
+    };
+    use ashlar_control::{Entry, apply, credentials};
     use ashlar_workflows::trash::check_hosts_can_change;
     use uuid::Uuid;
 
@@ -363,7 +368,7 @@ mod tests {
     #[test]
     fn access_that_an_undelete_restores_is_listed_and_never_seems_removed() {
         let state = cluster_with_reused_name();
-        let credential = state::Credential {
+        let credential = credentials::Credential {
             project: None,
             certificate: String::new(),
             role: CredentialRole::Host,

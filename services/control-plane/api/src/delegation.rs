@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use ashlar_control::state::{Credential, CredentialRole};
+use ashlar_control::credentials::{Credential, CredentialRole};
 use ashlar_proto::delegation::{DELEGATION_HEADER, Delegation};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ashlar_agent::{AgentError, ImportOptions, device_warnings};
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::{DeviceId, NodeId};
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
@@ -58,7 +58,7 @@ struct RemoteNode {
 }
 
 fn remote_nodes(state: &State, local: NodeId) -> Vec<RemoteNode> {
-    let remote = |(id, node): (&NodeId, &ashlar_control::state::Node)| {
+    let remote = |(id, node): (&NodeId, &ashlar_control::nodes::Node)| {
         let devices = state.devices.iter().filter(|(_, device)| state.node_of(device.pool) == Some(*id));
         let registered = devices.map(|(device, registered)| Device {
             name: format!("devices/{device}"),

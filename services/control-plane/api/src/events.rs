@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::health::Object;
+use ashlar_control::integrity::IntegrityEvent;
+use ashlar_control::projects::QualifiedName;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{
-    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange,
-    PrimaryChangeCause, PurgeCause, QualifiedName, ReplicaChange, State, VolumeChange, VolumeRef,
+    self, ClusterChange, DeviceChange, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,
+    ReplicaChange, State, VolumeChange, VolumeRef,
 };
+use ashlar_control::trash::PurgeCause;
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::rpc::ResponseStream;

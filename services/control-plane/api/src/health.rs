@@ -1,7 +1,8 @@
 //! Converts the results of the health model to their API form (CONTROL C16).
 
 use ashlar_control::State;
-use ashlar_control::health::{Condition, Kind, Object, Severity, VolumeHealth, listed};
+use ashlar_control::health::{Condition, Kind, Object, Severity, listed};
+use ashlar_control::volumes::VolumeHealth;
 use ashlar_proto::v1;
 use ashlar_workflows::scope::Scope;
 use uuid::Uuid;

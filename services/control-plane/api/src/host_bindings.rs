@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ashlar_control::Command;
-use ashlar_control::command::HostCommand;
+use ashlar_control::hosts::{HostBinding, HostCommand, KeySet, Keys};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{HostBinding, KeySet, Keys, State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BindHostRequest};
 use tonic::Status;

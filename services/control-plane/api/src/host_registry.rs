@@ -1,7 +1,7 @@
 //! Registers, looks up and deletes the hosts that run a CSI node plugin. Each project has its own node IDs.
 
-use ashlar_control::command::HostCommand;
-use ashlar_control::state::{HostChange, QualifiedName};
+use ashlar_control::hosts::{HostChange, HostCommand};
+use ashlar_control::projects::QualifiedName;
 use ashlar_control::{Command, State};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, check_label};

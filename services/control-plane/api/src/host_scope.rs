@@ -1,7 +1,9 @@
 //! Limits a host's credential to its NQN and its volumes (CONTROL C60).
 
+use ashlar_control::credentials::HostScope;
+use ashlar_control::hosts::HostAttachment;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{HostAttachment, HostScope, State};
+use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::RecordFormatRequest;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use ashlar_auth::{DhchapKey, KeyError, TlsKey};
 use ashlar_control::Command;
-use ashlar_control::command::HostCommand;
-use ashlar_control::state::{
-    self, CredentialRole, HostChange, KeySet, KeyType, Keys, QualifiedName, Secret, State,
-};
+use ashlar_control::credentials::{CredentialRole, Secret};
+use ashlar_control::hosts::{self, HostChange, HostCommand, KeySet, KeyType, Keys};
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::state::State;
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::host_service_server::HostService;
@@ -95,7 +95,7 @@ pub(crate) fn keys_to_proto(keys: &KeySet) -> HostKeys {
     }
 }
 
-fn to_proto(nqn: &str, host: &state::Host) -> Host {
+fn to_proto(nqn: &str, host: &hosts::Host) -> Host {
     let key_state = match host.keys {
         Keys::Active(_) => KeyState::Active,
         Keys::Rotating { .. } => KeyState::Rotating,
@@ -131,7 +131,7 @@ fn page(state: &State, scope: &Scope, request: &ListHostsRequest) -> Result<List
 }
 
 /// Looks up a host that the caller may see.
-pub(crate) fn host_in<'a>(state: &'a State, scope: &Scope, nqn: &str) -> Option<&'a state::Host> {
+pub(crate) fn host_in<'a>(state: &'a State, scope: &Scope, nqn: &str) -> Option<&'a hosts::Host> {
     state.host(nqn).filter(|host| scope.contains(&host.project))
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn redact<'a, T>(request: &Request<T>, nqns: impl Iterator<Item = &'a
 }
 
 impl Api {
-    async fn find_host(&self, nqn: &str) -> Result<state::Host, Status> {
+    async fn find_host(&self, nqn: &str) -> Result<hosts::Host, Status> {
         let state = self.plane.read(State::clone).await?;
         host_in(&state, &self.scope, nqn).cloned().ok_or_else(|| host_not_found(nqn))
     }
@@ -337,7 +337,8 @@ impl HostService for Api {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::{KeyVersion, Registration};
+
+    use ashlar_control::hosts::{self, KeyVersion, Registration};
 
     use super::*;
 
@@ -345,7 +346,7 @@ mod tests {
     fn pagination_lists_each_host_once() {
         let mut state = State::new(Uuid::nil());
         let host =
-            state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
+            hosts::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
         for name in ["a", "b", "c", "d"] {
             state.registered_hosts.insert(name.to_owned(), Registration::Keyed(host.clone()));
         }
@@ -366,7 +367,7 @@ mod tests {
         const NQN: &str = "nqn.2014-08.org.example";
         let mut state = State::new(Uuid::nil());
         let host =
-            state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
+            hosts::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
         state.registered_hosts.insert(NQN.to_owned(), Registration::Keyed(host));
         state.registered_hosts.insert("worker".to_owned(), Registration::CsiNode(0));
         assert!(is_host_nqn(&state, &Scope::Cluster, NQN));

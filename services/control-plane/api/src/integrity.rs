@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
-use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::{PoolId, VolumeId};
-use ashlar_control::state::{self, BLOCK_BYTES, LostData, State};
+use ashlar_control::integrity::{self, IntegrityCommand, LostData};
+use ashlar_control::state::{BLOCK_BYTES, State};
+use ashlar_control::{Command, volumes};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{AcceptLostBlocksRequest, LostRange, RequestedScrub, RequestedScrubState};
 use ashlar_workflows::lookup::{find_node, find_pool, resource_id};
@@ -16,7 +16,7 @@ use crate::context::Api;
 use crate::convert::timestamp;
 use crate::volume_requests::resource_name;
 
-pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &state::Volume) -> Vec<LostRange> {
+pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &volumes::Volume) -> Vec<LostRange> {
     let convert = |LostData { owner, snapshot, range }| LostRange {
         offset_bytes: range.bytes().start,
         length_bytes: range.bytes().end.saturating_sub(range.bytes().start),
@@ -31,11 +31,11 @@ pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &state::Volume) -
     state.lost_data(id, volume).into_iter().map(convert).collect()
 }
 
-pub(crate) fn requested_scrub(scrub: state::Scrub) -> RequestedScrub {
+pub(crate) fn requested_scrub(scrub: integrity::Scrub) -> RequestedScrub {
     let state = match scrub.stage {
-        state::ScrubStage::Running => RequestedScrubState::Running,
-        state::ScrubStage::Finished => RequestedScrubState::Finished,
-        state::ScrubStage::Canceled => RequestedScrubState::Canceled,
+        integrity::ScrubStage::Running => RequestedScrubState::Running,
+        integrity::ScrubStage::Finished => RequestedScrubState::Finished,
+        integrity::ScrubStage::Canceled => RequestedScrubState::Canceled,
     };
     RequestedScrub {
         state: state.into(),

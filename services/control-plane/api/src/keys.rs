@@ -1,8 +1,7 @@
 //! `KeyService` handlers.
 
 use ashlar_control::Command;
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::ClusterUpdate;
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::key_service_server::KeyService;
 use ashlar_proto::v1::{

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, DataRequest, ViewSpace};
 use ashlar_control::ids::{Layer, VolumeId};
-use ashlar_control::state::{SnapshotState, State};
+use ashlar_control::snapshots::SnapshotState;
+use ashlar_control::state::State;
 use ashlar_io::PrimaryEpoch;
 use ashlar_proto::control::v1::layer_service_client::LayerServiceClient;
 use ashlar_proto::control::v1::layer_service_server::LayerService;

@@ -1,7 +1,7 @@
 //! Describes whether the I/O of a volume is local (CONTROL C72, C73).
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::reconcile::rebalance::{Localities, LocalityStatus};
+use ashlar_control::rebalance::{Localities, LocalityStatus};
 use ashlar_control::state::State;
 use ashlar_proto::v1::{self, LocalityState};
 

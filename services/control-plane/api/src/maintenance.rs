@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::health::Observation;
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::NODES_MAX;
+use ashlar_control::nodes::NODES_MAX;
 use ashlar_proto::reason::Reason;
 use futures_util::future::try_join_all;
 use tonic::Status;

@@ -1,11 +1,11 @@
 //! Node API handlers: list, cordon, drain, maintenance, mark lost and remove.
 
-use ashlar_control::command::GrayFailureCommand;
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::PastDropouts;
-use ashlar_control::command::RecoveryCommand;
+use ashlar_control::failover::PathPolicy;
+use ashlar_control::gray_failure::{GrayFailureCommand, PastDropouts};
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::{Adoption, PathPolicy, SchedulingState, State};
+use ashlar_control::nodes::{NodeCommand, SchedulingState};
+use ashlar_control::recovery::{Adoption, RecoveryCommand};
+use ashlar_control::state::State;
 use ashlar_control::{Command, operator};
 use ashlar_control_server::leader::Delivery;
 use ashlar_control_server::split_brain::first_reachable;

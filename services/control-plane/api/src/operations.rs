@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::ClusterUpdate;
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_control::health::Kind;
-use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
-use ashlar_control::state::QualifiedName;
-use ashlar_control::{ClusterView, Command, state};
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::rebuild::{CopyProgress, Resyncs};
+use ashlar_control::{ClusterView, Command, state, volumes};
 use ashlar_control_server::drain_operations;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::rpc::ResponseStream;
@@ -42,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch resends unchanged state after this many polls, as a heartbeat.
 const IDLE_POLLS_MAX: u32 = 5;
 
-fn has_operation(volume: &state::Volume) -> bool {
+fn has_operation(volume: &volumes::Volume) -> bool {
     let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     volume.is_flattening()
         || volume.contents.revert().is_some()
@@ -430,9 +429,9 @@ impl OperationService for Api {
         _: Request<GetBackgroundPriorityRequest>,
     ) -> Result<Response<GetBackgroundPriorityResponse>, Status> {
         let priority = match self.plane.read(|state| state.background_priority).await? {
-            state::BackgroundPriority::Hosts => BackgroundPriority::Hosts,
-            state::BackgroundPriority::Balanced => BackgroundPriority::Balanced,
-            state::BackgroundPriority::Recovery => BackgroundPriority::Recovery,
+            ashlar_control::rebalance::BackgroundPriority::Hosts => BackgroundPriority::Hosts,
+            ashlar_control::rebalance::BackgroundPriority::Balanced => BackgroundPriority::Balanced,
+            ashlar_control::rebalance::BackgroundPriority::Recovery => BackgroundPriority::Recovery,
         };
         Ok(Response::new(GetBackgroundPriorityResponse { priority: priority.into() }))
     }
@@ -442,9 +441,9 @@ impl OperationService for Api {
         request: Request<SetBackgroundPriorityRequest>,
     ) -> Result<Response<SetBackgroundPriorityResponse>, Status> {
         let priority = match request.get_ref().priority() {
-            BackgroundPriority::Hosts => state::BackgroundPriority::Hosts,
-            BackgroundPriority::Balanced => state::BackgroundPriority::Balanced,
-            BackgroundPriority::Recovery => state::BackgroundPriority::Recovery,
+            BackgroundPriority::Hosts => ashlar_control::rebalance::BackgroundPriority::Hosts,
+            BackgroundPriority::Balanced => ashlar_control::rebalance::BackgroundPriority::Balanced,
+            BackgroundPriority::Recovery => ashlar_control::rebalance::BackgroundPriority::Recovery,
             BackgroundPriority::Unspecified => {
                 return Err(
                     Reason::InvalidField.status("invalid priority: expected hosts, balanced or recovery")

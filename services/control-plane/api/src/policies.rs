@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use ashlar_control::calendar::Calendar;
-use ashlar_control::command::{PolicyCommand, PolicyRef};
-use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Assignment, Policy, PolicyScope, QualifiedName, State, Volume};
+use ashlar_control::policies::{
+    Assignment, Calendar, Policy, PolicyCommand, PolicyRef, PolicyScope, policy_condition,
+};
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::policy_service_server::PolicyService;

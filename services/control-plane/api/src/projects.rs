@@ -1,9 +1,8 @@
 //! `ProjectService` handlers (CONTROL C65, C66).
 
 use ashlar_control::Command;
-use ashlar_control::command::ProjectChange;
-use ashlar_control::command::ProjectCommand;
-use ashlar_control::state::{Project, State};
+use ashlar_control::projects::{Project, ProjectChange, ProjectCommand};
+use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::project_service_server::ProjectService;

@@ -1,11 +1,8 @@
 //! The settings and the operations of automatic rebalancing (CONTROL C22).
 
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::ClusterUpdate;
-use ashlar_control::reconcile::copy_estimate::{self, Resyncs};
-use ashlar_control::reconcile::drain::DrainSet;
-use ashlar_control::reconcile::rebalance::{self, PrimaryProgress, Progress};
-use ashlar_control::state::{MoveCause, RebalanceUpdate};
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
+use ashlar_control::rebalance::{self, MoveCause, PrimaryProgress, Progress, RebalanceUpdate};
+use ashlar_control::rebuild::{self, DrainSet, Resyncs};
 use ashlar_control::{ClusterView, Command};
 use ashlar_control_server::with_progress;
 use ashlar_proto::reason::Reason;
@@ -19,7 +16,7 @@ pub(crate) fn operation(view: ClusterView<'_>, resyncs: &Resyncs) -> Option<Oper
     let Progress { replicas, remaining_bytes, total_bytes, bytes_per_s, blocked } =
         rebalance::progress(view)?;
     let leaving = DrainSet::replicas(view.state.pending_moves().map(|status| status.replica).collect());
-    let mut copies = copy_estimate::estimate(view, &leaving, resyncs);
+    let mut copies = rebuild::estimate_copy(view, &leaving, resyncs);
     // Completed moves are recorded in provisioned bytes. Assume that they were as full as the remaining ones.
     let fill = copies.total_bytes as f64 / remaining_bytes.max(1) as f64;
     let allocated = |provisioned: u64| (provisioned as f64 * fill).round() as u64;

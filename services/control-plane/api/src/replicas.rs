@@ -2,7 +2,7 @@
 
 use ashlar_agent::{OpenScope, ReplicaId};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::subsystem;
+use ashlar_control::volumes::subsystem;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;

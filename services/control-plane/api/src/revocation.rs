@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::HostCommand;
+use ashlar_control::hosts::{HostAttachment, HostCommand};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{HostAttachment, State};
+use ashlar_control::state::State;
 use ashlar_proto::control::v1::ConfirmRevokedRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::reason::Reason;

@@ -1,7 +1,8 @@
 //! Role-based access control for the management API.
 
-use ashlar_control::state::CredentialRole;
-use ashlar_control::state::CredentialRole::{Admin, Console, CsiController, CsiNode, Host, Viewer};
+use ashlar_control::credentials::CredentialRole::{
+    self, Admin, Console, CsiController, CsiNode, Host, Viewer,
+};
 
 use self::Reach::{Cluster, Project};
 

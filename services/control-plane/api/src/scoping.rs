@@ -8,9 +8,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use ashlar_control::state::{
-    Authority, CredentialRole, KUBERNETES_PROJECT, State as ClusterState, is_project_name,
-};
+use ashlar_control::backups::Authority;
+use ashlar_control::credentials::CredentialRole;
+use ashlar_control::projects::{KUBERNETES_PROJECT, is_project_name};
+use ashlar_control::state::State as ClusterState;
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::delegation::DELEGATION_HEADER;
 use ashlar_proto::project::PROJECT_HEADER;

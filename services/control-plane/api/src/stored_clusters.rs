@@ -1,6 +1,6 @@
 //! Checks `cluster init` and `cluster recover` against the clusters on this node's devices (CONTROL C13).
 
-use ashlar_control::backup::Backup;
+use ashlar_control::recovery::Backup;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 

@@ -1,10 +1,10 @@
 //! `TrashService` handlers.
 
 use ashlar_control::Command;
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::{ClusterUpdate, TrashUpdate};
-use ashlar_control::health::VolumeHealth;
-use ashlar_control::state::{State, TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
+use ashlar_control::state::State;
+use ashlar_control::trash::{TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
+use ashlar_control::volumes::VolumeHealth;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::trash_service_server::TrashService;
 use ashlar_proto::{v1, volume_claim};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::subsystem;
+use ashlar_control::volumes::subsystem;
 use ashlar_proto::v1::{BlockCounts, Replica, Resync, Scrub, ScrubStage, Volume};
 use ashlar_volume::status::{self, ReplicaStatus, ScrubProgress, VolumeStatus};
 

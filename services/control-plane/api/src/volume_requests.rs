@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::health::Observation;
+use ashlar_control::hosts::ANY_HOST;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::scheduler::pending_segments;
-use ashlar_control::state::{self, ANY_HOST, State, subsystem};
+use ashlar_control::placement::pending_segments;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{self, subsystem};
 use ashlar_proto::v1::{Replica, Volume, VolumeHealth, VolumeOrigin};
 use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
 use ashlar_workflows::scope::{Scope, bare_name};
@@ -24,7 +26,7 @@ impl Api {
     /// Also returns the observation that has this state, for [`Self::add_observed_status`].
     pub(crate) async fn select_volumes(
         &self,
-        is_selected: impl Fn(&state::Volume) -> bool,
+        is_selected: impl Fn(&volumes::Volume) -> bool,
     ) -> Result<(Vec<Volume>, Option<Observation>), Status> {
         let local = self.plane.read_local(State::clone).await?;
         let observation = self.plane.observe().await.ok();
@@ -126,13 +128,13 @@ pub(crate) fn hide_sources(scope: &Scope, volume: &mut Volume) {
 }
 
 /// Returns the resource name that resolves to the volume `id`.
-pub(crate) fn resource_name(id: VolumeId, volume: &state::Volume) -> String {
+pub(crate) fn resource_name(id: VolumeId, volume: &volumes::Volume) -> String {
     let key = if volume.is_hidden() { volume.display_name(id) } else { id.to_string() };
     format!("volumes/{key}")
 }
 
 /// Converts a control plane volume to its API form. Health is unknown until live status is added.
-fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
+fn to_proto(state: &State, id: VolumeId, volume: &volumes::Volume) -> Volume {
     let mut replicas = BTreeMap::<PoolId, Replica>::new();
     for replica in volume.segments.iter().flat_map(|segment| segment.replicas.values()) {
         let summary = replicas.entry(replica.pool).or_default();

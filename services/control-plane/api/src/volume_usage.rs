@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{self, State};
+use ashlar_control::state::State;
+use ashlar_control::volumes;
 use ashlar_proto::control::v1::MeasureReplicasRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::v1::{Volume, VolumeHealth};
@@ -29,7 +30,7 @@ fn measurable_id(volume: &Volume) -> Option<VolumeId> {
 
 /// Returns the bytes that one replica of a volume has allocated, if an in-sync replica of every segment was measured.
 fn used_bytes(state: &State, id: VolumeId, measured: &BTreeMap<NodeId, NodeUsage>) -> Option<u64> {
-    let segment_bytes = |segment: &state::Segment| {
+    let segment_bytes = |segment: &volumes::Segment| {
         let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
         let sizes = in_sync.filter_map(|(id, replica)| {
             let by_replica = measured.get(&state.node_of(replica.pool)?)?;
@@ -55,7 +56,7 @@ impl Api {
         let Ok(state) = self.plane.read_local(State::clone).await else { return };
         let mut by_node = BTreeMap::<NodeId, Vec<String>>::new();
         for id in volumes.iter().filter_map(measurable_id) {
-            let pools = state.volumes.get(&id).map(state::Volume::pools).unwrap_or_default();
+            let pools = state.volumes.get(&id).map(volumes::Volume::pools).unwrap_or_default();
             for node in pools.into_iter().filter_map(|pool| state.node_of(pool)) {
                 by_node.entry(node).or_default().push(id.to_string());
             }

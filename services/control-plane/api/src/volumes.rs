@@ -1,10 +1,12 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::HostCommand;
-use ashlar_control::command::VolumeCommand;
-use ashlar_control::command::{Deletion, GrantHost, IntegrityCommand};
+use ashlar_control::credentials::CredentialRole;
+use ashlar_control::failover::PathPolicy;
+use ashlar_control::hosts::{GrantHost, HostCommand, KeySet};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, KeySet, PathPolicy, State};
+use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::{self, Deletion, Format, VolumeCommand};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
@@ -230,7 +232,7 @@ impl VolumeService for Api {
         let (capacity, replica_count) = self
             .plane
             .query(|view| {
-                let capacity = operator::capacity(view.without_trash().view(), &new);
+                let capacity = volumes::capacity(view.without_trash().view(), &new);
                 (capacity, new.resolve_spec(view.state).replica_count)
             })
             .await?;

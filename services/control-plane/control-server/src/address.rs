@@ -4,11 +4,11 @@
 //! each peer. A copy of the control directory looks like such a move. Two checks tell them apart: a probe of the old
 //! address finds an original that is running, and the start token finds one that has started since the copy was made.
 
-use ashlar_control::command::ClusterCommand;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
+use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::StartToken;
 use ashlar_control::raft::Identity;
 use ashlar_control::{Command, Entry, Outcome, Rejection};

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ashlar_control::state::Credential;
+use ashlar_control::credentials::Credential;
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;

@@ -3,7 +3,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use ashlar_control::leader::VOTERS_MAX;
+use ashlar_control::cluster::VOTERS_MAX;
 use ashlar_control::raft::Identity;
 
 use crate::clock::record_sample;

@@ -9,7 +9,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ashlar_control::state::NODES_MAX;
+use ashlar_control::nodes::NODES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 

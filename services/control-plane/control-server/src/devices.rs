@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::ids::{DeviceId, NodeId};
-use ashlar_control::reconcile::drain::{DrainBacklog, DrainSet};
+use ashlar_control::rebuild::{DrainBacklog, DrainSet};
 use ashlar_control::state::State;
 use ashlar_proto::v1::DeviceRemoval;
 use tonic::Status;

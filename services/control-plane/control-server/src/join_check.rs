@@ -7,9 +7,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ashlar_control::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
+use ashlar_control::cluster::{ControlMember, FeatureLevel, UnsupportedFeatureLevel};
 use ashlar_control::ids::MemberId;
-use ashlar_control::state::ControlMember;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::{AddMemberRequest, CheckJoinRequest, CheckJoinResponse, Member};

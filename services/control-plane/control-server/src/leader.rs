@@ -1,18 +1,18 @@
 //! Proposals, reads and leader forwarding. A request is forwarded at most one hop and waits for an election if there is
 //! no leader (CONTROL C9).
 
-use ashlar_control::command::ClusterCommand;
 use std::error::Error as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::apply::{Outcome, Rejection};
+use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
+use ashlar_control::recovery::Revision;
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{Revision, State};
+use ashlar_control::state::{Outcome, Rejection, State};
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
@@ -387,6 +387,7 @@ impl ControlPlane {
 
 #[cfg(test)]
 mod tests {
+
     use ashlar_control::raft::ProposeError;
 
     use super::*;

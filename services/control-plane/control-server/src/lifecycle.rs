@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{FatalError, Identity, Member, bootstrap};
-use ashlar_control::state::ControlMember;
 use uuid::Uuid;
 
 use crate::control_directory::check_not_interrupted;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_control::FeatureLevel;
-use ashlar_control::feature_level::UnsupportedFeatureLevel;
+use ashlar_control::cluster::UnsupportedFeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::pki::CaGeneration;
 use ashlar_control::raft::Identity;
-use ashlar_control::state::CaGeneration;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse, Member};

@@ -1,10 +1,9 @@
 //! Node status as seen by the leader: reachability, pools and drain progress.
 
-use ashlar_control::ClusterView;
 use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::reconcile::drain;
-use ashlar_control::state::{self, SchedulingState};
+use ashlar_control::nodes::{self, SchedulingState};
+use ashlar_control::{ClusterView, cluster};
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
 use tonic::Status;
@@ -54,9 +53,9 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
     })
 }
 
-fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &state::Node) -> bool) -> Vec<Node> {
+fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &nodes::Node) -> bool) -> Vec<Node> {
     let state = view.state;
-    let pool = |(id, pool): (&PoolId, &state::Pool)| Pool {
+    let pool = |(id, pool): (&PoolId, &nodes::Pool)| Pool {
         uid: id.to_string(),
         display_name: pool.name.clone(),
         class: pool.class.clone(),
@@ -67,7 +66,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &state::Node)
         available_bytes: view.available_bytes(*id),
         used_bytes: view.pool_usage(*id).map(|usage| usage.used_bytes),
     };
-    let to_proto = |(id, node): (&NodeId, &state::Node)| Node {
+    let to_proto = |(id, node): (&NodeId, &nodes::Node)| Node {
         name: format!("nodes/{id}"),
         uid: id.to_string(),
         display_name: node.name.clone(),
@@ -76,7 +75,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &state::Node)
             .members
             .get(&node.member)
             .into_iter()
-            .flat_map(state::ControlMember::addresses)
+            .flat_map(cluster::ControlMember::addresses)
             .cloned()
             .collect(),
         topology: node.topology.clone().into_iter().collect(),
@@ -96,7 +95,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &state::Node)
 
 /// Returns the progress of a node drain.
 pub(crate) fn drain_progress(view: ClusterView<'_>, node: NodeId) -> Drain {
-    let progress = drain::node_progress(view, node);
+    let progress = nodes::drain_progress(view, node);
     let mut reasons = Vec::from_iter(progress.blocked.map(|error| error.to_string()));
     reasons.extend(progress.missing_key);
     reasons.extend(progress.missing_paths.iter().take(LISTED_PATHS_MAX).map(ToString::to_string));

@@ -3,10 +3,10 @@
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
+use ashlar_control::nodes::{self, Device};
 use ashlar_control::pki::PkiView;
-use ashlar_control::reconcile::copy_estimate::{self, CopyProgress, Resyncs};
-use ashlar_control::reconcile::drain::{self, DrainSet};
-use ashlar_control::state::{Device, State};
+use ashlar_control::rebuild::{self, CopyProgress, DrainSet, Resyncs};
+use ashlar_control::state::State;
 use ashlar_proto::v1::{Drain, Operation, OperationType};
 use tonic::Status;
 
@@ -80,7 +80,7 @@ pub fn drain_operations(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operati
             blocked_reason,
             ..Operation::default()
         };
-        let progress = copy_estimate::estimate(view, &DrainSet::node(*node), resyncs);
+        let progress = rebuild::estimate_copy(view, &DrainSet::node(*node), resyncs);
         operations.push(with_progress(operation, progress));
     }
     operations.extend(state.devices.iter().filter_map(|(id, device)| removal(view, *id, device, resyncs)));
@@ -98,7 +98,7 @@ fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyn
         message: format!("device {} on node {node} is being drained", device.path),
         node,
         device_uid: id.to_string(),
-        blocked_reason: drain::check_capacity(view, &draining)
+        blocked_reason: nodes::check_drain_capacity(view, &draining)
             .err()
             .map(|error| error.to_string())
             .unwrap_or_default(),
@@ -107,5 +107,5 @@ fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyn
     if draining.remaining(state).replicas == 0 {
         return Some(shard_moves::with_evacuation(view, id, operation));
     }
-    Some(with_progress(operation, copy_estimate::estimate(view, &draining, resyncs)))
+    Some(with_progress(operation, rebuild::estimate_copy(view, &draining, resyncs)))
 }

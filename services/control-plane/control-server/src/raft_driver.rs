@@ -8,7 +8,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ashlar_control::Entry;
-use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{
@@ -17,6 +16,7 @@ use ashlar_control::raft::{
 };
 use ashlar_control::report::NodeReport;
 use ashlar_control::revision::StateRevision;
+use ashlar_control::state::{Outcome, Rejection};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 

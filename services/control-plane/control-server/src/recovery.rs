@@ -9,10 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ashlar_control::backup::Backup;
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Identity, SalvagedState, bootstrap_from_state, salvage};
-use ashlar_control::state::{ClusterChange, ControlMember, State};
+use ashlar_control::recovery::Backup;
+use ashlar_control::state::{ClusterChange, State};
 use tonic::Status;
 
 use crate::clock::now_ms;

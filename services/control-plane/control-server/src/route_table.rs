@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use ashlar_control::nodes::NODES_MAX;
 use ashlar_control::routes::Routes;
-use ashlar_control::state::NODES_MAX;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

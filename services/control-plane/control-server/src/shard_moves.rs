@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_control::ClusterView;
 use ashlar_control::ids::DeviceId;
-use ashlar_control::reconcile::copy_estimate::CopyProgress;
+use ashlar_control::rebuild::CopyProgress;
 use ashlar_control::report::{DeviceReport, MoveReport};
 use ashlar_proto::v1::{Operation, OperationType};
 

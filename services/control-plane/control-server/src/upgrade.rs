@@ -1,6 +1,6 @@
 //! Feature level checks and upgrade finalization.
 
-use ashlar_control::command::ClusterCommand;
+use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::MemberId;
 use ashlar_control::state::State;
 use ashlar_control::{Command, FeatureLevel};
@@ -85,12 +85,13 @@ fn check_support(supported: FeatureLevel, needed: FeatureLevel) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::command::NodeCommand;
-    use ashlar_control::command::RecoveryCommand;
     use std::collections::BTreeMap;
 
+    use ashlar_control::cluster::ControlMember;
     use ashlar_control::ids::{DiskId, Instance, NodeId};
-    use ashlar_control::state::{ClusterChange, ControlMember};
+    use ashlar_control::nodes::NodeCommand;
+    use ashlar_control::recovery::RecoveryCommand;
+    use ashlar_control::state::ClusterChange;
     use ashlar_control::{Entry, apply};
     use uuid::Uuid;
 

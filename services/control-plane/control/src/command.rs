@@ -1,58 +1,28 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
-mod attachments;
-mod backups;
-mod credentials;
-mod encryption;
-mod failover;
-mod gray_failure;
-mod integrity;
-mod maintenance;
-mod placement;
-mod policies;
-mod projects;
-mod rebalance;
-mod recovery;
-mod replicas;
-mod settings;
-mod snapshots;
-mod trash;
-mod unflushed;
-mod volumes;
-
 use serde::{Deserialize, Serialize};
 
-use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
+use crate::backups::BackupCommand;
+use crate::cluster::{ClusterCommand, FeatureLevel, UnsupportedFeatureLevel};
+use crate::credentials::CredentialCommand;
+use crate::encryption::EncryptionCommand;
+use crate::failover::FailoverCommand;
+use crate::gray_failure::GrayFailureCommand;
+use crate::health::ConditionKey;
+use crate::hosts::HostCommand;
+use crate::integrity::IntegrityCommand;
+use crate::nodes::NodeCommand;
 use crate::pki::PkiCommand;
-use crate::state::{ConditionKey, FailureKey};
-
-pub use self::attachments::HostCommand;
-pub use self::attachments::{GrantHost, NewAttachment};
-pub use self::backups::{AdoptedSeries, BackupCommand, DeletionCause, SeriesChange};
-pub use self::credentials::CredentialCommand;
-pub use self::encryption::EncryptionCommand;
-pub use self::failover::{FailoverCommand, PathChange};
-pub use self::gray_failure::{GrayFailureCommand, PastDropouts};
-pub use self::integrity::IntegrityCommand;
-pub use self::maintenance::MaintenanceStart;
-pub use self::maintenance::{NodeCommand, ReplicaLoss};
-pub use self::placement::Placement;
-pub use self::policies::{PolicyCommand, PolicyRef};
-pub use self::projects::{ProjectChange, ProjectCommand};
-pub use self::rebalance::RebalanceCommand;
-pub use self::recovery::{RecoveryCommand, VolumeReport};
-pub use self::replicas::{InSyncChange, PrimaryChange, ReplicaCommand, UnwrittenSet};
-pub use self::settings::ClusterCommand;
-pub use self::settings::{ClusterUpdate, TrashUpdate};
-pub use self::snapshots::{CopyLayout, Proposer, SealStage, SnapshotCommand};
-pub use self::trash::TrashCommand;
-pub use self::unflushed::UnflushedChange;
-pub use self::volumes::VolumeCommand;
-pub use self::volumes::{
-    CloneSource, CreateVolume, Deletion, IndependentSource, InitialContents, UpdateVolume, VolumePatch,
-    VolumeSource,
-};
+use crate::policies::PolicyCommand;
+use crate::projects::ProjectCommand;
+use crate::rebalance::RebalanceCommand;
+use crate::reconcile::FailureKey;
+use crate::recovery::RecoveryCommand;
+use crate::replicas::ReplicaCommand;
+use crate::snapshots::SnapshotCommand;
+use crate::trash::TrashCommand;
+use crate::volumes::VolumeCommand;
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,11 +149,12 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::SchedulingState;
+
     use uuid::Uuid;
 
     use super::*;
     use crate::ids::NodeId;
+    use crate::nodes::SchedulingState;
 
     #[test]
     fn commands_from_newer_versions_fail_to_decode() {

@@ -1,16 +1,17 @@
 //! A small cluster state for unit tests.
 
-use crate::command::NodeCommand;
-use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::command::{CreateVolume, IndependentSource, Placement, PolicyCommand, VolumeSource};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::operator::{NewVolume, Source};
+use crate::nodes::{NodeCommand, SchedulingState};
+use crate::policies::{Policy, PolicyCommand, PolicyScope, Retention, Timing};
 use crate::report::{DeviceReport, NodeReport, Reports};
-use crate::state::{Policy, PolicyScope, Retention, SchedulingState, SpecPatch, Timing, VolumeSpec};
+use crate::volumes::{
+    CreateVolume, IndependentSource, NewVolume, Placement, Source, SpecPatch, VolumeCommand, VolumeSource,
+    VolumeSpec,
+};
 use crate::{ClusterView, Command, Entry, State, apply};
 
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
+use crate::rebuild::{RebuildOutlook, RebuildStart};
 use crate::revision::{ReportsRevision, StateRevision};
 
 /// Maximum time between two reports of a node. Large clusters do not send all unchanged ones.
@@ -106,7 +106,7 @@ pub struct KeyringReport {
     /// Why the file cannot be used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// The [`crate::state::EncryptionSettings::rewrap_revision`] whose volume records are on the node's devices.
+    /// The [`crate::encryption::EncryptionSettings::rewrap_revision`] whose volume records are on the node's devices.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_rewrap: Option<StateRevision>,
 }

@@ -46,7 +46,7 @@ macro_rules! counters {
 
 counters! {
     /// Counts the changes to the cluster state (CONTROL C12). A restore can set it back, so only a
-    /// [`Revision`](crate::state::Revision) is ordered across incarnations.
+    /// [`Revision`](crate::recovery::Revision) is ordered across incarnations.
     StateRevision,
     /// Counts the changes to one volume's history that can affect its views or the space that they hold (CONTROL C33).
     HistoryRevision,

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::ids::{NodeId, PoolId, VolumeId};
-use crate::rebuild_outlook::RebuildOutlook;
+use crate::rebuild::RebuildOutlook;
 use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
-use crate::state::{State, Volume};
+use crate::state::State;
+use crate::volumes::Volume;
 
 /// The cluster as observed at one moment.
 #[derive(Debug, Clone, Copy)]

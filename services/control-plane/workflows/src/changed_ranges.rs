@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges};
-use ashlar_control::apply::SnapshotError;
 use ashlar_control::ids::{Layer, VolumeId};
-use ashlar_control::state::{SnapshotState, State};
+use ashlar_control::snapshots::{SnapshotError, SnapshotState};
+use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{ByteRange, ListChangedRangesRequest, ListChangedRangesResponse};
 use tonic::Status;

@@ -1,9 +1,11 @@
 //! Clones and reverts (CONTROL C34, C36).
 
-use ashlar_control::command::SnapshotCommand;
+use ashlar_control::backups::{Authority, Protection};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{Request, Source};
-use ashlar_control::state::{Access, Authority, Protection, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
+use ashlar_control::operator::Request;
+use ashlar_control::snapshots::{Access, SnapshotCommand, SnapshotRef, TEMPORARY_PREFIX};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Source, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CloneVolumeRequest;
 use tonic::Status;

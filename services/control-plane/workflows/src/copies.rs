@@ -1,9 +1,10 @@
 //! The settings of a new volume that gets the data of another: a clone, a restore or a standby (CONTROL C70).
 
-use ashlar_control::operator::{NewVolume, Source};
-use ashlar_control::state::{
-    ANY_HOST, Authority, CopyDestination, KUBERNETES_PROJECT, Protection, QualifiedName, State, Weakening,
-};
+use ashlar_control::backups::{Authority, CopyDestination, Protection, Weakening};
+use ashlar_control::hosts::ANY_HOST;
+use ashlar_control::projects::{KUBERNETES_PROJECT, QualifiedName};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{NewVolume, Source};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;
 use tonic::Status;
@@ -89,8 +90,11 @@ impl CopyRequest {
 
 #[cfg(test)]
 mod tests {
+
+    use ashlar_control::backups::Restore;
+    use ashlar_control::hosts::Mechanism;
     use ashlar_control::ids::SeriesId;
-    use ashlar_control::state::{Mechanism, Restore, VolumeSpec};
+    use ashlar_control::volumes::VolumeSpec;
     use ashlar_proto::v1::RequiredSecurity;
     use tonic::Code;
     use uuid::Uuid;

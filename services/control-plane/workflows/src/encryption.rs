@@ -1,12 +1,12 @@
 //! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E12).
 
-use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 
 use ashlar_cipher::{CipherError, DataKey, KeyId};
-use ashlar_control::command::{EncryptionCommand, VolumeSource};
+use ashlar_control::encryption::EncryptionCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
+use ashlar_control::volumes::{VolumeCommand, VolumeSource};
 use ashlar_control::{Command, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{ListMasterKeysResponse, MasterKey, MasterKeyState};

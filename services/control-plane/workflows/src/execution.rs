@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::apply::{Rejection, SnapshotError, apply};
+use ashlar_control::apply::apply;
 use ashlar_control::ids::{IdGenerator, NodeId};
 use ashlar_control::operator::{self, PlanError, Request};
-use ashlar_control::state::State;
-use ashlar_control::{ClusterView, Command, Entry};
+use ashlar_control::snapshots::SnapshotError;
+use ashlar_control::state::{Rejection, State};
+use ashlar_control::{ClusterView, Command, Entry, volumes};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
@@ -109,7 +110,7 @@ pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: S
     if Reason::from_status(&refusal) != Some(Reason::NoSpace) {
         return refusal;
     }
-    match operator::what_fits(view, request) {
+    match volumes::what_fits(view, request) {
         Some(fit) => {
             Reason::NoSpace.status(format!("not enough capacity; {fit}. Details: {}", refusal.message()))
         }

@@ -7,10 +7,11 @@ use std::pin::pin;
 
 use ashlar_agent::DataRequest;
 use ashlar_control::State;
-use ashlar_control::command::{BackupCommand, SnapshotCommand};
+use ashlar_control::backups::{Authority, BackupCommand, CopyDestination, Protection};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::operator::{NewVolume, Request, Source};
-use ashlar_control::state::{Authority, CopyDestination, Protection};
+use ashlar_control::operator::Request;
+use ashlar_control::snapshots::SnapshotCommand;
+use ashlar_control::volumes::{NewVolume, Source};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;
 use ashlar_volume::DataRange;

@@ -1,8 +1,10 @@
 //! Finds volumes, nodes and pools by the names in requests.
 
-use ashlar_control::health::{Condition, adoption_condition};
+use ashlar_control::health::Condition;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
-use ashlar_control::state::{self, QualifiedName, State};
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{self, adoption_condition};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use tonic::Status;
@@ -31,7 +33,7 @@ pub fn resolve_in(state: &State, scope: &Scope, name_or_id: &str) -> Result<Volu
         return Ok(id);
     }
     let name = scope.stored_name(state, name_or_id);
-    let is_meant = |volume: &state::Volume| volume.name == name && scope.contains(volume.project());
+    let is_meant = |volume: &volumes::Volume| volume.name == name && scope.contains(volume.project());
     if state.trashed().iter().any(|trashed| is_meant(trashed.volume)) {
         return Err(Reason::NoSuchResource.status(format!(
             "volume {name_or_id} not found; it was deleted, and `ashlar volume undelete {name_or_id}` brings it back"
@@ -79,7 +81,7 @@ pub fn check_all_reported(state: &State, object: &str) -> Result<(), Status> {
 }
 
 /// Returns a volume, unless it is pending control plane recovery.
-pub fn check_adopted(state: &State, id: VolumeId) -> Result<&state::Volume, Status> {
+pub fn check_adopted(state: &State, id: VolumeId) -> Result<&volumes::Volume, Status> {
     if let Some(Condition { cause, remedy, .. }) = adoption_condition(state, id) {
         let name = state.volume_name(id);
         return Err(

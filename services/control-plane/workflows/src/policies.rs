@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::command::{PolicyCommand, PolicyRef};
+use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Policy, PolicyScope, QualifiedName, Retention, State, Timing, is_project_name};
-use ashlar_control::{Command, calendar};
+use ashlar_control::policies::{self, Policy, PolicyCommand, PolicyRef, PolicyScope, Retention, Timing};
+use ashlar_control::projects::{QualifiedName, is_project_name};
+use ashlar_control::state::State;
 use ashlar_proto::names::{check_label, check_snapshot_name};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
@@ -128,7 +129,7 @@ fn parse_settings(
         group_by,
         updated_ms: 0,
     };
-    calendar::check(&parsed, now_ms).map_err(invalid)?;
+    policies::check_timing(&parsed, now_ms).map_err(invalid)?;
     Ok(parsed)
 }
 

@@ -1,7 +1,9 @@
 //! The projects that a caller can reach, and what a name means to it (CONTROL C69).
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{DEFAULT_PROJECT, QualifiedName, State, Volume};
+use ashlar_control::projects::{DEFAULT_PROJECT, QualifiedName};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 

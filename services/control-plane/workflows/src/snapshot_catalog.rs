@@ -5,7 +5,9 @@ use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::ids::{Layer, SnapshotId, VolumeId};
-use ashlar_control::state::{Ancestor, Snapshot, SnapshotKey, SnapshotRef, SnapshotState, State, Volume};
+use ashlar_control::snapshots::{Ancestor, Snapshot, SnapshotRef, SnapshotState};
+use ashlar_control::state::{SnapshotKey, State};
+use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::{short_id, v1};
 use tonic::Status;

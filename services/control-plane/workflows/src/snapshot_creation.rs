@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::apply::SnapshotError;
-use ashlar_control::command::SnapshotCommand;
+use ashlar_control::backups::BACKUP_PREFIX;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{
-    ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
+use ashlar_control::snapshots::{
+    ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotCommand, SnapshotError, SnapshotState,
 };
+use ashlar_control::state::{SnapshotEvent, State};
 use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateSnapshotResponse;

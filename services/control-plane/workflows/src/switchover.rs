@@ -1,12 +1,11 @@
 //! Moves a volume's primary once its hosts have a path to the destination (CONTROL C18).
 
-use ashlar_control::command::FailoverCommand;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::failover::{FailoverCommand, PathPolicy};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::PathPolicy;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 

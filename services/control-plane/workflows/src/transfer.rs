@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_agent::{AgentError, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX};
 use ashlar_control::State;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::SnapshotRef;
+use ashlar_control::snapshots::SnapshotRef;
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, ListChangedRangesRequest};

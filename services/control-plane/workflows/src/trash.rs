@@ -1,16 +1,14 @@
 //! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
 
-use ashlar_control::command::Deletion;
-use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::apply::assume_sealed;
-use ashlar_control::command::{SnapshotCommand, TrashCommand};
-use ashlar_control::forecast::Relief;
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{self, Request};
-use ashlar_control::state::{PurgeCause, State, TrashedVolume};
+use ashlar_control::snapshots::{SnapshotCommand, assume_sealed};
+use ashlar_control::state::State;
+use ashlar_control::trash::{PurgeCause, Relief, TrashCommand, TrashedVolume};
+use ashlar_control::volumes::{Deletion, VolumeCommand};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;

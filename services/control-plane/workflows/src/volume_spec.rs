@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
 
-use ashlar_control::command::VolumePatch;
-use ashlar_control::operator::{NewVolume, Source};
-use ashlar_control::state::{
-    self, ANY_HOST, BlockSize, FailureDomain, IoLimitsUpdate, Mechanism, QualifiedName, REPLICAS_MAX,
-    SpecPatch, WriteCache, is_project_name,
+use ashlar_control::hosts::{ANY_HOST, Mechanism};
+use ashlar_control::projects::{QualifiedName, is_project_name};
+use ashlar_control::rebalance;
+use ashlar_control::volumes::{
+    self, BlockSize, FailureDomain, IoLimitsUpdate, NewVolume, REPLICAS_MAX, Source, SpecPatch, VolumePatch,
+    WriteCache,
 };
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
@@ -27,7 +28,7 @@ const LABELS_MAX: usize = 16;
 pub(crate) const LABEL_KEY_BYTES_MAX: usize = 63;
 
 /// Converts settings for the API.
-pub fn describe_spec(spec: state::VolumeSpec) -> VolumeSpec {
+pub fn describe_spec(spec: volumes::VolumeSpec) -> VolumeSpec {
     VolumeSpec {
         replica_count: spec.replica_count,
         failure_domain: spec.domain.to_string(),
@@ -70,7 +71,7 @@ fn parse_spec(spec: VolumeSpec) -> Result<SpecPatch, Status> {
 /// Copies the setting at `path` from `given` to `patch`. An update mask selects zero values too, which clear a setting.
 fn select_setting(path: &str, given: &SpecPatch, patch: &mut SpecPatch) -> Result<(), Status> {
     let given = given.clone();
-    let limits = given.io_limits.applied_to(state::IoLimits::default());
+    let limits = given.io_limits.applied_to(volumes::IoLimits::default());
     match path {
         "replica_count" => patch.replica_count = Some(given.replica_count.unwrap_or(0)),
         "failure_domain" if given.domain.is_none() => {
@@ -179,19 +180,19 @@ fn parse_replica_count(count: u32) -> Result<Option<u32>, Status> {
     Ok((count > 0).then_some(count))
 }
 
-fn parse_locality(value: i32) -> Result<Option<state::Locality>, Status> {
+fn parse_locality(value: i32) -> Result<Option<rebalance::Locality>, Status> {
     match Locality::try_from(value) {
         Ok(Locality::Unspecified) => Ok(None),
-        Ok(Locality::Follow) => Ok(Some(state::Locality::Follow)),
-        Ok(Locality::Off) => Ok(Some(state::Locality::Off)),
+        Ok(Locality::Follow) => Ok(Some(rebalance::Locality::Follow)),
+        Ok(Locality::Off) => Ok(Some(rebalance::Locality::Off)),
         Err(_) => Err(invalid(format!("invalid locality {value}"))),
     }
 }
 
-fn describe_locality(locality: state::Locality) -> Locality {
+fn describe_locality(locality: rebalance::Locality) -> Locality {
     match locality {
-        state::Locality::Follow => Locality::Follow,
-        state::Locality::Off => Locality::Off,
+        rebalance::Locality::Follow => Locality::Follow,
+        rebalance::Locality::Off => Locality::Off,
     }
 }
 
@@ -226,15 +227,15 @@ fn parse_io_limits(limits: IoLimits) -> Result<IoLimitsUpdate, Status> {
             "invalid io_limits.bytes_per_second {bytes_per_second}: expected 0 or at least {BANDWIDTH_LIMIT_MIN}"
         )));
     }
-    Ok(state::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes }.into())
+    Ok(volumes::IoLimits { iops, burst_ios, bytes_per_s: bytes_per_second, burst_bytes }.into())
 }
 
 fn parse_security(RequiredSecurity { authentication, tls }: RequiredSecurity) -> BTreeMap<Mechanism, bool> {
     BTreeMap::from([(Mechanism::Authentication, authentication), (Mechanism::Tls, tls)])
 }
 
-fn describe_io_limits(limits: state::IoLimits) -> Option<IoLimits> {
-    let state::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
+fn describe_io_limits(limits: volumes::IoLimits) -> Option<IoLimits> {
+    let volumes::IoLimits { iops, burst_ios, bytes_per_s, burst_bytes } = limits;
     (!limits.is_default()).then_some(IoLimits { iops, burst_ios, bytes_per_second: bytes_per_s, burst_bytes })
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ashlar_control::feature_level::OLD_CLUSTER_REMEDY;
+use ashlar_control::cluster::OLD_CLUSTER_REMEDY;
 use ashlar_control_store::RocksKeyValue;
 use ashlar_volume::state::{Batch, KeyValueStore, Row, StateError};
 use parking_lot::Mutex;

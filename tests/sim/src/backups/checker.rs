@@ -7,7 +7,9 @@ use std::rc::Rc;
 
 use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repository, SeriesName};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{Contents as VolumeContents, EXTENT_BYTES, SnapshotRef, Volume};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{Contents as VolumeContents, Volume};
 use ashlar_sim::model::Model;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::{FutureExt as _, TryStreamExt as _};

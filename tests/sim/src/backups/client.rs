@@ -1,8 +1,5 @@
 //! Lets a process run backup jobs and the requests of the API, with the partitions that affect it.
 
-use ashlar_control::command::InitialContents;
-use ashlar_control::command::VolumeCommand;
-use ashlar_control::command::VolumeSource;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,6 +10,7 @@ use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
+use ashlar_control::volumes::{InitialContents, VolumeCommand, VolumeSource};
 use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;

@@ -8,9 +8,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::{Authority, BackupCommand};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{Authority, State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_proto::v1::RestoreBackupRequest;
 use ashlar_sim::Random;

@@ -1,13 +1,14 @@
 //! Restores into existing volumes (BACKUP B17).
 
-use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::hosts::ANY_HOST;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{ANY_HOST, SnapshotRef};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::volumes::VolumePatch;
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use ashlar_sim::Random;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use ashlar_backup::BackupName;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::SnapshotRef;
+use ashlar_control::snapshots::SnapshotRef;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::value::Value;
 use uuid::Uuid;

@@ -5,9 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::{BackupCommand, DeletionCause, SeriesChange};
+use ashlar_control::backups::{Authority, BackupCommand, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{Authority, Contents, EXTENT_BYTES, SnapshotRef, State};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::Contents;
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest,

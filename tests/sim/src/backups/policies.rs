@@ -1,11 +1,11 @@
 //! The operator sets backup policies and the labels by which they select and group volumes (BACKUP B19).
 
-use ashlar_control::state::SpecPatch;
 use std::collections::BTreeMap;
 
 use ashlar_control::Command;
-use ashlar_control::command::{PolicyCommand, PolicyRef};
-use ashlar_control::state::{PolicyScope, State};
+use ashlar_control::policies::{PolicyCommand, PolicyRef, PolicyScope};
+use ashlar_control::state::State;
+use ashlar_control::volumes::SpecPatch;
 use ashlar_proto::v1::{Policy, Retention};
 use ashlar_sim::Random;
 use ashlar_workflows::Workflows;

@@ -10,9 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::{Authority, BackupCommand};
 use ashlar_control::ids::{NodeId, SeriesId, VolumeId};
-use ashlar_control::state::{Authority, EXTENT_BYTES, Segment, State, Volume};
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::World;
 use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest, VolumeSpec};
 use ashlar_sim::Random;

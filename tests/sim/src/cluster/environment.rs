@@ -12,12 +12,12 @@ use ashlar_agent::{
     ExportError, OpenScope, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::Entropy;
-use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::ReplicaCommand;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::raft::{Completion, Identity};
+use ashlar_control::recovery::Revision;
+use ashlar_control::replicas::ReplicaCommand;
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
-use ashlar_control::state::Revision;
+use ashlar_control::state::{Outcome, Rejection};
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
 use ashlar_nvme::reservation::{Effects, Reservations};

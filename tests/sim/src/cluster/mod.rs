@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use ashlar_agent::{Agent, VersionedState};
 use ashlar_control::Command;
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
 use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
-use ashlar_control::state::{ClusterChange, Contents, ControlMember, Revision, State};
+use ashlar_control::recovery::Revision;
+use ashlar_control::state::{ClusterChange, State};
+use ashlar_control::volumes::Contents;
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;

@@ -6,7 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
-use ashlar_control::state::{FailureDomain, Locality, MoveCause, MoveStage, Segment, State, Volume};
+use ashlar_control::rebalance::{Locality, MoveCause, MoveStage};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{FailureDomain, Segment, Volume};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;

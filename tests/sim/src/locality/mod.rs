@@ -14,21 +14,20 @@ mod checker;
 mod pod;
 mod probes;
 
-use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Access, FailureDomain, Locality, RebalanceUpdate, SnapshotRef};
+use ashlar_control::rebalance::{Locality, RebalanceUpdate};
+use ashlar_control::snapshots::{Access, SnapshotRef};
+use ashlar_control::volumes::{FailureDomain, SpecPatch};
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
 
-pub(crate) use self::pod::{Naming, Pod};
-pub(crate) use self::probes::Probes;
 use crate::drive::Drive;
 use crate::fault_classes::{FaultClass, FaultSelection};
 use crate::faults::Faults;
@@ -38,6 +37,9 @@ use crate::operator::{DRIVE_SETS, EAGER_REBALANCE};
 use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
 use crate::{host, multipath};
+
+pub(crate) use self::pod::{Naming, Pod};
+pub(crate) use self::probes::Probes;
 
 /// The locality delay during probes. It is longer than the primary needs to follow a host.
 pub(crate) const DELAY_S: u32 = 5;

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::nodes::{NodeCommand, SchedulingState};
 use ashlar_control::operator::Request;
+use ashlar_control::rebalance::{Locality, MoveCause};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{
-    EXTENT_BYTES, EventKind, Locality, MoveCause, PathPolicy, PrimaryChangeCause, SchedulingState, State,
-};
+use ashlar_control::state::{EXTENT_BYTES, EventKind, PrimaryChangeCause, State};
 use ashlar_io::World;
 use ashlar_workflows::Workflows;
 

@@ -6,16 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::CredentialCommand;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::cluster::{ControlMember, RemovalStep, next_removal_step};
+use ashlar_control::credentials::{Credential, CredentialCommand, CredentialRole};
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
 use ashlar_control::leader::Reconcilers;
-use ashlar_control::membership::{RemovalStep, next_removal_step};
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{
     Body, Completion, Envelope, FatalError, Identity, Member, MemberChange, Role, Settings, TICK, bootstrap,
     salvage,
 };
-use ashlar_control::state::{ControlMember, Credential, CredentialRole};
 use ashlar_control::{Command, Entry, Outcome};
 use ashlar_io::{Bug, World};
 use ashlar_sim::scenario::Scenario;

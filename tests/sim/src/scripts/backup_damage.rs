@@ -1,6 +1,6 @@
 //! Backups whose objects are lost or altered (BACKUP B18).
 
-use ashlar_control::state::Series;
+use ashlar_control::backups::Series;
 
 use crate::backups::Harm;
 use crate::harness::Harness;

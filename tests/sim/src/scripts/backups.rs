@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, VolumeId};
-use ashlar_control::state::{AbortCause, EventKind, SnapshotEvent};
+use ashlar_control::snapshots::AbortCause;
+use ashlar_control::state::{EventKind, SnapshotEvent};
 use ashlar_io::{SegmentIndex, World};
 use ashlar_sim::disk::Faults;
 use ashlar_sim::fault_matrix::{Fault, Zone};

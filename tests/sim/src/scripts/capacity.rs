@@ -1,13 +1,15 @@
 //! Rebalancing between nodes, and overcommit (CONTROL C11, C22, C33).
 
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Access, EXTENT_BYTES, EventKind, RebalanceUpdate, ReplicaChange, Segment};
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::snapshots::Access;
+use ashlar_control::state::{EXTENT_BYTES, EventKind, ReplicaChange};
+use ashlar_control::volumes::{Segment, VolumePatch};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;

@@ -1,10 +1,9 @@
 //! Clones that leave the pools of their source (CONTROL C48).
 
-use ashlar_control::command::VolumePatch;
 use ashlar_control::operator::Request;
-use ashlar_control::scheduler::pending_segments;
-use ashlar_control::state::SpecPatch;
-use ashlar_control::state::{Access, Segment};
+use ashlar_control::placement::pending_segments;
+use ashlar_control::snapshots::Access;
+use ashlar_control::volumes::{Segment, SpecPatch, VolumePatch};
 
 use crate::harness::Harness;
 

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
 use ashlar_control::ids::Instance;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 use ashlar_store::format::Slot;

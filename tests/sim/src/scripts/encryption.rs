@@ -1,7 +1,7 @@
 //! Missing keys, and rotations that meet the loss of the control plane (ENCRYPTION E8, E10–E12).
 
 use ashlar_control::Command;
-use ashlar_control::command::EncryptionCommand;
+use ashlar_control::encryption::EncryptionCommand;
 use ashlar_control::health::Kind;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::operator::Request;
-use ashlar_control::state::PathPolicy;
 use futures_util::future::{join, join_all};
 
 use crate::harness::Harness;

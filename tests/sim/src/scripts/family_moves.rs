@@ -1,12 +1,12 @@
 //! Shard moves and drive failures on nodes that store clones (SNAPSHOTS F2–F7).
 
-use ashlar_control::command::VolumePatch;
-use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
+use ashlar_control::snapshots::{Access, SnapshotRef};
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::ShardStage;
 use futures_util::future::join_all;

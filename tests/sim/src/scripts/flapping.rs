@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::MaintenanceStart;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::nodes::{MaintenanceStart, NodeCommand};
 
 use crate::harness::Harness;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ashlar_control::gray_failure::Impairment;
 use ashlar_control::health::{Kind, Object};
-use ashlar_control::state::Impairment;
 use ashlar_io::World;
 
 use super::setup::{PAIR, Setup};

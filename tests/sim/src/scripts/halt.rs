@@ -1,7 +1,7 @@
 //! Members that halt on a violated invariant (CONTROL C4).
 
-use ashlar_control::command::VolumePatch;
 use ashlar_control::operator::Request;
+use ashlar_control::volumes::VolumePatch;
 use ashlar_io::Bug;
 use ashlar_volume::task::until;
 

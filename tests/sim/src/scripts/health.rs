@@ -1,8 +1,8 @@
 //! Long outages and the conditions that they raise (CONTROL C16).
 
 use ashlar_control::Command;
-use ashlar_control::command::ReplicaCommand;
 use ashlar_control::health::{Kind, Object};
+use ashlar_control::replicas::ReplicaCommand;
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::network::{Bandwidth, Subnet};
 use futures_util::future::{join, join_all};

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::nodes::{NodeCommand, SchedulingState};
 use ashlar_control::operator::Request;
-use ashlar_control::state::SchedulingState;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
 use ashlar_store::EXTENT_BLOCKS;

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::IntegrityCommand;
-use ashlar_control::command::RecoveryCommand;
 use ashlar_control::health::{Kind, Object};
-use ashlar_control::state::{Access, EXTENT_BYTES, Scrub, ScrubCounts, ScrubStage};
+use ashlar_control::integrity::{IntegrityCommand, Scrub, ScrubCounts, ScrubStage};
+use ashlar_control::recovery::RecoveryCommand;
+use ashlar_control::snapshots::Access;
+use ashlar_control::state::EXTENT_BYTES;
 use ashlar_io::World;
 use ashlar_sim::network::Subnet;
 use ashlar_sim::value::Value;

@@ -1,12 +1,13 @@
 //! Volumes that follow a host on a storage node, and the reasons not to (CONTROL C72, C73).
 
-use ashlar_control::command::ReplicaCommand;
-use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::state::{Access, Locality, RebalanceUpdate};
+use ashlar_control::rebalance::{Locality, RebalanceUpdate};
+use ashlar_control::replicas::ReplicaCommand;
+use ashlar_control::snapshots::Access;
+use ashlar_control::volumes::SpecPatch;
 
 use super::flapping::{OUTAGE_MS, STABLE_MS};
 use super::setup::{PAIR, Setup};

@@ -1,7 +1,7 @@
 //! Node maintenance (CONTROL C51).
 
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
+use ashlar_control::nodes::NodeCommand;
 use futures_util::future::join_all;
 
 use super::setup::{PAIR, Setup};

@@ -1,12 +1,13 @@
 //! Shard moves between the drives of a pool (PROTOCOL V1, V4, V5).
 
-use ashlar_control::command::VolumePatch;
 use std::rc::Rc;
 
 use ashlar_agent::Agent;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::VolumePatch;
 use ashlar_io::SegmentIndex;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;

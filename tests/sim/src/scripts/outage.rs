@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Access, EventKind, VolumeChange};
+use ashlar_control::snapshots::Access;
+use ashlar_control::state::{EventKind, VolumeChange};
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;
 

@@ -1,15 +1,14 @@
 //! Host connectivity, and primaries without replicas (CONTROL C17, C18).
 
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::VolumePatch;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::health::Kind;
+use ashlar_control::nodes::{DrainProgress, NodeCommand, SchedulingState, drain_progress};
 use ashlar_control::operator::Request;
-use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
-use ashlar_control::state::{PathPolicy, SchedulingState};
+use ashlar_control::volumes::VolumePatch;
 
 use super::moves::on_agent;
 use crate::associations::Host;
@@ -46,7 +45,7 @@ async fn ensure_stays(h: &Harness, node: usize) {
 }
 
 async fn progress(h: &Harness, node: usize) -> DrainProgress {
-    h.operator.view(|view| node_progress(view, h.node_id(node))).await
+    h.operator.view(|view| drain_progress(view, h.node_id(node))).await
 }
 
 async fn drain(h: &Harness, node: usize, paths: PathPolicy) {

@@ -1,14 +1,14 @@
 //! Isolation between host queues, volumes and background work (PROTOCOL Q1, Q3), measured in simulated time.
 
-use ashlar_control::command::VolumePatch;
-use ashlar_control::state::SpecPatch;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{IoLimits, SpecPatch, VolumePatch};
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_sim::network::{Bandwidth, Subnet};

@@ -2,14 +2,11 @@
 
 use ashlar_agent::VersionedState;
 use ashlar_control::Command;
-use ashlar_control::backup::Backup;
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::RecoveryCommand;
-use ashlar_control::command::ReplicaCommand;
-use ashlar_control::command::VolumePatch;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
-use ashlar_control::state::Revision;
-use ashlar_control::state::SpecPatch;
+use ashlar_control::recovery::{Backup, RecoveryCommand, Revision};
+use ashlar_control::replicas::ReplicaCommand;
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use futures_util::future::join;
 
 use super::moves::set_paused;

@@ -1,14 +1,13 @@
 //! Drives with blocks that cannot be written, and drives that take no writes at all (PROTOCOL S34, S35).
 
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::VolumePatch;
-use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 
 use ashlar_control::Command;
 use ashlar_control::health::Kind;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
-use ashlar_control::state::Access;
+use ashlar_control::snapshots::Access;
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_sim::disk::Refusal;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::format::Slot;

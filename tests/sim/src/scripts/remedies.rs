@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use ashlar_backup::BackupName;
 use ashlar_control::Command;
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::BackupCommand;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::Access;
+use ashlar_control::snapshots::Access;
 
 use super::integrity::scrub;
 use super::recovery::reinstall_and_recover;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ashlar_agent::Agent;
 use ashlar_control::Command;
-use ashlar_control::command::VolumeCommand;
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::operator::Request;
-use ashlar_control::state::PathPolicy;
+use ashlar_control::volumes::VolumeCommand;
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_nvme::reservation::{
     Change, Issuer, OutstandingCommands, Registration, ReservationType, Reservations,

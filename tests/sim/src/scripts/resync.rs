@@ -1,13 +1,13 @@
 //! Failures while a replica returns (design §7).
 
-use ashlar_control::command::ReplicaCommand;
-use ashlar_control::state::SpecPatch;
 use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::replicas::ReplicaCommand;
 use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::SpecPatch;
 use ashlar_io::World;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;

@@ -1,11 +1,10 @@
 //! Reverts (SNAPSHOTS H10, CONTROL C36).
 
-use ashlar_control::command::VolumePatch;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::SnapshotCommand;
-use ashlar_control::state::SnapshotRef;
+use ashlar_control::snapshots::{SnapshotCommand, SnapshotRef};
+use ashlar_control::volumes::VolumePatch;
 
 use crate::harness::Harness;
 

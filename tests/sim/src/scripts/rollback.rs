@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::operator::Request;
-use ashlar_control::state::Access;
+use ashlar_control::snapshots::Access;
 use ashlar_store::EXTENT_BLOCKS;
 
 use crate::harness::Harness;

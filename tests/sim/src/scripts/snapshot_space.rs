@@ -1,12 +1,12 @@
 //! The space that snapshots use, and its limit.
 
-use ashlar_control::state::SpecPatch;
 use std::num::NonZeroU64;
 
 use ashlar_agent::{AgentError, ViewSpace};
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::SpecPatch;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;

@@ -1,8 +1,8 @@
 //! The steps for snapshots and clones. Like the others, they act on the selected volume.
 
-use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
+use ashlar_control::snapshots::{Access, SnapshotCommand, SnapshotRef};
+use ashlar_control::state::EXTENT_BYTES;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 

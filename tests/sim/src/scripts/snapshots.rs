@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::RecoveryCommand;
-use ashlar_control::command::SnapshotCommand;
 use ashlar_control::ids::SnapshotId;
-use ashlar_control::state::Access;
+use ashlar_control::nodes::NodeCommand;
+use ashlar_control::recovery::RecoveryCommand;
+use ashlar_control::snapshots::{Access, SnapshotCommand};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
 use futures_util::future::join;

@@ -1,15 +1,15 @@
 //! The steps from which scripts are built. Nodes are identified by their machine's index. A step that fails ends the
 //! run.
 
-use ashlar_control::command::VolumePatch;
-use ashlar_control::state::SpecPatch;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume, WriteCache};
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{Replica, SpecPatch, Volume, VolumePatch, WriteCache};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 

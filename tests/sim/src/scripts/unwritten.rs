@@ -1,14 +1,12 @@
 //! Segments that open on their first write, and the cost of those that have not changed (PROTOCOL R21, R39).
 
-use ashlar_control::command::NodeCommand;
-use ashlar_control::command::ReplicaCommand;
-use ashlar_control::command::VolumePatch;
-use ashlar_control::state::SpecPatch;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::nodes::{NodeCommand, Pool};
 use ashlar_control::operator::Request;
-use ashlar_control::state::Pool;
+use ashlar_control::replicas::ReplicaCommand;
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{EventKind, PurgeCause, State, VolumeChange};
+use ashlar_control::state::{EventKind, State, VolumeChange};
+use ashlar_control::trash::PurgeCause;
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;

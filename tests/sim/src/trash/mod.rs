@@ -12,18 +12,18 @@
 mod checker;
 mod probes;
 
-use ashlar_control::command::ClusterCommand;
-use ashlar_control::command::Deletion;
-use ashlar_control::command::VolumePatch;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::{ClusterUpdate, TrashUpdate};
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Access, EXTENT_BYTES, FailureDomain, RebalanceUpdate, Volume};
+use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::snapshots::Access;
+use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::volumes::{Deletion, FailureDomain, Volume, VolumePatch};
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};

@@ -6,10 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ashlar_control::failover::PathPolicy;
 use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::nodes;
 use ashlar_control::operator::Request;
-use ashlar_control::reconcile::drain;
-use ashlar_control::state::{EXTENT_BYTES, PathPolicy, PurgeCause, Segment, State, Volume};
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::trash::PurgeCause;
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::World;
 use ashlar_sim::Random;
 
@@ -107,7 +110,7 @@ impl Run {
         }
         if is_admitted {
             let drained = async {
-                while !operator.view(|view| drain::node_progress(view, node).is_done).await {
+                while !operator.view(|view| nodes::drain_progress(view, node).is_done).await {
                     operator.pause().await;
                 }
             };

@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::revision::HistoryRevision;
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_store::ExtentIndex;
 use futures_util::future::join_all;

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::command::{Command, SnapshotCommand};
+use ashlar_control::command::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::AbortCause;
+use ashlar_control::snapshots::{AbortCause, SnapshotCommand};
 use ashlar_io::Bug;
 use ashlar_volume::BackupCoverage;
 

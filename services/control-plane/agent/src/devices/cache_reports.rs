@@ -3,16 +3,16 @@
 //! A pool's wait starts when the control plane has its first report, because no other node can rejoin without a quorum.
 //! It starts again when another of its devices appears, because the devices of other nodes may be returning too.
 
-use ashlar_control::command::NodeCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::{ITEMS_MAX, ReplicaLoss};
+use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{DeviceId, PoolId, SegmentId};
-use ashlar_control::state::{CacheReport, CacheUse};
+use ashlar_control::nodes::{NodeCommand, ReplicaLoss};
+use ashlar_control::replicas::{CacheReport, CacheUse};
 use ashlar_io::Bug;
 use ashlar_volume::state::State as NodeState;
 use ashlar_volume::{InterruptedReplica, Platform};

@@ -4,17 +4,17 @@
 //! rebuilt there. Otherwise the control plane places replicas in other pools. An evacuation is recorded as a drain that
 //! lists no replicas. The device leaves the pool once it is empty (PROTOCOL R4).
 
-use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{ITEMS_MAX, ReplicaLoss};
-use ashlar_control::forecast::Relief;
+use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
+use ashlar_control::nodes::{NodeCommand, ReplicaLoss};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
+use ashlar_control::trash::Relief;
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_volume::state::LostReplicas;

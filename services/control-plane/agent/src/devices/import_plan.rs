@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
-use ashlar_control::state::{ReportStatus, State};
+use ashlar_control::recovery::ReportStatus;
+use ashlar_control::state::State;
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::SegmentId;
 use ashlar_volume::state::{Presence, ReplicaState, State as NodeState};

@@ -10,7 +10,6 @@
 //!
 //! An interrupted import is completed by repeating it. The previous owner forgets the pool when it sees the new owner.
 
-use ashlar_control::command::NodeCommand;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,7 +17,9 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, NodeId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::nodes::NodeCommand;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::{CoreId, PrimaryEpoch};
 use ashlar_replication::PeerError;
 use ashlar_volume::{DeviceBackup, DeviceError, EngineError, ImportedPool, Platform};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::ids::DeviceId;
-use ashlar_control::state::WaitStage;
+use ashlar_control::replicas::WaitStage;
 use ashlar_io::Instant;
 
 /// How long even a pool that has kept its cache waits. Nodes that restart together then all take part in the takeover,

@@ -1,12 +1,12 @@
 //! Keeps the control plane's records of this node, its pools and its devices up to date.
 
-use ashlar_control::command::NodeCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::PoolId;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
@@ -282,7 +282,8 @@ impl<E: Environment> Registration<E> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::clone_shards_max;
+
+    use ashlar_control::snapshots::clone_shards_max;
     use ashlar_io::BLOCK_BYTES;
     use ashlar_store::format::{Layout, Root};
 

@@ -1,9 +1,12 @@
 //! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5, Q3).
 
 use ashlar_control::Command;
-use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
+use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::rebalance::BackgroundPriority;
+use ashlar_control::snapshots::{Access, CopyStage};
+use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_store::SegmentId;
 use ashlar_store::qos::BackgroundShare;

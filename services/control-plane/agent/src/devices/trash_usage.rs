@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
 

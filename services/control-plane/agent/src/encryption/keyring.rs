@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_cipher::{CipherError, KeyId, Keyring, MasterKey, Purpose, Wrapped, Zeroizing};
-use ashlar_control::command::{EncryptionCommand, ITEMS_MAX};
+use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::encryption::EncryptionCommand;
 use ashlar_control::ids::NodeId;
 use ashlar_control::report::{KeyringReport, STALE_AFTER};
 use ashlar_control::revision::StateRevision;

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 
 use ashlar_cipher::DataKey;
+use ashlar_control::encryption::VolumeEncryption;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Volume, VolumeEncryption};
+use ashlar_control::volumes::Volume;
 use ashlar_io::Bug;
 use futures_util::future::try_join_all;
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::command::SnapshotCommand;
-use ashlar_control::state::CopyStage;
+use ashlar_control::snapshots::{CopyStage, SnapshotCommand};
 use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_volume::Platform;

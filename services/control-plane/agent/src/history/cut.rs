@@ -10,9 +10,8 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::command::{SealStage, SnapshotCommand};
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
-use ashlar_control::state::{Cut, SnapshotUsage};
+use ashlar_control::snapshots::{Cut, SealStage, SnapshotCommand, SnapshotUsage};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
 use ashlar_volume::task::until;

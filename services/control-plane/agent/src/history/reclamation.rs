@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::apply::Rejection;
-use ashlar_control::command::SnapshotCommand;
-use ashlar_control::state::{History, Segment, SnapshotUsage, Volume};
+use ashlar_control::snapshots::{History, SnapshotCommand, SnapshotUsage};
+use ashlar_control::state::Rejection;
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::{BLOCK_BYTES, Bug, Instant, SegmentIndex};
 use ashlar_store::lane::Footprint;
 use ashlar_volume::Platform;

@@ -1,7 +1,6 @@
 //! Carries out a revert (CONTROL C36).
 
-use ashlar_control::command::SnapshotCommand;
-use ashlar_control::state::CopyStage;
+use ashlar_control::snapshots::{CopyStage, SnapshotCommand};
 
 use crate::environment::Environment;
 use crate::error::AgentError;

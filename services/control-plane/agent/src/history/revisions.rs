@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_control::state::Volume;
+use ashlar_control::volumes::Volume;
 
 use crate::calls::agent_calls::{AgentCalls, in_sync_nodes};
 use crate::conversions::{ancestry, committed_history, views};

@@ -13,9 +13,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use ashlar_control::command::IntegrityCommand;
 use ashlar_control::ids::{Layer, PoolId, ReplicaId};
-use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
+use ashlar_control::integrity::{Acceptance, IntegrityCommand, LostRange, merge_lost_ranges};
+use ashlar_control::state::BLOCK_BYTES;
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_replication::{LostRange as ExtentRange, VolumeError};
 use ashlar_volume::Platform;

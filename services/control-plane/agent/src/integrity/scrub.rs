@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use ashlar_control::command::IntegrityCommand;
+use ashlar_control::integrity::{IntegrityCommand, Scrub, ScrubCounts};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{Scrub, ScrubCounts};
 use ashlar_replication::scrub::Position;
 use ashlar_volume::task::until;
 use ashlar_volume::{PassEnd, Platform};

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::gray_failure::{
-    BUSY_DEVICE_RATE, BUSY_NODE_RATE, LinkHistory, Measurements, Probe, ROUND_INTERVAL,
+    BUSY_DEVICE_RATE, BUSY_NODE_RATE, Impairment, LinkHistory, Measurements, Probe, ROUND_INTERVAL,
 };
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::report::STALE_AFTER;
-use ashlar_control::state::{Impairment, State};
+use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_volume::data_core::CoreActivity;
 use ashlar_volume::{PROBE_OPERATION_TIMEOUT, Platform, ProbeResult};
@@ -289,8 +289,9 @@ async fn probe<E: Environment>(
 
 #[cfg(test)]
 mod tests {
+
     use ashlar_control::ids::{Instance, MemberId};
-    use ashlar_control::state::{Node, SchedulingState};
+    use ashlar_control::nodes::{Node, SchedulingState};
     use ashlar_replication::remote::SessionActivity;
     use uuid::Uuid;
 

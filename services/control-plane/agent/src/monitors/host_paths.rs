@@ -1,15 +1,16 @@
 //! Keeps the control plane's record of the hosts connected to this node up to date (CONTROL C17, C72).
 
-use ashlar_control::command::FailoverCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::{ITEMS_MAX, PathChange};
+use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::failover::{FailoverCommand, PathChange, PathState};
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{Origins, PathState, State};
+use ashlar_control::rebalance::Origins;
+use ashlar_control::state::State;
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
 use ashlar_volume::Platform;
@@ -160,7 +161,8 @@ impl<E: Environment> HostPaths<E> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::HostPath;
+
+    use ashlar_control::failover::HostPath;
     use uuid::Uuid;
 
     use super::*;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_control::State;
 use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
-use ashlar_control::state::Volume;
+use ashlar_control::volumes::Volume;
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;

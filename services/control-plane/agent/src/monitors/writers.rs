@@ -3,15 +3,17 @@
 //! The primary records the boots of attachments in the control plane. For any other host, a node that is not the
 //! primary has to know which of its own controllers have existed while the volume was served, and asks the primary.
 
-use ashlar_control::command::ReplicaCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::{Proposer, UnflushedChange};
+use ashlar_control::hosts::is_attachment;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{LOSS_HOSTS_MAX, State, Volume, WriteCache, is_attachment};
+use ashlar_control::replicas::{LOSS_HOSTS_MAX, ReplicaCommand, UnflushedChange};
+use ashlar_control::snapshots::Proposer;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Volume, WriteCache};
 use ashlar_io::HostIdentity;
 use ashlar_volume::data_core::HostController;
 use futures_util::{StreamExt as _, stream};

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{FailureKey, State, VOLUME_TASK};
+use ashlar_control::reconcile::{FailureKey, VOLUME_TASK};
+use ashlar_control::state::State;
 
 use crate::environment::{ControlError, Environment, VersionedState};
 use crate::error::AgentError;

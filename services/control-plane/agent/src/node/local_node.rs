@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::apply::Outcome;
 use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
-use ashlar_control::state::{Primary, State};
+use ashlar_control::state::{Outcome, State};
+use ashlar_control::volumes::Primary;
 use ashlar_io::{Bug, CoreId};
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
-use ashlar_control::rebuild_outlook::RebuildStart;
+use ashlar_control::rebuild::RebuildStart;
 use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL};
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::backup::Backup;
 use ashlar_control::ids::PoolId;
-use ashlar_control::state::{Node, Pool, State};
+use ashlar_control::nodes::{Node, Pool};
+use ashlar_control::recovery::Backup;
+use ashlar_control::state::State;
 use ashlar_volume::state::State as NodeState;
 use uuid::Uuid;
 

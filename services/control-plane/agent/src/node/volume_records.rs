@@ -1,14 +1,13 @@
 //! Local copies of the control plane's volume records. A control plane restored from a backup collects them to recover
 //! changes made after the backup (PROTOCOL R10, CONTROL C13).
 
-use ashlar_control::command::RecoveryCommand;
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::VolumeReport;
 use ashlar_control::ids::{DeviceId, VolumeId};
+use ashlar_control::recovery::{self, RecoveryCommand, Revision, VolumeReport};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{self as control, Revision, Volume};
+use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::remote::Identity;
 use ashlar_volume::BackupCoverage;
@@ -55,7 +54,7 @@ fn is_newer(local: &NodeState, id: VolumeId, new: &VolumeRecord) -> bool {
 fn report(local: &NodeState, id: VolumeId) -> Result<VolumeReport, AgentError> {
     let decode = |&VolumeRecord { as_of: (incarnation, revision), ref spec }| {
         let as_of = Revision { incarnation, revision: StateRevision(revision) };
-        serde_json::from_str(spec).map(|volume| control::VolumeRecord { as_of, volume })
+        serde_json::from_str(spec).map(|volume| recovery::VolumeRecord { as_of, volume })
     };
     // A replica that never had a device has no data.
     let segments = local.replicas.get(&id).into_iter().flatten();
@@ -72,7 +71,7 @@ fn report(local: &NodeState, id: VolumeId) -> Result<VolumeReport, AgentError> {
         fence: local
             .takeovers
             .get(&id)
-            .map(|takeover| control::Fence { epoch: takeover.epoch, node: takeover.node }),
+            .map(|takeover| recovery::Fence { epoch: takeover.epoch, node: takeover.node }),
         record,
         stored_replicas: stored.map(|replica| (replica.id, replica.pool)).collect(),
     })

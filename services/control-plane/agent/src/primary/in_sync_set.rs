@@ -8,17 +8,17 @@
 //! Changes that are pending together therefore share a command (R39). Removals and additions have separate queues,
 //! because host writes wait for a removal.
 
-use ashlar_control::command::ReplicaCommand;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange};
+use ashlar_control::command::{Command, ITEMS_MAX};
 use ashlar_control::ids::{self, Instance, ReplicaId, VolumeId};
-use ashlar_control::state::{SEGMENTS_MAX, Segment, Volume};
+use ashlar_control::replicas::{InSyncChange, ReplicaCommand};
+use ashlar_control::state::{Outcome, Rejection};
+use ashlar_control::volumes::{SEGMENTS_MAX, Segment, Volume};
 use ashlar_io::{Bug, CoreId, MembershipEpoch, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::{InSyncSet, MembershipError, RemovalReason};
 use ashlar_store::ShardIndex;

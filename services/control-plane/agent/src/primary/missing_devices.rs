@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
+use ashlar_control::state::{PrimaryChangeCause, State};
+use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::SegmentIndex;
 use ashlar_replication::RemovalReason;
 use ashlar_store::ShardIndex;
@@ -177,14 +178,16 @@ impl MissingDevices {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::command::NodeCommand;
-    use ashlar_control::state::{List, Replica};
+
+    use ashlar_control::nodes::NodeCommand;
+    use ashlar_control::state::List;
+    use ashlar_control::volumes::Replica;
     use ashlar_control::{Command, Entry, apply, ids};
     use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch};
-
-    use super::*;
     use ashlar_volume::data_core::ReplicaLocation;
     use uuid::Uuid;
+
+    use super::*;
 
     #[test]
     fn volume_is_blocked_only_if_its_own_shards_are_missing() {

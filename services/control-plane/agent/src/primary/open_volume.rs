@@ -1,14 +1,14 @@
 //! A volume on the data cores of its primary, during one epoch.
 
-use ashlar_control::command::ReplicaCommand;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, PrimaryChange, Proposer};
+use ashlar_control::command::Command;
 use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
-use ashlar_control::state::{PrimaryChangeCause, State, Volume};
-use ashlar_control::takeover::ReachedReplicas;
+use ashlar_control::replicas::{PrimaryChange, ReachedReplicas, ReplicaCommand};
+use ashlar_control::snapshots::Proposer;
+use ashlar_control::state::{PrimaryChangeCause, Rejection, State};
+use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::{InSyncSet, RemovalReason};
 use ashlar_store::ShardIndex;

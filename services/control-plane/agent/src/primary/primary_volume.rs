@@ -6,7 +6,8 @@
 
 use std::rc::Rc;
 
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::ReadPolicy;
 

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ashlar_control::Command;
-use ashlar_control::command::{IntegrityCommand, Proposer};
 use ashlar_control::ids::{PoolId, ReplicaId};
-use ashlar_control::state::{Replica, State};
+use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::snapshots::Proposer;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Replica;
 use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_replication::ResyncError;
 use ashlar_store::ShardIndex;

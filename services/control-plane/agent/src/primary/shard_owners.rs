@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ashlar_control::ids::{ReplicaId, VolumeId};
-use ashlar_control::state::Segment;
+use ashlar_control::volumes::Segment;
 use ashlar_io::{CoreId, SegmentIndex};
 use ashlar_replication::Layout;
 use ashlar_store::ShardIndex;

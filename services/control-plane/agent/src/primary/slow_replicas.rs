@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
-use ashlar_control::state::{Replica, State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Replica, Volume};
 use ashlar_io::{Bug, Instant, MembershipEpoch, SegmentIndex};
 use ashlar_replication::{RemovalReason, WriteDelay};
 use ashlar_volume::Platform;

@@ -30,17 +30,18 @@
 //! `ashlar_control::takeover` computes the changes of steps 3 and 5. Unwritten segments only have their in-sync sets
 //! updated; see `unwritten`. `docs/design/walkthroughs/failover.md` follows a whole failover.
 
-use ashlar_control::command::ReplicaCommand;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_control::apply::Rejection;
-use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange, UnflushedChange};
+use ashlar_control::command::{Command, ITEMS_MAX};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{PrimaryChangeCause, Volume};
-use ashlar_control::takeover::{self, ReachedReplicas};
+use ashlar_control::replicas::{
+    self, InSyncChange, PrimaryChange, ReachedReplicas, ReplicaCommand, UnflushedChange,
+};
+use ashlar_control::state::{PrimaryChangeCause, Rejection};
+use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::VolumeSpec;
 use ashlar_volume::data_core::{InSyncSets, ShardPlan};
@@ -191,7 +192,7 @@ impl<E: Environment> Takeover<E> {
         let volume = primary.record_in(state)?;
         let mut all_reached = reached.clone();
         all_reached.extend(unwritten.reached(state, volume, locations));
-        let mut removals = takeover::begin(state, primary.id(), volume, &all_reached)?;
+        let mut removals = replicas::begin_takeover(state, primary.id(), volume, &all_reached)?;
         write_loss::record_if_lost(&self.node, primary, versioned.clone(), &all_reached).await?;
         // The sets of unwritten segments are replaced in bulk.
         removals.retain(|removal| !unwritten.contains(SegmentIndex(removal.segment.index)));
@@ -281,7 +282,7 @@ impl<E: Environment> Takeover<E> {
         save_records(&self.node, &versioned, [primary.id()]).await?;
         let sets =
             unwritten.others(volume).map(|(index, segment)| (index, in_sync_set_of(segment))).collect();
-        Ok((takeover::confirm(primary.id(), volume, reached), Arc::new(sets)))
+        Ok((replicas::confirm_takeover(primary.id(), volume, reached), Arc::new(sets)))
     }
 
     async fn commit_members(&self, changes: Vec<InSyncChange>) -> Result<(), AgentError> {

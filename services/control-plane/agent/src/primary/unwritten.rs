@@ -12,16 +12,16 @@
 //!
 //! All of this runs in the volume's task, so a segment never opens while its set is being changed.
 
-use ashlar_control::command::ReplicaCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::command::{Command, UnwrittenSet};
+use ashlar_control::command::Command;
 use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{Replica, Segment, State, Volume};
-use ashlar_control::takeover::ReachedReplicas;
+use ashlar_control::replicas::{ReachedReplicas, ReplicaCommand, UnwrittenSet};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Replica, Segment, Volume};
 use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::InSyncSets;

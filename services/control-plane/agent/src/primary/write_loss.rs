@@ -1,14 +1,13 @@
 //! A primary's steps in finding and reporting a loss of unflushed writes (PROTOCOL R36, R37).
 
-use ashlar_control::command::ReplicaCommand;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::command::{Proposer, UnflushedChange};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Retained, Volume, WriteLoss};
-use ashlar_control::takeover::{self, ReachedReplicas};
+use ashlar_control::replicas::{self, ReachedReplicas, ReplicaCommand, Retained, UnflushedChange, WriteLoss};
+use ashlar_control::snapshots::Proposer;
+use ashlar_control::volumes::Volume;
 use ashlar_io::ControllerSerial;
 use ashlar_volume::data_core::LossNotice;
 use tokio::sync::mpsc;
@@ -39,7 +38,7 @@ pub(super) async fn record_if_lost<E: Environment>(
 ) -> Result<(), AgentError> {
     let reported = async {
         loop {
-            match takeover::retained(&versioned.state, primary.record_in(&versioned.state)?, reached) {
+            match replicas::retained_writes(&versioned.state, primary.record_in(&versioned.state)?, reached) {
                 Retained::Unreported => {
                     versioned = node.env().wait_for_change(Some(versioned.revision)).await
                 }

@@ -5,14 +5,15 @@
 //!
 //! Clones are freed before their ancestors, because a shard that is being freed reads as zeroes (SNAPSHOTS F7).
 
-use ashlar_control::command::VolumeCommand;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use ashlar_control::Command;
 use ashlar_control::ids::{PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{Revision, State};
+use ashlar_control::recovery::Revision;
+use ashlar_control::state::State;
+use ashlar_control::volumes::VolumeCommand;
 use ashlar_io::Bug;
 use ashlar_store::SegmentId;
 use ashlar_volume::state::{ReplicaState, State as NodeState};
@@ -230,8 +231,9 @@ impl<E: Environment> GarbageCollector<E> {
 
 #[cfg(test)]
 mod tests {
+
     use ashlar_control::ids::NodeId;
-    use ashlar_control::state::Tombstone;
+    use ashlar_control::volumes::Tombstone;
     use ashlar_io::{PrimaryEpoch, SegmentIndex};
     use ashlar_volume::state::TakeoverState;
     use uuid::Uuid;

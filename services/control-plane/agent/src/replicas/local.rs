@@ -5,7 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
-use ashlar_control::state::{Device, State, Volume};
+use ashlar_control::nodes::Device;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use tokio::sync::RwLock;

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;

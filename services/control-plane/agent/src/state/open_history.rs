@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use ashlar_control::ids::Layer;
-use ashlar_control::state::Volume;
+use ashlar_control::volumes::Volume;
 use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 use ashlar_volume::task::CancelSignal;

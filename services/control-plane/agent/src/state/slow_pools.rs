@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_control::gray_failure::Impairment;
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
-use ashlar_control::state::{Impairment, Segment, State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Segment, Volume};
 
 /// The configured latencies from which something counts as slow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

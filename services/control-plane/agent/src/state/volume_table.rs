@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::Volume;
+use ashlar_control::volumes::Volume;
 use ashlar_io::sync::Notify;
 use ashlar_io::{ControllerSerial, PrimaryEpoch};
 

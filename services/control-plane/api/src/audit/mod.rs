@@ -8,7 +8,7 @@ mod arguments;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use ashlar_control::state::CredentialRole;
+use ashlar_control::credentials::CredentialRole;
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::code_name;
 use axum::body::Body;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoKind, PrimaryIo};
 use ashlar_workflows::scope::Scope;
 

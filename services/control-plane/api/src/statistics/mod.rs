@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::State;
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::health::{Kind, Object, Observation};
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::ControlMember;
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::control::v1::describe_load_request::Period;
 use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod};

@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
+use ashlar_control::credentials::Secret;
 use ashlar_control::ids::MemberId;
-use ashlar_control::state::{CaGeneration, Secret};
+use ashlar_control::pki::CaGeneration;
 use ashlar_proto::SERVER_NAME;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::pki::{PkiCommand, PkiView};
-use ashlar_control::state::CaGeneration;
+use ashlar_control::pki::{CaGeneration, PkiCommand, PkiView};
 use ashlar_control::{Command, State};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{FetchCaKeysRequest, IssueCertificateRequest};

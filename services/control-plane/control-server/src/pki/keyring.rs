@@ -7,9 +7,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
+use ashlar_control::credentials::Secret;
 use ashlar_control::ids::DiskId;
+use ashlar_control::pki::{CaGeneration, Holdings};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{CaGeneration, Holdings, Secret};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

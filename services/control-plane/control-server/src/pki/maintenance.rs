@@ -7,9 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
-use ashlar_control::pki::{LocalStatus, PkiCommand, PkiView, Step};
+use ashlar_control::pki::{CaGeneration, LocalStatus, PkiCommand, PkiView, Step};
 use ashlar_control::raft::{Identity, Role};
-use ashlar_control::state::CaGeneration;
 use tokio::time::sleep;
 use tonic::Status;
 

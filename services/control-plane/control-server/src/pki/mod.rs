@@ -38,18 +38,19 @@ use parking_lot::{Mutex, RwLock};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
+use self::connections::Connections;
+use self::removals::{Removals, Reports};
+use self::tls::TlsConfigs;
+use self::trust::TrustReport;
+
 pub use self::authority::PublicKey;
 pub(crate) use self::connections::Closing;
-use self::connections::Connections;
 pub use self::connections::PeerGuard;
 pub use self::crypto::fingerprint;
 pub use self::error::PkiError;
 pub(crate) use self::issuance::state_and_voters;
 pub(crate) use self::keyring::{Keyring, join_key};
-use self::removals::{Removals, Reports};
-use self::tls::TlsConfigs;
 pub(crate) use self::tls::{ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config};
-use self::trust::TrustReport;
 pub use self::trust::{Peer, PeerError};
 
 /// Returns the CA fingerprint in a join secret, or `None` if it is missing or was cut off.

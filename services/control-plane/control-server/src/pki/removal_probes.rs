@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ashlar_control::ids::DiskId;
-use ashlar_control::state::CaGeneration;
+use ashlar_control::pki::CaGeneration;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{ProbeRequest, ProbeResponse};
 use tokio::task::JoinSet;

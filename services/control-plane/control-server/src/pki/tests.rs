@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
+use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::MemberId;
-use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, Holdings, MemberKey};
+use ashlar_control::pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
 use ashlar_proto::SERVER_NAME;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
-use ashlar_control::state::CaGeneration;
+use ashlar_control::pki::CaGeneration;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;

@@ -1,13 +1,13 @@
 //! Contract tests for the `Storage` trait, run against both the simulated disk and RocksDB (CONTROL C8).
 
-use ashlar_control::command::ClusterCommand;
 use std::collections::BTreeMap;
 
+use ashlar_control::cluster::{ClusterCommand, ControlMember};
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::storage::{LogEntry, LogWrite};
 use ashlar_control::raft::{Identity, Member, Role, Settings, Storage, bootstrap};
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{Changes, ControlMember, Row};
+use ashlar_control::state::{Changes, Row};
 use ashlar_control::{Command, Entry};
 use uuid::Uuid;
 

@@ -1,10 +1,10 @@
 //! Commands that consist of several items.
 
-use super::{Outcome, Rejection};
 use crate::command::ITEMS_MAX;
+use crate::state::{Outcome, Rejection};
 
 /// Enforces the batch size limit.
-pub(super) fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
+pub(crate) fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
     let count = items.len();
     if count > ITEMS_MAX {
         Err(Rejection::Invalid(format!("batch of {count} items exceeds the limit of {ITEMS_MAX}")))
@@ -14,7 +14,7 @@ pub(super) fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
 }
 
 /// Applies each item of a batch independently.
-pub(super) fn apply_batch<T>(
+pub(crate) fn apply_batch<T>(
     items: &[T],
     apply_item: impl FnMut(&T) -> Result<u64, Rejection>,
 ) -> Result<Outcome, Rejection> {

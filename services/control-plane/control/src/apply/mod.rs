@@ -1,77 +1,18 @@
 //! Applies commands to the state. A rejected command has no effect.
 
-mod adoption;
-mod alterations;
-mod attachments;
-mod backup_changes;
-mod backup_damage;
-mod backup_notes;
-mod backup_recovery;
-mod backup_space;
-mod backups;
 mod batches;
-pub(crate) mod clones;
-mod cluster_changes;
-mod conditions;
-mod credentials;
-mod credentials_changes;
-pub(crate) mod data_loss;
-mod devices;
-mod dropouts;
-mod encryption;
-mod failover_changes;
-mod failures;
-mod family;
-mod family_limits;
-mod feature_level;
-mod filesystems;
-mod gray_failure_changes;
-mod host_bindings;
-mod host_keys;
-mod host_registry;
-mod hosts;
-mod hosts_changes;
-mod integrity;
-mod join_tokens;
-mod nodes;
-mod nodes_changes;
-mod paths;
-mod pki;
-mod policies;
-mod pool_move;
-mod population;
-mod project_limits;
-mod projects;
-mod rebalance;
-mod rebalance_changes;
-mod records;
-mod recovery_changes;
-mod replicas;
-mod replicas_changes;
-mod reservations;
-mod restore_in_place;
-mod reverts;
-mod settings;
-mod snapshot_adoption;
-mod snapshot_changes;
-pub(crate) mod snapshot_space;
-pub(crate) mod snapshots;
 mod time;
-pub(crate) mod trash;
-mod unflushed;
-mod unwritten;
-mod volume_creation;
-mod volume_update;
-mod volumes;
-mod volumes_changes;
 
-use crate::command::{Command, Entry, ProjectCommand};
+use crate::command::{Command, Entry};
 use crate::invariants::{self, Violation};
-use crate::state::State;
+use crate::projects::{self, ProjectCommand};
+use crate::state::{Outcome, Rejection, State};
+use crate::{
+    backups, cluster, credentials, encryption, failover, gray_failure, health, hosts, integrity, nodes, pki,
+    policies, rebalance, reconcile, recovery, replicas, snapshots, trash, volumes,
+};
 
-pub(crate) use self::backups::BACKUPS_MAX;
-pub use self::snapshots::assume_sealed;
-pub use crate::state::{Outcome, Rejection, SnapshotError};
+pub(crate) use batches::{apply_batch, check_count};
 
 /// Applies an entry to a state that is not a member's, such as the copy on which a dry run works.
 ///
@@ -122,7 +63,7 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
     }
     let mut result = execute(state, &entry.command);
     if result.is_ok()
-        && let Err(rejection) = project_limits::check(before, state, &entry.command)
+        && let Err(rejection) = projects::check_limits(before, state, &entry.command)
     {
         // Only the time and the request cache outlast a rejection.
         *state =
@@ -135,8 +76,8 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
         Err(_) => false,
     };
     if changed {
-        policies::update(before, state);
-        backup_notes::update(before, state);
+        policies::update_assignments(before, state);
+        backups::update_notes(before, state);
         state.revision.advance();
     }
     state.update_index();
@@ -150,27 +91,27 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
 pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
     match command {
         Command::Batch { commands } => execute_atomically(state, commands)?,
-        Command::SetFailure { key, message } => failures::set(state, key, message.as_ref())?,
-        Command::RecordConditions { raised, cleared } => conditions::record(state, raised, cleared),
+        Command::SetFailure { key, message } => reconcile::set_failure(state, key, message.as_ref())?,
+        Command::RecordConditions { raised, cleared } => health::record_conditions(state, raised, cleared),
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
-        Command::Volume(command) => volumes_changes::apply(state, command)?,
-        Command::Replica(command) => return replicas_changes::apply(state, command),
-        Command::Failover(command) => failover_changes::apply(state, command)?,
-        Command::Rebalance(command) => rebalance_changes::apply(state, command)?,
-        Command::Host(command) => hosts_changes::apply(state, command)?,
-        Command::Snapshot(command) => atomically(state, |next| snapshot_changes::apply(next, command))?,
-        Command::Backup(command) => atomically(state, |next| backup_changes::apply(next, command))?,
+        Command::Volume(command) => volumes::apply(state, command)?,
+        Command::Replica(command) => return replicas::apply(state, command),
+        Command::Failover(command) => failover::apply(state, command)?,
+        Command::Rebalance(command) => rebalance::apply(state, command)?,
+        Command::Host(command) => hosts::apply(state, command)?,
+        Command::Snapshot(command) => atomically(state, |next| snapshots::apply(next, command))?,
+        Command::Backup(command) => atomically(state, |next| backups::apply(next, command))?,
         Command::Policy(command) => atomically(state, |next| policies::apply(next, command))?,
         Command::Trash(command) => atomically(state, |next| trash::apply(next, command))?,
-        Command::Integrity(command) => atomically(state, |next| integrity::change(next, command))?,
+        Command::Integrity(command) => atomically(state, |next| integrity::apply(next, command))?,
         Command::Encryption(command) => encryption::apply(state, command)?,
-        Command::Project(ProjectCommand { name, change }) => projects::change(state, name, *change)?,
-        Command::Node(command) => nodes_changes::apply(state, command)?,
-        Command::GrayFailure(command) => gray_failure_changes::apply(state, command)?,
-        Command::Cluster(command) => cluster_changes::apply(state, command)?,
-        Command::Pki(command) => pki::change(state, command)?,
-        Command::Credential(command) => credentials_changes::apply(state, command)?,
-        Command::Recovery(command) => recovery_changes::apply(state, command)?,
+        Command::Project(ProjectCommand { name, change }) => projects::apply(state, name, *change)?,
+        Command::Node(command) => nodes::apply(state, command)?,
+        Command::GrayFailure(command) => gray_failure::apply(state, command)?,
+        Command::Cluster(command) => cluster::apply(state, command)?,
+        Command::Pki(command) => pki::apply(state, command)?,
+        Command::Credential(command) => credentials::apply(state, command)?,
+        Command::Recovery(command) => recovery::apply(state, command)?,
     }
     Ok(Outcome::Done)
 }
@@ -189,7 +130,7 @@ fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rej
 }
 
 /// Keeps the effects of `change` only if it succeeds.
-fn atomically(
+pub(crate) fn atomically(
     state: &mut State,
     change: impl FnOnce(&mut State) -> Result<(), Rejection>,
 ) -> Result<(), Rejection> {

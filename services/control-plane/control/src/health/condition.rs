@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::Kind;
-use crate::state::{ConditionKey, Object};
+use super::{ConditionKey, Kind, Object};
 
 /// The texts for a [`Condition`] whose kind and object are chosen elsewhere.
-pub(super) struct Diagnosis {
-    pub(super) cause: String,
-    pub(super) remedy: String,
+pub(crate) struct Diagnosis {
+    pub(crate) cause: String,
+    pub(crate) remedy: String,
 }
 
 /// One problem of one object.

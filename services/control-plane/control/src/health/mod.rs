@@ -4,42 +4,30 @@
 //! the result without adding logic of their own. Any member can evaluate its own [`Observation`], with or without a
 //! leader. Whatever it cannot observe is a condition too, so an empty list always means a healthy cluster.
 
-mod addresses;
-mod backup_damage;
-mod backups;
 mod condition;
-mod control_plane;
-mod encryption;
-mod hosts;
-mod impairments;
+mod key;
 mod kind;
-mod lost_blocks;
-mod nodes;
+mod objects;
 mod observation;
-pub(crate) mod pki;
-mod policies;
-pub(crate) mod projects;
-mod rebuilds;
-pub(crate) mod snapshots;
-mod stop_check;
-mod stopped_backups;
-mod storage;
-mod volumes;
+mod record;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-pub use crate::state::{ConditionKey, Object};
+use crate::ids::{DeviceId, PoolId, VolumeId};
+use crate::pki::{self, PkiView};
+use crate::volumes::{self, VolumeHealth, adoption_condition};
+use crate::{
+    ClusterView, backups, cluster, encryption, gray_failure, hosts, nodes, policies, projects, rebuild,
+    snapshots,
+};
+
 pub use condition::Condition;
+pub(crate) use condition::Diagnosis;
+pub use key::{ConditionKey, Object};
 pub use kind::{Kind, Severity};
 pub use observation::Observation;
-pub use policies::policy_condition;
-pub(crate) use storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
-pub use volumes::{VolumeHealth, adoption_condition};
-
-use crate::ClusterView;
-use crate::ids::{DeviceId, PoolId, VolumeId};
-use crate::pki::PkiView;
+pub(crate) use record::record_conditions;
 
 /// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
 pub const LISTED_PER_KIND_MAX: usize = 100;
@@ -48,19 +36,13 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
 const RULES: &[Rule] = &[
-    addresses::check,
-    backup_damage::check,
-    backups::check,
-    encryption::check,
-    impairments::check,
-    policies::check,
-    projects::check,
-    rebuilds::check,
-    rebuilds::check_spare_capacity,
-    rebuilds::check_withheld,
-    snapshots::check,
-    stopped_backups::check,
-    storage::check,
+    backups::check_health,
+    encryption::check_health,
+    gray_failure::check_health,
+    policies::check_health,
+    projects::check_health,
+    rebuild::check_health,
+    snapshots::check_health,
 ];
 
 impl Observation {
@@ -74,9 +56,9 @@ impl Observation {
     /// Returns the conditions of everything but volumes, most severe first.
     pub fn infrastructure_conditions(&self) -> Vec<Condition> {
         let mut found = Vec::new();
-        control_plane::check(self, &mut found);
-        nodes::check(self, &mut found);
-        pki::check(PkiView { state: &self.state, voters: &self.voters }, self.now_ms, &mut found);
+        cluster::check_health(self, &mut found);
+        nodes::check_health(self, &mut found);
+        pki::check_health(PkiView { state: &self.state, voters: &self.voters }, self.now_ms, &mut found);
         for rule in RULES {
             rule(self.view(), &mut found);
         }
@@ -134,13 +116,13 @@ impl Observation {
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
         // Between its dropouts, a flapping node has its normal speed.
         let slow_pools = self.state.measured_slow_pools();
-        let pending = rebuilds::PendingRebuilds::new(self.view());
+        let pending = rebuild::PendingRebuilds::new(self.view());
         move |id| {
             let mut found = Vec::new();
             match self.state.volumes.get(&id) {
                 Some(volume) => {
-                    hosts::check(self.view(), id, volume, &mut found);
-                    volumes::check(self, id, volume, &slow_pools, pending.as_ref(), &mut found);
+                    hosts::check_health(self.view(), id, volume, &mut found);
+                    volumes::check_health(self, id, volume, &slow_pools, pending.as_ref(), &mut found);
                 }
                 None => found.extend(adoption_condition(&self.state, id)),
             }
@@ -184,7 +166,5 @@ pub fn member_failed(cause: &str) -> Condition {
     )
 }
 
-#[cfg(test)]
-mod scale_tests;
 #[cfg(test)]
 mod tests;

@@ -16,14 +16,14 @@ pub struct Observation {
     pub reports: Reports,
     /// The nodes that the leader can reach or, without a leader, those that are reporting to this member.
     pub live_nodes: BTreeSet<NodeId>,
-    pub(super) local: MemberId,
-    pub(super) has_leader: bool,
+    pub(crate) local: MemberId,
+    pub(crate) has_leader: bool,
     /// Another member leads, but its report is missing or stale. Its heartbeats alone do not update the state.
-    pub(super) lacks_leader_report: bool,
-    pub(super) voters: BTreeSet<MemberId>,
+    pub(crate) lacks_leader_report: bool,
+    pub(crate) voters: BTreeSet<MemberId>,
     /// The leader's view of the other members. Those without a problem may be omitted.
-    pub(super) followers: BTreeMap<MemberId, FollowerStatus>,
-    pub(super) now_ms: u64,
+    pub(crate) followers: BTreeMap<MemberId, FollowerStatus>,
+    pub(crate) now_ms: u64,
 }
 
 impl Observation {

@@ -3,25 +3,29 @@
 mod stop_check;
 mod volumes;
 
-use crate::command::NodeCommand;
 use std::collections::BTreeMap;
 
 use ashlar_io::PrimaryEpoch;
 
-use super::condition::Diagnosis;
+use super::Diagnosis;
 use super::*;
 use crate::MissingPath;
-use crate::fixture::{cluster, id, nodes, set_scheduling};
-use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId};
+use crate::backups::BackupTarget;
+use crate::cluster::ControlMember;
+use crate::command::Command;
+use crate::credentials::{Credential, CredentialRole};
+use crate::failover::{HostPath, NO_CANDIDATE, PathState};
+use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, nodes, set_scheduling};
+use crate::gray_failure::Impairment;
+use crate::ids::{DeviceId, DiskId, Instance, Layer, MemberId, NodeId, PoolId, ReplicaId, SnapshotId};
+use crate::nodes::{self, Device, DrainProgress, NodeCommand, SchedulingState};
 use crate::raft::FollowerStatus;
-use crate::rebuild_outlook::RebuildStart;
-use crate::reconcile::drain::DrainProgress;
-use crate::reconcile::failover::NO_CANDIDATE;
+use crate::rebuild::RebuildStart;
+use crate::reconcile::FailureKey;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
-use crate::state::{
-    BackupTarget, ControlMember, Credential, CredentialRole, Device, FailureKey, HostPath, Impairment,
-    PathState, Primary, Replica, SchedulingState, Segment, SpecPatch, TrashEntry, Volume,
-};
+use crate::snapshots::{Proposer, SealStage, SnapshotCommand, SnapshotUsage};
+use crate::trash::TrashEntry;
+use crate::volumes::{Primary, Replica, Segment, SpecPatch, Volume};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
@@ -291,11 +295,6 @@ fn pool_is_critical_only_if_writes_can_fail() {
 
 #[test]
 fn thick_snapshots_warn_before_they_are_refused() {
-    use crate::command::{Command, Proposer, SealStage, SnapshotCommand};
-    use crate::fixture::{SEGMENT_BYTES, apply_ok};
-    use crate::ids::{Layer, SnapshotId};
-    use crate::state::SnapshotUsage;
-
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
     let proposer = Proposer { volume: VOLUME, primary, epoch: PrimaryEpoch::ZERO };

@@ -27,7 +27,8 @@ use imbl::ordmap::DiffItem;
 use self::records::Record;
 use self::space::SpaceChanges;
 use crate::ids::{SegmentId, VolumeId};
-use crate::state::{State, Volume};
+use crate::state::State;
+use crate::volumes::Volume;
 
 pub use violation::Violation;
 pub(crate) use violation::ensure;

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use super::space;
 use super::violation::{Violation, ensure};
 use crate::ids::{DeviceId, PoolId, SegmentId, VolumeId};
-use crate::state::{Ancestor, Segment, SnapshotState, State, Volume};
+use crate::snapshots::{Ancestor, SnapshotState};
+use crate::state::State;
+use crate::volumes::{Segment, Volume};
 
 /// A part of the state that can be checked on its own.
 #[derive(Debug, Clone, Copy)]

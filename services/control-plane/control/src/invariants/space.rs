@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use super::violation::{Violation, ensure};
 use crate::ids::{PoolId, ReplicaId};
-use crate::state::{Pool, State, Tombstone, Volume};
+use crate::nodes::Pool;
+use crate::state::State;
+use crate::volumes::{Tombstone, Volume};
 
 type Tombstones = BTreeMap<ReplicaId, Tombstone>;
 

@@ -1,15 +1,17 @@
 //! Tests that each kind of damage is attributed to the entry that causes it, and to no other.
 
-use crate::command::ReplicaCommand;
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use super::*;
 use crate::Command;
-use crate::command::PrimaryChange;
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId};
+use crate::recovery::ReportStatus;
+use crate::replicas::{PrimaryChange, ReplicaCommand};
 use crate::revision::StateRevision;
-use crate::state::{Ancestor, Primary, PrimaryChangeCause, Replica, ReportStatus, Segment};
+use crate::snapshots::Ancestor;
+use crate::state::PrimaryChangeCause;
+use crate::volumes::{Primary, Replica, Segment};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::violation::{Violation, ensure};
 use crate::ids::{SegmentId, VolumeId};
-use crate::state::{History, Segment, SnapshotState, State, Volume, WriteCache};
+use crate::snapshots::{History, SnapshotState};
+use crate::state::State;
+use crate::volumes::{Segment, Volume, WriteCache};
 
 /// Checks that a change of the state has advanced the revision, which is how nodes notice it (CONTROL C12).
 pub(super) fn check_revised(before: &State, after: &State) -> Result<(), Violation> {

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use super::violation::{Violation, ensure};
 use crate::ids::VolumeId;
-use crate::state::{SnapshotState, State, Volume};
+use crate::snapshots::SnapshotState;
+use crate::state::State;
+use crate::volumes::Volume;
 
 pub(super) fn check(state: &State) -> Result<(), Violation> {
     let mut replicas = BTreeSet::new();

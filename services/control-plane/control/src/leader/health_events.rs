@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::health::{LISTED_PER_KIND_MAX, Observation};
+use crate::health::{ConditionKey, LISTED_PER_KIND_MAX, Observation};
 use crate::ids::VolumeId;
 use crate::raft::{Member, Storage};
 use crate::revision::{ReportsRevision, StateRevision};
-use crate::state::ConditionKey;
 use crate::{Command, Entry};
 
 /// Volumes evaluated per tick, so that a large cluster does not delay heartbeats.

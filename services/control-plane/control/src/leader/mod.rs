@@ -2,27 +2,21 @@
 //! choice of Raft voters.
 
 mod health_events;
-mod voters;
 
 use std::time::Duration;
 
-pub use voters::{VOTERS_MAX, voter_limit};
-
 use self::health_events::HealthEvents;
-use self::voters::VoterSelection;
+use crate::cluster::VoterSelection;
+use crate::failover::Failover;
+use crate::gray_failure::{Flapping, Impairments, relieve_leader};
 use crate::ids::IdGenerator;
+use crate::policies::Policies;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
-use crate::rebuild_outlook::RebuildOutlook;
-use crate::reconcile::failover::Failover;
-use crate::reconcile::flapping::Flapping;
-use crate::reconcile::impairments::{Impairments, relieve_leader};
-use crate::reconcile::policies::Policies;
-use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
-use crate::reconcile::rebuild::Rebuild;
-use crate::reconcile::runner::Runner;
-use crate::reconcile::snapshots::Snapshots;
-use crate::reconcile::spare_capacity::SpareCapacity;
-use crate::reconcile::trash::Trash;
+use crate::rebalance::{PrimaryBalancer, ReplicaBalancer};
+use crate::rebuild::{Rebuild, RebuildOutlook, SpareCapacity};
+use crate::reconcile::Runner;
+use crate::snapshots::Snapshots;
+use crate::trash::Trash;
 use crate::{ClusterView, Command, Entry};
 
 /// All reconcilers of one member. They are active only while it is the leader.

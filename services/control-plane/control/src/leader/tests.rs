@@ -1,16 +1,14 @@
 //! Tests of the reconcilers on a running single-voter member. Nodes 2 and 3 have no member, so they are down.
 
 use super::*;
-use crate::command::ClusterCommand;
-use crate::command::Deletion;
-use crate::command::NodeCommand;
-use crate::command::VolumeCommand;
+use crate::cluster::{ClusterCommand, ControlMember};
 use crate::fixture::{add_pool, apply_ok, cluster, id, minutely_policy, nodes, set_own_policy, start};
 use crate::ids::{DiskId, MemberId, NodeId, VolumeId};
+use crate::nodes::NodeCommand;
 use crate::raft::fake_storage::FakeStorage;
 use crate::raft::{Identity, Settings, bootstrap_from_state};
-use crate::reconcile::runner::{Plan, Reconciler};
-use crate::state::{ControlMember, FailureDomain, FailureKey, SpecPatch};
+use crate::reconcile::{FailureKey, Plan, Reconciler};
+use crate::volumes::{Deletion, FailureDomain, SpecPatch, VolumeCommand};
 use crate::{ClusterView, State};
 
 fn leader(mut state: State) -> Member<FakeStorage> {

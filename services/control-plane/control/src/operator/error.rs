@@ -1,7 +1,7 @@
 //! Reasons for refusing an operator request.
 
-use crate::reconcile::PlacementError;
-use crate::scheduler::InsufficientCapacity;
+use crate::placement::InsufficientCapacity;
+use crate::rebuild::PlacementError;
 use crate::size::Size;
 use crate::{MissingPath, Rejection};
 

@@ -2,31 +2,20 @@
 //!
 //! Applying the command checks its preconditions again. If it lost a race, the caller plans it again (CONTROL C8).
 
-mod clone;
-mod create;
 mod error;
-mod fit;
-pub(crate) mod recover;
-mod resize;
-mod update;
 
-use crate::command::FailoverCommand;
-use crate::command::NodeCommand;
-use crate::command::ReplicaCommand;
-use crate::command::VolumeCommand;
 use std::collections::BTreeSet;
 
-use crate::command::{Deletion, PrimaryChange, VolumePatch};
-use crate::connectivity::Connectivity;
+use crate::failover::{Connectivity, FailoverCommand, PathPolicy};
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
-use crate::reconcile::drain::{self, DrainBlocker, DrainSet};
-use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, Volume};
+use crate::nodes::{self, DrainBlocker, NodeCommand, SchedulingState};
+use crate::rebuild::DrainSet;
+use crate::replicas::{self, PrimaryChange, ReplicaCommand};
+use crate::state::PrimaryChangeCause;
+use crate::volumes::{self, Deletion, NewVolume, Primary, Volume, VolumeCommand, VolumePatch};
 use crate::{ClusterView, Command, Rejection};
 
-pub use clone::layout_copy;
-pub use create::{NewVolume, Source, capacity};
 pub use error::PlanError;
-pub use fit::{Fit, what_fits};
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,16 +80,18 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     let state = view.state;
     let find = |id| state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")));
     Ok(match *request {
-        Request::CreateVolume { volume, ref new } => create::plan(view, volume, new, ids)?,
-        Request::UpdateVolume { volume, ref patch } => update::plan(view, volume, patch, ids)?,
+        Request::CreateVolume { volume, ref new } => volumes::plan_create(view, volume, new, ids)?,
+        Request::UpdateVolume { volume, ref patch } => volumes::plan_update(view, volume, patch, ids)?,
         Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
-        Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from)?,
+        Request::RecoverVolume { volume, from } => {
+            replicas::plan_recovery(view, volume, find(volume)?, from)?
+        }
         Request::DeleteVolume { volume } => {
             Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent })
         }
         Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
-                drain::check_node(view, node).map_err(|blocker| match blocker {
+                nodes::check_drain(view, node).map_err(|blocker| match blocker {
                     DrainBlocker::NoPlacement(error) => PlanError::NoPlacement(error),
                     DrainBlocker::Pinned(_) => {
                         let name = state.node_name(node);
@@ -115,7 +106,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             Command::Node(NodeCommand::SetScheduling { node, scheduling })
         }
         Request::DrainDevice { device, ref replicas } => {
-            drain::check_capacity(view, &DrainSet::replicas(replicas.clone()))?;
+            nodes::check_drain_capacity(view, &DrainSet::replicas(replicas.clone()))?;
             Command::Node(NodeCommand::DrainDevice { device, replicas: Some(replicas.clone()) })
         }
     })

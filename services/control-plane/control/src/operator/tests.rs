@@ -1,15 +1,17 @@
 //! Tests of operator request planning.
 
-use crate::command::NodeCommand;
-use crate::command::RecoveryCommand;
-use crate::command::VolumeCommand;
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
+use crate::cluster::ControlMember;
 use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, new_volume, start, view};
+use crate::hosts::ANY_HOST;
 use crate::ids::{DiskId, MemberId, PoolId};
-use crate::state::{ANY_HOST, ClusterChange, ControlMember, FailureDomain, SpecPatch, WriteCache};
-use crate::{Entry, Outcome, State, apply};
+use crate::nodes::NodeCommand;
+use crate::recovery::RecoveryCommand;
+use crate::state::ClusterChange;
+use crate::volumes::{FailureDomain, SpecPatch, VolumeCommand, WriteCache};
+use crate::{Entry, Outcome, State, apply, placement};
 
 fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
     let seed = crc32c::crc32c(format!("{request:?}").as_bytes());
@@ -255,7 +257,7 @@ fn segments_are_pending_as_soon_as_a_placement_change_is_applied() {
     ] {
         let mut state = cluster(1);
         apply_ok(&mut state, command.clone());
-        let pending = crate::scheduler::pending_segments(&state, &state.volumes[&volume]);
+        let pending = placement::pending_segments(&state, &state.volumes[&volume]);
         assert_eq!(pending, expected, "{command:?}");
     }
 }

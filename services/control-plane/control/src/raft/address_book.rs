@@ -12,7 +12,7 @@ use ashlar_io::Bug;
 use super::member::Member;
 use super::storage::Storage;
 use crate::ids::MemberId;
-use crate::state::NODES_MAX;
+use crate::nodes::NODES_MAX;
 
 /// Time between rounds of address exchanges.
 pub const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);

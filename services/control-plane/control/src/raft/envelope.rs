@@ -106,6 +106,7 @@ impl Priority {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn envelope(kind: MessageType, context: &[u8]) -> Envelope {

@@ -1,6 +1,5 @@
 //! Tests of a member that meets an entry which violates an invariant (CONTROL C4).
 
-use crate::command::VolumeCommand;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -8,10 +7,11 @@ use ashlar_io::{Bug, Bugs};
 
 use super::storage::{LogWrite, StorageContents};
 use super::*;
-use crate::command::{Placement, UpdateVolume, VolumePatch};
+use crate::cluster::ControlMember;
 use crate::fixture::{SEGMENT_BYTES, cluster, id};
 use crate::ids::{DiskId, MemberId, PoolId, ReplicaId, VolumeId};
-use crate::state::{Changes, ControlMember, Row};
+use crate::state::{Changes, Row};
+use crate::volumes::{Placement, UpdateVolume, VolumeCommand, VolumePatch};
 use crate::{Command, Entry, State};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));

@@ -9,8 +9,8 @@ use super::error::FatalError;
 use super::member::{Member, leader_name};
 use super::pending::{Completion, Ticket};
 use super::storage::Storage;
+use crate::cluster::ControlMember;
 use crate::ids::MemberId;
-use crate::state::ControlMember;
 
 /// A Raft membership change. New members join as learners and are promoted once they have caught up. Several members
 /// can be promoted atomically through joint consensus.

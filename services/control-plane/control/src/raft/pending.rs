@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::log::Position;
-use crate::apply::{Outcome, Rejection};
 use crate::ids::MemberId;
+use crate::state::{Outcome, Rejection};
 
 /// Correlates a request with its [`Completion`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::silent_peers::SilentPeers;
 use crate::ids::{MemberId, NodeId, VolumeId};
-use crate::rebuild_outlook::RebuildOutlook;
+use crate::rebuild::RebuildOutlook;
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
 
 /// Minimum time between two identical reports in a large cluster, whose traffic grows with the square of its size.
@@ -122,6 +122,7 @@ impl ReportExchange {
 
 #[cfg(test)]
 mod tests {
+
     use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 

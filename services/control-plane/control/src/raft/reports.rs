@@ -7,7 +7,7 @@ use super::settings::TICK;
 use super::storage::Storage;
 use super::validation::MessageError;
 use crate::ids::{MemberId, NodeId};
-use crate::rebuild_outlook::RebuildOutlook;
+use crate::rebuild::RebuildOutlook;
 use crate::report::{NodeReport, Reports};
 
 impl<S: Storage> Member<S> {

@@ -14,9 +14,10 @@ use super::settings::Identity;
 use super::startup::{LoadedMember, restore};
 use super::storage::Storage;
 use crate::apply::apply_checked;
+use crate::cluster::ControlMember;
 use crate::command::Entry;
 use crate::ids::MemberId;
-use crate::state::{ControlMember, State};
+use crate::state::State;
 
 /// The state recovered from a stopped member's storage.
 #[derive(Debug, Clone, PartialEq, Eq)]

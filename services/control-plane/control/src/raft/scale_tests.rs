@@ -3,9 +3,6 @@
 //! Every node has a real member, with the real reconcilers. Messages arrive within the tick, and primaries finish each
 //! step within a second. Assertions are about simulated time and counts. CPU times are only printed.
 
-use crate::command::NodeCommand;
-use crate::command::ReplicaCommand;
-use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -13,18 +10,22 @@ use ashlar_io::PrimaryEpoch;
 
 use super::fake_storage::FakeStorage;
 use super::{Identity, Member, Role, Settings, TICK, bootstrap_from_state};
-use crate::command::{
-    CreateVolume, InSyncChange, IndependentSource, Placement, PrimaryChange, Proposer, SealStage,
-    SnapshotCommand, VolumeSource,
-};
+use crate::cluster::ControlMember;
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, start};
 use crate::health::Observation;
 use crate::ids::{
     DiskId, Instance, Layer, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId,
 };
 use crate::leader::Reconcilers;
+use crate::nodes::NodeCommand;
+use crate::replicas::{InSyncChange, PrimaryChange, ReplicaCommand};
 use crate::report::NodeReport;
-use crate::state::{ControlMember, FailureDomain, Primary, PrimaryChangeCause, Volume, VolumeSpec};
+use crate::snapshots::{Proposer, SealStage, SnapshotCommand};
+use crate::state::PrimaryChangeCause;
+use crate::volumes::{
+    CreateVolume, FailureDomain, IndependentSource, Placement, Primary, Volume, VolumeCommand, VolumeSource,
+    VolumeSpec,
+};
 use crate::{Command, Entry, State};
 
 const ZONES: u128 = 5;

@@ -15,8 +15,9 @@ use super::report_exchange::ReportExchange;
 use super::settings::{Identity, Settings};
 use super::snapshot_transfers::SnapshotTransfers;
 use super::storage::{LogWrite, Storage, StorageContents};
+use crate::cluster::ControlMember;
 use crate::ids::MemberId;
-use crate::state::{ControlMember, Row, State};
+use crate::state::{Row, State};
 
 /// The initial log position of a new cluster. A blank member is behind it and therefore receives a snapshot, which
 /// includes the membership.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::FailureKey;
 use crate::ids::{IdGenerator, NodeId, VolumeId};
 use crate::raft::{Completion, Member, Storage, Ticket};
 use crate::revision::{ReportsRevision, StateRevision};
-use crate::state::{FailureKey, State};
+use crate::state::State;
 use crate::{ClusterView, Command, Entry, Outcome};
 
 /// Maximum delay between attempts.

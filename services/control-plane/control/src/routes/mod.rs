@@ -8,8 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::cluster::ControlMember;
 use crate::ids::{DiskId, MemberId};
-use crate::state::{ControlMember, State};
+use crate::state::State;
 
 /// Time between rounds.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(100);

@@ -4,11 +4,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::snapshot::AbortCause;
-use super::{ConditionKey, IntegrityEvent, PurgeCause, SchedulingState, Volume};
+use crate::health::ConditionKey;
 use crate::ids::{DeviceId, VolumeId};
+use crate::integrity::IntegrityEvent;
+use crate::nodes::SchedulingState;
 use crate::revision::StateRevision;
 use crate::size::Size;
+use crate::snapshots::AbortCause;
+use crate::trash::PurgeCause;
+use crate::volumes::Volume;
 
 /// Number of events retained (about 2 MB).
 pub const EVENTS_MAX: usize = 10_000;
@@ -564,6 +568,7 @@ pub enum PrimaryChangeCause {
 
 #[cfg(test)]
 mod tests {
+
     use uuid::Uuid;
 
     use super::*;

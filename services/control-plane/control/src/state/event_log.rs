@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{
-    ConditionKey, Device, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, Object, QualifiedName,
-    ReplicaChange, State, VolumeChange, VolumeRef,
+    DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, State, VolumeChange, VolumeRef,
 };
+use crate::health::{ConditionKey, Object};
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use crate::nodes::Device;
+use crate::projects::QualifiedName;
 use crate::revision::StateRevision;
 
 /// Number of newest events that are never dropped, in any project. Watches read these.

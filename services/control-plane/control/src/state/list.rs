@@ -1,4 +1,4 @@
-//! A list with change tracking, like [`Table`](super::Table). A large volume has thousands of segments, and only
+//! A list with change tracking, like [`Table`](crate::state::Table). A large volume has thousands of segments, and only
 //! modified ones are written.
 
 use std::collections::BTreeSet;

@@ -1,63 +1,16 @@
 //! The replicated cluster state. Usage and progress are not stored here; nodes report them (CONTROL C17).
 
-mod admission;
-mod adoption;
-mod attachment;
-mod background;
-mod backup_damage;
-mod backup_job;
-mod cache;
-mod condition;
-mod contents;
-mod credential;
-mod dropouts;
-mod encryption;
+mod diff;
 mod event;
 mod event_log;
-mod failure;
-mod family_size;
-mod filesystem;
-mod grants;
-mod host;
-mod impairment;
-mod integrity;
-mod io_limits;
-mod latest_data;
 mod list;
-mod locality;
-mod lost_data;
-mod member;
-mod node;
-mod origin;
+mod lookups;
 mod outcome;
-mod paths;
-mod pinned_volumes;
-mod pki;
-mod policy;
-mod presence;
-mod project;
-mod protection;
-mod queries;
-mod rebalance;
 mod request_cache;
-mod reservations;
-mod restore;
 mod rows;
-mod series_index;
-mod shares;
-mod snapshot;
-mod snapshot_error;
 mod table;
-mod trash;
-mod unflushed;
 mod units;
-mod volume;
-mod volume_backup;
-mod volume_description;
 mod volume_index;
-mod volume_settings;
-mod volume_spec;
-mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,86 +18,40 @@ use std::sync::Arc;
 use ashlar_io::{Bug, Bugs};
 use uuid::Uuid;
 
-use crate::feature_level::FeatureLevel;
+use crate::backups::Backups;
+use crate::cluster::{ControlMember, FeatureLevel, JoinToken};
+use crate::credentials::{Credential, CredentialRole};
+use crate::encryption::EncryptionSettings;
+use crate::failover::VolumePaths;
+use crate::health::ConditionKey;
+use crate::hosts::Registration;
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
+use crate::nodes::{Device, Node, Pool, SchedulingState};
+use crate::pki::{CaGeneration, CertificateAuthority, MemberKey};
+use crate::policies::Policy;
+use crate::projects::Project;
+use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReplicaMove};
+use crate::reconcile::FailureKey;
+use crate::recovery::{Adoption, ReportStatus};
 use crate::revision::StateRevision;
+use crate::trash::TrashSettings;
+use crate::volumes::{Replica, Segment, Tombstone, Volume};
 
-pub use admission::Admission;
-pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
-pub(crate) use attachment::is_csi_attachment;
-pub use attachment::{HostAttachment, HostBinding, Sharing, is_attachment};
-pub use background::BackgroundPriority;
-pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
-pub use backup_job::{JobFailure, RunLink};
-pub use cache::{CacheRecord, CacheReport, CacheUse, WaitStage};
-pub use condition::{ConditionKey, Object};
-pub use contents::{Contents, Revert};
-pub use credential::{Credential, CredentialRole, HostScope, Secret};
-pub use dropouts::{Dropouts, LostBy};
-pub use encryption::{EncryptionSettings, KeyUsage, VolumeEncryption};
 pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,
     ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
-pub use failure::{FailureKey, VOLUME_TASK};
-pub(crate) use family_size::{DeviceLimits, FamilySize};
-pub use filesystem::Format;
-pub use grants::{ANY_HOST, Grant, Grants};
-pub use host::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
-pub use impairment::Impairment;
-pub use integrity::{
-    Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts,
-    ScrubStage, merge_lost_ranges,
-};
-pub use io_limits::{IoLimits, IoLimitsUpdate};
-pub use latest_data::{LatestData, Retained, Standing};
 pub use list::List;
-pub use locality::{Home, HomeFailures, Locality};
-pub use lost_data::LostData;
-pub use member::{ControlMember, JoinToken};
-pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
-pub use origin::{Access, Flatten, Origin};
+pub(crate) use outcome::invalid;
 pub use outcome::{Outcome, Rejection};
-pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
-pub use pinned_volumes::PinnedVolumes;
-pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
-pub use policy::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};
-pub use presence::Presence;
-pub use project::{
-    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_project_name,
-};
-pub use protection::{Authority, CopyDestination, Protection, Weakening};
-pub(crate) use queries::REGISTRATION_EXPIRY_MS;
-pub use queries::{Origins, TrashedVolume};
-pub use rebalance::{
-    MoveCause, MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
-};
 pub use request_cache::{CachedResult, RequestCache};
-pub use reservations::ReservationRecord;
-pub use restore::{Restore, RestoreGoal};
+pub(crate) use rows::is_default;
 pub use rows::{Changes, Row, RowError};
-pub use shares::{Share, SharedTable, Shares};
-pub(crate) use snapshot::is_default;
-pub use snapshot::{
-    ANCESTORS_MAX, AbortCause, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, SNAPSHOTS_MAX,
-    SegmentHistory, Snapshot, SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
-};
-pub use snapshot_error::SnapshotError;
 pub use table::Table;
-pub use trash::{PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashEntry, TrashRef, TrashSettings};
-pub use unflushed::{LOSS_HOSTS_MAX, LeftInCache, Unflushed, WriteLoss};
-pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
-pub use volume::{Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
-pub use volume_backup::{
-    BACKUP_PREFIX, BackupTarget, Backups, BucketAddressing, Chain, Parent, PendingBackup, Series, SeriesJob,
-    SeriesKey, TargetSecrets, Upload, VolumeBackup,
-};
-pub use volume_description::{HostProtection, RecordedDescription, SavedGrant, VolumeDescription};
+pub(crate) use units::round_up_to_extents;
+pub use units::{BLOCK_BYTES, EXTENT_BYTES};
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
-pub use volume_settings::{BlockSize, FailureDomain, PlacementSettings, WriteCache};
-pub use volume_spec::{CopyKind, REPLICAS_MAX, SpecPatch, VolumeSpec};
-pub(crate) use voter_spread::{Domain, VoterSpread};
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.
 const TIME_AHEAD_MS_MAX: u64 = 10_000;

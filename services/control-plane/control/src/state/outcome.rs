@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::SnapshotError;
 use crate::ids::{PoolId, VolumeId};
 use crate::size::Size;
+use crate::snapshots::SnapshotError;
 
 /// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,4 +90,8 @@ pub enum Rejection {
     /// The command conflicts with a rule for snapshots or clones.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
+}
+
+pub(crate) fn invalid<T>(message: String) -> Result<T, Rejection> {
+    Err(Rejection::Invalid(message))
 }

@@ -79,10 +79,10 @@ impl RequestCache {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
-    use crate::command::Deletion;
-    use crate::command::VolumeCommand;
     use crate::ids::VolumeId;
+    use crate::volumes::{Deletion, VolumeCommand};
     use crate::{Command, Entry, apply, fixture};
 
     #[test]

@@ -7,13 +7,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{
-    BackgroundPriority, EncryptionSettings, RebalanceProgress, RebalanceSettings, ReportStatus, Segment,
-    State, Table, TrashSettings,
-};
-use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
+use super::{State, Table};
+use crate::cluster::{FeatureLevel, UnsupportedFeatureLevel};
+use crate::encryption::EncryptionSettings;
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
+use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings};
+use crate::recovery::ReportStatus;
 use crate::revision::StateRevision;
+use crate::trash::TrashSettings;
+use crate::volumes::Segment;
 
 /// A key-value pair in the state store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +74,7 @@ struct Header {
     encryption: Option<EncryptionSettings>,
     rebalance: RebalanceSettings,
     rebalance_progress: RebalanceProgress,
-    #[serde(default, skip_serializing_if = "super::is_default")]
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
     trash: TrashSettings,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
@@ -371,12 +373,18 @@ where
     Ok(())
 }
 
+/// For `skip_serializing_if`: a field that has its default takes no space in a row or a command.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
-    use crate::command::NodeCommand;
     use crate::command::{Command, Entry};
     use crate::ids::{Instance, NodeId};
+    use crate::nodes::NodeCommand;
 
     fn register(number: u128) -> Entry {
         let id = number.to_string();

@@ -7,6 +7,6 @@ pub const BLOCK_BYTES: u64 = 4096;
 pub const EXTENT_BYTES: u64 = 4 << 20;
 
 /// Rounds a size in bytes up to whole extents.
-pub fn round_up_to_extents(bytes: u64) -> u64 {
+pub(crate) fn round_up_to_extents(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(EXTENT_BYTES).unwrap_or(u64::MAX)
 }

@@ -11,8 +11,11 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
-use super::{BACKUP_PREFIX, ProjectUsage, Snapshot, Volume};
+use crate::backups::BACKUP_PREFIX;
 use crate::ids::{ReplicaId, SeriesId, SnapshotId, VolumeId};
+use crate::projects::ProjectUsage;
+use crate::snapshots::Snapshot;
+use crate::volumes::Volume;
 
 type Volumes = OrdMap<VolumeId, Volume>;
 
@@ -33,7 +36,7 @@ pub enum SnapshotKey<'a> {
 }
 
 impl<'a> SnapshotKey<'a> {
-    pub(super) fn of(snapshot: &'a Snapshot) -> impl Iterator<Item = Self> {
+    pub(crate) fn of(snapshot: &'a Snapshot) -> impl Iterator<Item = Self> {
         let temporary = snapshot.is_temporary().then_some(Self::Temporary);
         let backup = snapshot.name.starts_with(BACKUP_PREFIX).then_some(Self::Backup);
         [Self::Id(snapshot.id), Self::Name(&snapshot.name)].into_iter().chain(temporary).chain(backup)
@@ -240,7 +243,7 @@ impl VolumeIndex {
     }
 
     /// Returns the projects of the `current` volumes.
-    pub(super) fn projects<'a>(&'a self, current: &'a Volumes) -> BTreeSet<&'a str> {
+    pub(crate) fn projects<'a>(&'a self, current: &'a Volumes) -> BTreeSet<&'a str> {
         let mut sizes =
             BTreeMap::from_iter(self.project_sizes.iter().map(|(name, size)| (name.as_str(), *size)));
         for change in changes(&self.volumes, current) {
@@ -253,7 +256,7 @@ impl VolumeIndex {
     }
 
     /// Returns the usage of the `current` volumes and those that are `pending` adoption.
-    pub(super) fn usage_by_project<'a>(
+    pub(crate) fn usage_by_project<'a>(
         &self,
         current: &Volumes,
         pending: impl Iterator<Item = &'a Volume>,
@@ -282,6 +285,7 @@ impl VolumeIndex {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
     use crate::State;
     use crate::fixture::{cluster, id};

@@ -1,19 +1,19 @@
 //! State size for large clusters. Sizes are asserted; timings are only printed.
 
-use crate::command::NodeCommand;
-use crate::command::ReplicaCommand;
-use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use crate::apply;
-use crate::apply::Outcome;
-use crate::command::{CreateVolume, InSyncChange, IndependentSource, Placement, PrimaryChange, VolumeSource};
-use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Primary, PrimaryChangeCause, Row, VolumeSpec};
-use crate::{Command, Entry, State};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use uuid::Uuid;
+
+use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::nodes::NodeCommand;
+use crate::replicas::{InSyncChange, PrimaryChange, ReplicaCommand};
+use crate::state::{Outcome, PrimaryChangeCause, Row};
+use crate::volumes::{
+    CreateVolume, IndependentSource, Placement, Primary, VolumeCommand, VolumeSource, VolumeSpec,
+};
+use crate::{Command, Entry, State, apply};
 
 /// Segment size, which makes the largest volume 64 TiB.
 const SEGMENT_BYTES: u64 = 4 << 30;

@@ -6,8 +6,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use ashlar_backup::Repository;
+use ashlar_control::backups::BackupTarget;
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::{BackupTarget, State};
+use ashlar_control::state::State;
 use ashlar_volume::task::until;
 
 use super::verification::verifying_nodes;

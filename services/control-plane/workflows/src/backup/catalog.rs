@@ -5,11 +5,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
-use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{
-    BackupTarget, BucketAddressing, Contents, JobFailure, QualifiedName, RestoreGoal, Series, SeriesJob,
-    SeriesKey, State, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Volume, VolumeBackup,
+use ashlar_control::backups::{
+    BackupTarget, BucketAddressing, JobFailure, RestoreGoal, Series, SeriesJob, SeriesKey, Unrestored,
+    VERIFY_INTERVAL_DEFAULT_S, VolumeBackup,
 };
+use ashlar_control::ids::SeriesId;
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Contents, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
 use futures_util::{StreamExt as _, stream};

@@ -1,9 +1,9 @@
 //! Checks a chain before a backup depends on it, and records the damage that any job or request finds (BACKUP B18).
 
 use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Manifest, Repository};
-use ashlar_control::command::{BackupCommand, SeriesChange};
+use ashlar_control::backups::{BackupCommand, Chain, DamagedPart, Series, SeriesChange};
 use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{Chain, DamagedPart, Series, State};
+use ashlar_control::state::State;
 use ashlar_io::Bug;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::{Authority, BackupCommand, CopyDestination, Protection, Restore};
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{Authority, CopyDestination, Protection, Restore, Volume};
+use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use tonic::Status;

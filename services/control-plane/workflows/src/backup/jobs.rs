@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::LiveObjects;
-use ashlar_control::command::SeriesChange;
+use ashlar_control::backups::{RunLink, Series, SeriesChange, SeriesJob};
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{RunLink, Series, SeriesJob, State};
+use ashlar_control::state::State;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Instant, PrimaryEpoch};
 use ashlar_proto::reason::Reason;

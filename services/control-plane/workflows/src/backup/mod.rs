@@ -43,16 +43,17 @@ use ashlar_backup::{
     BackupError, BackupName, Bucket, Digest, Link, MERGE_BYTES, Repository, RunId, SeriesName,
 };
 use ashlar_control::Command;
-use ashlar_control::command::{BackupCommand, SeriesChange};
+use ashlar_control::backups::{BackupCommand, JobFailure, RunLink, Series, SeriesChange, SeriesKey};
 use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{JobFailure, RunLink, Series, SeriesKey, State};
+use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use tonic::Status;
+
+use crate::client::{Client, Workflows};
 
 pub use self::in_place::StartedRestore;
 pub use self::targets::list_targets;
 pub(crate) use self::targets::select_writable;
-use crate::client::{Client, Workflows};
 
 /// The sizes and times that shape backups. Tests use small ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use ashlar_backup::SeriesName;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{DEFAULT_PROJECT, QualifiedName, State};
+use ashlar_control::projects::{DEFAULT_PROJECT, QualifiedName};
+use ashlar_control::state::State;
 use tonic::Status;
 use uuid::Uuid;
 

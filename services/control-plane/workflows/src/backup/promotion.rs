@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::{BackupCommand, Restore, RestoreGoal, SeriesJob};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Restore, RestoreGoal, SeriesJob, State, Volume};
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_io::PrimaryEpoch;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::task::until;

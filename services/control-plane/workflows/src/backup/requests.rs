@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-use ashlar_control::calendar::Calendar;
-use ashlar_control::command::{BackupCommand, DeletionCause, SeriesChange};
+use ashlar_control::backups::{
+    Authority, BACKUP_PREFIX, BackupCommand, DeletionCause, Restore, SeriesChange,
+};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::operator::{Request, Source};
-use ashlar_control::state::{Authority, BACKUP_PREFIX, Restore, SnapshotRef, State};
+use ashlar_control::operator::Request;
+use ashlar_control::policies::Calendar;
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Source;
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};

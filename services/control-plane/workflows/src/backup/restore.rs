@@ -4,7 +4,6 @@
 //! epoch. An attempt starts with a flush, which waits for those of the previous attempt, and then continues at the last
 //! offset that was committed.
 
-use ashlar_control::command::VolumePatch;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,10 +14,11 @@ use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{
     BackupError, BackupName, Bucket, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
 };
-use ashlar_control::command::BackupCommand;
+use ashlar_control::backups::{BackupCommand, Restore, RestoreGoal};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Restore, RestoreGoal, State};
+use ashlar_control::state::State;
+use ashlar_control::volumes::VolumePatch;
 use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;

@@ -3,13 +3,13 @@
 //! Only a manifest and the cluster state tell with which run a backup ends. The runs themselves do not, because those
 //! of deleted and abandoned backups look the same. So only its own cluster can restore a backup without its manifest.
 
-use ashlar_control::state::CopyKind;
-use ashlar_control::state::VolumeSpec;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName, StoredSettings};
+use ashlar_control::backups::{Protection, Restore, RestoreGoal, Unrestored, VolumeDescription};
 use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{Protection, Restore, RestoreGoal, State, Unrestored, Volume, VolumeDescription};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{CopyKind, Volume, VolumeSpec};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
-use ashlar_control::command::BackupCommand;
-use ashlar_control::state::{
-    BackupTarget, BucketAddressing, KUBERNETES_PROJECT, Secret, State, TargetSecrets, is_project_name,
-};
+use ashlar_control::backups::{BackupCommand, BackupTarget, BucketAddressing, TargetSecrets};
+use ashlar_control::credentials::Secret;
+use ashlar_control::projects::{KUBERNETES_PROJECT, is_project_name};
+use ashlar_control::state::State;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest, UpdateBackupTargetRequest};

@@ -8,8 +8,9 @@ use std::ops::Range;
 use std::pin::pin;
 
 use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
-use ashlar_control::command::SeriesChange;
-use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
+use ashlar_control::backups::{Chain, Parent, PendingBackup, SeriesChange, Upload, VolumeBackup};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::state::State;
 use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;

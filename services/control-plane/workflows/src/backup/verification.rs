@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_backup::{BackupName, Damage, Digest, Link, Manifest, Repository, RunId, SeriesName};
-use ashlar_control::command::SeriesChange;
+use ashlar_control::backups::{RunLink, Series, SeriesChange, SeriesKey, Verification, VerificationPass};
 use ashlar_control::ids::{NodeId, SeriesId};
-use ashlar_control::state::{RunLink, Series, SeriesKey, State, Verification, VerificationPass};
+use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{VerifyBackupRequest, VerifyBackupResponse};

@@ -7,9 +7,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::hosts::Mechanism;
 use ashlar_control::ids::{MemberId, VolumeId};
-use ashlar_control::state::subsystem;
-use ashlar_control::state::{Mechanism, Node, Revision, State, Volume};
+use ashlar_control::nodes::Node;
+use ashlar_control::recovery::Revision;
+use ashlar_control::state::State;
+use ashlar_control::volumes::{Volume, subsystem};
 use ashlar_control_server::ControlPlane;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::Nqn;

@@ -14,11 +14,11 @@ use ashlar_agent::{
 };
 use ashlar_cipher::{Entropy, SystemEntropy};
 use ashlar_control::Command;
-use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
+use ashlar_control::recovery::Revision;
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
-use ashlar_control::state::{Revision, State};
+use ashlar_control::state::{Outcome, Rejection, State};
 use ashlar_control_server::ControlPlane;
 use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};

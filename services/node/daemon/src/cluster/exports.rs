@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ashlar_agent::{ConnectedControllers, ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::BlackHole;
-use ashlar_control::state::{BlockSize, WriteCache, subsystem};
+use ashlar_control::volumes::{BlockSize, WriteCache, subsystem};
 use ashlar_data_path::volume_backend::host_controller;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::{Nqn, Nsid};

@@ -67,12 +67,13 @@ use self::environment::NodeEnvironment;
 use self::exports::Exports;
 use self::listeners::Listeners;
 use self::local_addresses::AdvertisedAddresses;
-pub use self::local_addresses::check_addresses;
 use self::security::DiscoveryKeys;
-pub use self::transfers::TRANSFER_COMMAND;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
 use crate::platform::{NodePlatform, devices};
 use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
+
+pub use self::local_addresses::check_addresses;
+pub use self::transfers::TRANSFER_COMMAND;
 
 /// Maximum number of replication connections waiting to be handed to a data core.
 const LINK_BACKLOG: usize = 64;

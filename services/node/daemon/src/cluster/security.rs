@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use ashlar_agent::Export;
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy, TlsKey};
-use ashlar_control::state::{
-    ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Revision, State, Volume,
-};
+use ashlar_control::hosts::{ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism};
+use ashlar_control::recovery::Revision;
+use ashlar_control::state::State;
+use ashlar_control::volumes::Volume;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
@@ -186,8 +187,9 @@ fn discovery_policy(
 
 #[cfg(test)]
 mod tests {
+
     use ashlar_auth::Credentials;
-    use ashlar_control::state::{Keys, Registration};
+    use ashlar_control::hosts::{Keys, Registration};
 
     use super::*;
 

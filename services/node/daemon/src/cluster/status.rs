@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::health::{Observation, VolumeHealth};
+use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::reconcile::rebalance::{Localities, LocalityStatus};
-use ashlar_control::state::{
-    AbortCause, EventKind, Pool, PrimaryChangeCause, SchedulingState, SnapshotEvent, SnapshotState, State,
-};
+use ashlar_control::nodes::{Pool, SchedulingState};
+use ashlar_control::rebalance::{Localities, LocalityStatus};
+use ashlar_control::snapshots::{AbortCause, SnapshotState};
+use ashlar_control::state::{EventKind, PrimaryChangeCause, SnapshotEvent, State};
+use ashlar_control::volumes::VolumeHealth;
 use ashlar_proto::{VolumeClaim, volume_claim};
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use ashlar_control::health::VolumeHealth;
+use ashlar_control::volumes::VolumeHealth;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counter, gauge, gauges, infos};

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use ashlar_control::health::VolumeHealth;
-use ashlar_control::state::QualifiedName;
+use ashlar_control::projects::QualifiedName;
+use ashlar_control::volumes::VolumeHealth;
 use ashlar_target::target::{Metrics, NamespaceMetrics};
 use ashlar_volume::status::VolumeStatus;
 use prometheus_client::encoding::DescriptorEncoder;

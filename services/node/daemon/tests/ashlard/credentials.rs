@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use ashlar_api::roles::METHODS;
-use ashlar_control::state::CredentialRole as Role;
+use ashlar_control::credentials::CredentialRole as Role;
 use ashlar_proto::credential::{Channel, Credential, connect};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;

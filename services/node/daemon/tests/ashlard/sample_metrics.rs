@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use ashlar_api::{PayloadCounts, RequestCounts, Sample};
 use ashlar_auth::dhchap::Failure;
-use ashlar_control::health::{Kind, VolumeHealth};
+use ashlar_control::health::Kind;
 use ashlar_control::ids::{MemberId, NodeId, PoolId};
+use ashlar_control::nodes::Pool;
 use ashlar_control::raft::SnapshotCounts;
-use ashlar_control::state::Pool;
+use ashlar_control::volumes::VolumeHealth;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_node::cluster::status::{

@@ -17,7 +17,7 @@ fn one_node_can_be_stopped_unless_another_is_absent() {
         expect_blockers(&healthy(), [node], &[]);
     }
     expect_blockers(&healthy(), [1, 2], &[QUORUM, "in-sync replica of volume v1"]);
-    fn second(seen: &mut Observation) -> &mut crate::state::Node {
+    fn second(seen: &mut Observation) -> &mut crate::nodes::Node {
         seen.state.nodes.get_mut(&NodeId(id(2))).expect("node exists")
     }
     type Change = fn(&mut Observation);
@@ -80,7 +80,7 @@ fn last_path_of_a_host_prevents_a_stop() {
         let path = HostPath { state: PathState::Connected, since_ms: 0, origin: None };
         let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
         let hosts = [("h".to_owned(), paths)].into();
-        seen.state.paths.insert(VOLUME, crate::state::VolumePaths { hosts, ..Default::default() });
+        seen.state.paths.insert(VOLUME, crate::failover::VolumePaths { hosts, ..Default::default() });
         expect_blockers(&seen, [1], expected);
     }
 }

@@ -1,8 +1,9 @@
 //! Tests of the conditions of volumes.
 
 use super::*;
-use crate::command::NodeCommand;
-use crate::state::Presence;
+use crate::apply;
+use crate::nodes::NodeCommand;
+use crate::volumes::Presence;
 
 #[test]
 fn silent_node_is_blamed_for_an_outage_before_it_is_declared_down() {
@@ -87,12 +88,12 @@ fn only_a_write_through_volume_is_slow_on_a_volatile_pool() {
     seen.state.pools.get_mut(&PoolId(id(2))).expect("pool exists").is_volatile = true;
     let is_slow =
         |seen: &Observation| seen.conditions().iter().any(|found| found.kind == Kind::WriteThroughSlow);
-    volume(&mut seen).spec.write_cache = crate::state::WriteCache::WriteThrough;
+    volume(&mut seen).spec.write_cache = crate::volumes::WriteCache::WriteThrough;
     assert!(is_slow(&seen));
     assert!(seen.conditions().iter().any(|found| found.remedy.contains("`ashlar device replace OLD NEW`")));
     seen.state.pools.get_mut(&PoolId(id(1))).expect("pool exists").is_volatile = true;
     assert!(find(&seen, Kind::WriteThroughSlow).cause.contains("pools n1/p1 and n2/p2 have"));
-    volume(&mut seen).spec.write_cache = crate::state::WriteCache::WriteBack;
+    volume(&mut seen).spec.write_cache = crate::volumes::WriteCache::WriteBack;
     assert!(!is_slow(&seen));
 }
 
@@ -225,8 +226,7 @@ fn each_step_in_removing_a_dead_node_names_the_next() {
     };
     let expect_step = |seen: &Observation, step: &str| {
         let removal = crate::Command::Node(NodeCommand::Remove { node: NodeId(id(1)) });
-        let refusal =
-            crate::apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
+        let refusal = apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
         for text in [refusal.to_string(), find(seen, Kind::NodeDown).remedy] {
             assert!(text.contains(step) && text.ends_with("then run `ashlar node remove n1`"), "{text}");
         }

@@ -10,11 +10,13 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
+use uuid::Uuid;
+
+use crate::cluster::ControlMember;
 use crate::command::{Entry, UnknownCommand};
 use crate::ids::{DiskId, MemberId};
-use crate::state::{ControlMember, Row};
+use crate::state::Row;
 use crate::{Command, FeatureLevel, State, apply};
-use uuid::Uuid;
 
 fn path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tests/state_machine/golden").join(name)

@@ -3,25 +3,23 @@
 mod golden;
 mod recovery;
 
-use crate::command::HostCommand;
-use crate::command::NodeCommand;
-use crate::command::ReplicaCommand;
-use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use crate::apply;
-use crate::apply::{Outcome, Rejection};
-use crate::command::{
-    CreateVolume, Deletion, GrantHost, InSyncChange, IndependentSource, Placement, PrimaryChange,
-    ReplicaLoss, UpdateVolume, VolumePatch, VolumeSource,
-};
-use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Format, Primary, PrimaryChangeCause, SchedulingState, SpecPatch, VolumeSpec};
-use crate::{Command, Entry, State, takeover};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use proptest::prelude::*;
 use uuid::Uuid;
+
+use crate::hosts::{GrantHost, HostCommand};
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::nodes::{NodeCommand, ReplicaLoss, SchedulingState};
+use crate::replicas::{self, InSyncChange, PrimaryChange, ReplicaCommand};
+use crate::state::{Outcome, PrimaryChangeCause, Rejection};
+use crate::volumes::{
+    CreateVolume, Deletion, Format, IndependentSource, Placement, Primary, SpecPatch, UpdateVolume,
+    VolumeCommand, VolumePatch, VolumeSource, VolumeSpec,
+};
+use crate::{Command, Entry, State, apply};
 
 /// Segment size used by the tests.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -680,11 +678,14 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
             .expect("assign primary");
         let begin = |state: &State, reachable: &[(ReplicaId, u8)]| {
             let reached = reachable.iter().map(|(id, node)| ((0, *id), Instance(uuid(6, *node)))).collect();
-            let begun = takeover::begin(state, volume, &state.volumes[&volume], &reached);
-            (begun.map(|changes| changes.len()), takeover::confirm(volume, &state.volumes[&volume], &reached))
+            let begun = replicas::begin_takeover(state, volume, &state.volumes[&volume], &reached);
+            (
+                begun.map(|changes| changes.len()),
+                replicas::confirm_takeover(volume, &state.volumes[&volume], &reached),
+            )
         };
         let (alone, _) = begin(&state, &[(first, 0)]);
-        let missing = takeover::TakeoverBlocked::RequiredReplicaUnreachable { segment: 0, replica: second };
+        let missing = replicas::TakeoverBlocked::RequiredReplicaUnreachable { segment: 0, replica: second };
         assert_eq!(alone, if is_volatile { Err(missing) } else { Ok(1) });
         let (both, confirmed) = begin(&state, &[(first, 0), (second, 1)]);
         assert_eq!(both, Ok(0));

@@ -1,23 +1,18 @@
 //! Tests that a restored control plane adopts the newer state held by its nodes (PROTOCOL R10, CONTROL C13).
 
-use crate::command::NodeCommand;
-use crate::command::RecoveryCommand;
-use crate::command::ReplicaCommand;
-use crate::command::VolumeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
-use crate::backup::{Backup, BackupError};
-use crate::command::{Deletion, VolumeReport};
-use crate::feature_level::FeatureLevel;
-use crate::ids::DiskId;
-use crate::revision::StateRevision;
-use crate::state::{
-    ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Volume, VolumeRecord,
-};
-
 use super::*;
+use crate::cluster::{ControlMember, FeatureLevel};
+use crate::ids::DiskId;
+use crate::nodes::{Node, NodeCommand, Pool};
+use crate::recovery::{Backup, BackupError, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
+use crate::replicas::ReplicaCommand;
+use crate::revision::StateRevision;
+use crate::state::{ClusterChange, List};
+use crate::volumes::{Deletion, Replica, Segment, Volume, VolumeCommand};
 
 /// A model of the volume records and replicas that nodes persist.
 #[derive(Debug, Default)]

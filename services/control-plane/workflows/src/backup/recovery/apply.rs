@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
 use ashlar_control::Command;
-use ashlar_control::command::{AdoptedSeries, BackupCommand};
+use ashlar_control::backups::{
+    AdoptedSeries, BackupCommand, Chain, Restore, SeriesKey, Upload, VolumeBackup,
+};
 use ashlar_control::ids::{SeriesId, SnapshotId, VolumeId};
-use ashlar_control::state::{Chain, Restore, SeriesKey, SnapshotRef, State, Upload, VolumeBackup};
+use ashlar_control::snapshots::SnapshotRef;
+use ashlar_control::state::State;
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{ApplyRecoveryRequest, RecoveryAction, VolumeRecovery};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_backup::{BackupError, Bucket, LiveObjects, Repository, SeriesName, StoredSettings};
-use ashlar_control::command::SeriesChange;
+use ashlar_control::backups::{RecordedDescription, Series, SeriesChange, SeriesKey};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{RecordedDescription, Series, SeriesKey, State};
+use ashlar_control::state::State;
 use ashlar_io::PrimaryEpoch;
 use ashlar_proto::reason::Reason;
 use tonic::Status;

@@ -1,18 +1,18 @@
 //! The settings in the entry of a plan, and the commands that apply them. An entry is validated like any request.
 
-use ashlar_control::command::ProjectCommand;
-use ashlar_control::state::CopyKind;
 use std::collections::BTreeMap;
 
 use ashlar_backup::Manifest;
 use ashlar_control::Command;
-use ashlar_control::command::{PolicyCommand, ProjectChange};
-use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::operator::{NewVolume, Request, Source};
-use ashlar_control::state::{
-    Authority, CopyDestination, FailureDomain, HostProtection, Protection, QualifiedName, Restore,
-    SavedGrant, SeriesKey, State, VolumeDescription,
+use ashlar_control::backups::{
+    Authority, CopyDestination, HostProtection, Protection, Restore, SavedGrant, SeriesKey, VolumeDescription,
 };
+use ashlar_control::ids::{SeriesId, VolumeId};
+use ashlar_control::operator::Request;
+use ashlar_control::policies::PolicyCommand;
+use ashlar_control::projects::{ProjectChange, ProjectCommand, QualifiedName};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{CopyKind, FailureDomain, NewVolume, Source};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::check_topology;
 use ashlar_proto::reason::Reason;

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Repository, SeriesName};
+use ashlar_control::backups::{HostProtection, Restore, SeriesKey, VolumeDescription};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{
-    EXTENT_BYTES, HostProtection, KUBERNETES_PROJECT, QualifiedName, Restore, SeriesKey, State,
-    VolumeDescription,
-};
+use ashlar_control::projects::{KUBERNETES_PROJECT, QualifiedName};
+use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{
     CreateVolumeRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveredGrant, RecoveryAction,

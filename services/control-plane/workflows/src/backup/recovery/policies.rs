@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_control::backups::VolumeDescription;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Assignment, Policy, PolicyScope, State, VolumeDescription};
+use ashlar_control::policies::{Assignment, Policy, PolicyScope};
+use ashlar_control::state::State;
 
 use super::selection::Selected;
 
@@ -73,7 +75,8 @@ pub(super) fn is_missing(state: &State, volume: VolumeId, policy: &Policy) -> bo
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::state::{Retention, Timing};
+
+    use ashlar_control::policies::{Retention, Timing};
 
     use super::*;
 

@@ -2,17 +2,21 @@
 //!
 //! [`any_spec`] names all fields, so a new setting does not compile until it is generated here.
 
-use ashlar_control::command::NodeCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use ashlar_control::command::{Proposer, SealStage, SnapshotCommand};
+use ashlar_control::backups::{SeriesKey, VolumeDescription};
+use ashlar_control::failover::PathPolicy;
+use ashlar_control::hosts::Mechanism;
 use ashlar_control::ids::{IdGenerator, Instance, Layer, MemberId, NodeId, PoolId, SnapshotId, VolumeId};
-use ashlar_control::operator::{self, NewVolume, Request, Source};
+use ashlar_control::nodes::NodeCommand;
+use ashlar_control::operator::{self, Request};
+use ashlar_control::rebalance::Locality;
 use ashlar_control::report::Reports;
-use ashlar_control::state::{
-    Access, BlockSize, FailureDomain, IoLimits, Locality, Mechanism, PathPolicy, SeriesKey, SnapshotRef,
-    State, VolumeDescription, VolumeSpec, WriteCache,
+use ashlar_control::snapshots::{Access, Proposer, SealStage, SnapshotCommand, SnapshotRef};
+use ashlar_control::state::State;
+use ashlar_control::volumes::{
+    BlockSize, FailureDomain, IoLimits, NewVolume, Source, VolumeSpec, WriteCache,
 };
 use ashlar_control::{ClusterView, Command, Entry, apply};
 use ashlar_proto::v1::{self, CreateVolumeRequest};

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_backup::{BackupError, Bucket, Manifest, Repository, SeriesName, StoredSettings, Survey};
+use ashlar_control::backups::{Series, VolumeDescription};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{EventKind, Series, State, VolumeDescription};
+use ashlar_control::state::{EventKind, State};
 use futures_util::{StreamExt as _, stream};
 use uuid::Uuid;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_api::roles;
 use ashlar_client::login_link::sign_token;
-use ashlar_control::state::CredentialRole as Role;
+use ashlar_control::credentials::CredentialRole as Role;
 use ashlar_proto::credential::{Credential, connect_from};
 use ashlar_proto::delegation::Delegation;
 use ashlar_proto::reason::Reason;

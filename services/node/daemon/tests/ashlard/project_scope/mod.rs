@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use ashlar_api::roles::{self, METHODS, Reach};
-use ashlar_control::state::CredentialRole as Role;
+use ashlar_control::credentials::CredentialRole as Role;
 use ashlar_proto::credential::connect;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateCredentialRequest, CredentialRole};

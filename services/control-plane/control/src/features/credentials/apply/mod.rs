@@ -1,0 +1,15 @@
+//! Applies the commands that change the credentials of the management API.
+
+mod records;
+
+use super::CredentialCommand;
+use crate::state::{Rejection, State};
+
+/// Applies a command. A rejected one has no effect.
+pub(crate) fn apply(state: &mut State, command: &CredentialCommand) -> Result<(), Rejection> {
+    match command {
+        CredentialCommand::Add { name, credential } => records::add(state, name, credential),
+        CredentialCommand::Update { name, add, remove } => records::update(state, name, add, remove),
+        CredentialCommand::Remove { name } => records::remove(state, name),
+    }
+}

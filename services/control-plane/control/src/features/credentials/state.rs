@@ -1,0 +1,93 @@
+//! Secrets and management API credentials.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::VolumeId;
+use crate::projects::KUBERNETES_PROJECT;
+
+/// A string that is redacted in debug output.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// The permissions granted to a credential.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CredentialRole {
+    /// Full access.
+    Admin,
+    /// Read-only access.
+    Viewer,
+    /// For the CSI controller: manages volumes and host access.
+    CsiController,
+    /// For the CSI node plugin: stages the volumes attached to a host.
+    CsiNode,
+    /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`].
+    Host,
+    /// For `ashlar console`: calls the API only with a user's delegation.
+    Console,
+}
+
+impl CredentialRole {
+    /// Returns the project to which a credential with this role is limited unless it names another (CONTROL C65).
+    pub fn default_project(self) -> Option<&'static str> {
+        match self {
+            Self::CsiController | Self::CsiNode => Some(KUBERNETES_PROJECT),
+            Self::Admin | Self::Viewer | Self::Host | Self::Console => None,
+        }
+    }
+}
+
+impl fmt::Display for CredentialRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Admin => "admin",
+            Self::Viewer => "viewer",
+            Self::CsiController => "csi-controller",
+            Self::CsiNode => "csi-node",
+            Self::Host => "host",
+            Self::Console => "console",
+        })
+    }
+}
+
+/// A credential for the management API. The table key is its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Credential {
+    /// Fingerprint of the client certificate.
+    pub certificate: String,
+    /// The granted role.
+    pub role: CredentialRole,
+    /// Expiry time, in milliseconds since the Unix epoch.
+    pub expires_at_ms: u64,
+    /// The lifetime with which it was created, in seconds.
+    pub ttl_s: u64,
+    /// Set if, and only if, the role is [`CredentialRole::Host`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostScope>,
+    /// The project to which the credential is limited, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+}
+
+/// What a host's credential is bound to (CONTROL C60).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostScope {
+    /// The host's own NQN.
+    pub nqn: String,
+    /// The volumes that it may attach. A name would pass to whichever volume gets it next.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The cluster time at which the host has its full allowance of new attachments again.
+    pub allowance_full_ms: u64,
+}

@@ -1,0 +1,25 @@
+//! The choice of each volume's primary (CONTROL C17, C18).
+//!
+//! Nodes report the paths of hosts, `connectivity` derives whom each node can serve, and the reconciler promotes the best
+//! candidate.
+
+mod apply;
+mod command;
+mod connectivity;
+mod queries;
+pub(crate) mod reconcile;
+mod state;
+
+pub(crate) use apply::apply;
+pub(crate) use apply::paths::{
+    await_reconnection, clear_request, disconnect_node, record_failure, record_promotion, remove_node,
+    update_homes,
+};
+pub use command::{FailoverCommand, PathChange};
+pub use connectivity::MissingPath;
+pub(crate) use connectivity::{Connectivity, MissingStandby, STANDBY_DELAY_MS};
+pub(crate) use reconcile::candidates::Candidates;
+pub(crate) use reconcile::link_quality::Links;
+pub use reconcile::plan_shutdown;
+pub(crate) use reconcile::{Failover, NO_CANDIDATE};
+pub use state::{HostPath, PathPolicy, PathState, VolumePaths};

@@ -1,0 +1,94 @@
+//! Conditions for gray failures (CONTROL C19).
+
+use std::collections::BTreeSet;
+
+use super::Impairment;
+use crate::ClusterView;
+use crate::health::{Condition, Kind, Object};
+use crate::ids::NodeId;
+
+const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops, and that their MTUs \
+    match; if the latency is expected, raise `cluster.slow_threshold_ms` on the node";
+
+/// Maximum number of links that one condition names. A faulty switch affects all of them.
+const NAMED_LINKS_MAX: usize = 6;
+
+pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let state = view.state;
+    for (&id, node) in state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
+        let name = &node.name;
+        let mut raise =
+            |kind: Kind, cause: String, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
+        match node.impairment {
+            Some(Impairment::CpuStarved) => raise(
+                Kind::NodeSlow,
+                format!("node {name} is starved of CPU time compared with its peers"),
+                "check CPU limits, competing processes and swapping on the node",
+            ),
+            Some(Impairment::Network) => raise(
+                Kind::NetworkSlow,
+                format!("the links of node {name} are slow or lossy compared with those of its peers"),
+                NETWORK_REMEDY,
+            ),
+            Some(Impairment::Link(peer)) => raise(
+                Kind::NetworkSlow,
+                format!("the link between nodes {name} and {} is slow or lossy", state.node_name(peer)),
+                NETWORK_REMEDY,
+            ),
+            Some(Impairment::StateDisk) | None => {}
+        }
+    }
+    found.extend(unattributed_links(view));
+    // The last report is used even if it is stale, because the error may since have halted the node's member.
+    for (&id, node) in &state.nodes {
+        if let Some((report, _)) = view.reports.latest(id)
+            && let Some(error) = &report.summary.measurements.state_disk_error
+        {
+            found.push(Kind::StateDiskFull.on(
+                Object::Node(id),
+                format!("the state directory of node {} is full or not writable: {error}", node.name),
+                "free space on that file system, or repair it",
+            ));
+        }
+    }
+    for (&id, device) in state.devices.iter().filter(|(_, device)| device.is_slow && !device.is_missing) {
+        let pool = state.pool_name(device.pool);
+        found.push(Kind::DeviceSlow.on(
+            Object::Device(id),
+            format!("device {} in pool {pool} is much slower than the others of its class", device.path),
+            "check the device and its I/O limits, or replace it; put slower models in a pool class of their own",
+        ));
+    }
+}
+
+/// Returns a condition for the links that stay poor, except those that the impairment of a node accounts for.
+fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
+    let state = view.state;
+    let is_explained_by = |node: NodeId, peer: NodeId| {
+        !view.is_live(node)
+            || state.impairment(node).is_some_and(|impairment| match impairment {
+                Impairment::CpuStarved | Impairment::Network => true,
+                Impairment::Link(other) => other == peer,
+                Impairment::StateDisk => false,
+            })
+    };
+    let mut links = BTreeSet::new();
+    for (from, report) in state.nodes.keys().filter_map(|id| Some((*id, view.report(*id)?))) {
+        for &to in &report.summary.measurements.poor_links {
+            if !is_explained_by(from, to) && !is_explained_by(to, from) {
+                links.insert([from.min(to), from.max(to)]);
+            }
+        }
+    }
+    if links.is_empty() {
+        return None;
+    }
+    let describe =
+        |ends: &[NodeId; 2]| format!("between {} and {}", state.node_name(ends[0]), state.node_name(ends[1]));
+    let mut names: Vec<_> = links.iter().take(NAMED_LINKS_MAX).map(describe).collect();
+    if links.len() > names.len() {
+        names.push(format!("and {} more", links.len() - names.len()));
+    }
+    let cause = format!("links are slow or lossy, and no single node can be avoided: {}", names.join(", "));
+    Some(Kind::NetworkSlow.on(Object::Cluster, cause, NETWORK_REMEDY))
+}

@@ -1,0 +1,104 @@
+//! Conditions of a volume's host paths and keys (CONTROL C16–C18, C24).
+
+use ashlar_nvme::redact_host_nqn;
+
+use super::Keys;
+use crate::failover::{Connectivity, MissingStandby, PathState};
+use crate::health::{Condition, Kind, Object};
+use crate::ids::VolumeId;
+use crate::report::BlackHole;
+use crate::volumes::Volume;
+use crate::{ClusterView, MissingPath};
+
+pub(crate) fn check_health(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    // Of several conditions of one kind, the first is kept.
+    check_black_holes(view, id, volume, found);
+    check_keys(view, id, volume, found);
+    check_standbys(view, id, volume, found);
+    let stranded = view.stranded_hosts(id);
+    let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
+    let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+    let cause = format!("host {host}{more} is connected, but has no path to the primary on node {node}");
+    let remedy = format!("repair the host's link to that node, or run `{command}` on the host");
+    let primary = volume.primary.map(|primary| Object::Node(primary.node));
+    found.push(Kind::HostPathMissing.on(Object::Volume(id), cause, remedy).caused_by(primary));
+}
+
+fn check_standbys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    let missing = Connectivity::new(view, id, volume).missing_standbys();
+    let Some((MissingStandby { path, node, blocks_failover }, others)) = missing.split_first() else {
+        return;
+    };
+    let MissingPath { host, node: name, command, .. } = path;
+    let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+    let portals = match view.state.nodes.get(node) {
+        Some(node) if !node.addresses.is_empty() => format!("at {}", node.addresses.join(" or ")),
+        _ => "(which advertises no portal)".to_owned(),
+    };
+    let failover = if *blocks_failover { "a failover" } else { "a second failover" };
+    let cause =
+        format!("host {host}{more} has no path to node {name} {portals}, so {failover} can stall its I/O");
+    let remedy = format!("check that no firewall blocks that port, and run `{command}` on the host");
+    found.push(Kind::HostStandbyMissing.on(Object::Volume(id), cause, remedy));
+}
+
+fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    if volume.grants.keyed_hosts().next().is_none() && volume.spec.required_security.is_empty() {
+        return;
+    }
+    const LOST: &str =
+        "lost its keys in a control plane restore or recovery, and cannot make new connections";
+    const MISSING: &str = "has no key for a mechanism that the volume requires";
+    const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
+    let required = &volume.spec.required_security;
+    let problem = |nqn: &String| match view.state.host(nqn) {
+        Some(host) if host.keys == Keys::Lost && host.version.is_ephemeral => Some((LOST, REATTACH)),
+        Some(host) if host.keys == Keys::Lost => {
+            Some((LOST, "import the host's keys, or generate new ones, with `ashlar host rotate`"))
+        }
+        Some(host) => {
+            let keys = host.keys.current()?;
+            let is_missing = required.iter().any(|mechanism| !mechanism.is_possible_with(keys));
+            is_missing.then_some((MISSING, "add the key with `ashlar host rotate`"))
+        }
+        None if required.is_empty() => None,
+        None => Some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
+    };
+    let mut affected = volume.grants.hosts().filter_map(|nqn| Some((nqn, problem(nqn)?)));
+    let Some((nqn, (cause, remedy))) = affected.next() else { return };
+    let more = match affected.count() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    let cause = format!("host {}{more} {cause}", redact_host_nqn(nqn));
+    found.push(Kind::HostKeysMissing.on(Object::Volume(id), cause, remedy));
+}
+
+fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    for (nqn, paths) in view.state.host_paths(id, volume) {
+        if !paths.values().any(|path| path.state == PathState::Connected) {
+            continue;
+        }
+        for &node in paths.keys() {
+            let Some(direction) = view.black_hole(id, nqn, node) else { continue };
+            let host = redact_host_nqn(nqn);
+            let name = view.state.node_name(node);
+            let path = match direction {
+                BlackHole::FromHost => format!("from host {host} to node {name}"),
+                BlackHole::ToHost => format!("from node {name} to host {host}"),
+            };
+            let (kind, effect) = if volume.primary.is_some_and(|primary| primary.node == node) {
+                (Kind::HostPathMissing, "that node is the primary, so the host's I/O stalls")
+            } else {
+                (Kind::HostPathUnreliable, "that node is avoided as primary")
+            };
+            let cause = format!(
+                "data {path} was not delivered although keep-alives were, probably because of an MTU mismatch or \
+                 packet loss; {effect}"
+            );
+            let remedy = "check the MTU of every hop between them, for example with `ping -M do -s SIZE`; the \
+                          condition clears within 5 minutes of the repair";
+            found.push(kind.on(Object::Volume(id), cause, remedy).caused_by([Object::Node(node)]));
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! Hosts, their keys, and their access to volumes (CONTROL C24, C60, C71).
+//!
+//! A volume has one grant for each host. A grant ends in two steps, because the host's writes can outlast its access.
+
+mod apply;
+mod command;
+mod health;
+mod queries;
+mod state;
+
+pub(crate) use apply::apply;
+pub(crate) use apply::grants::{check_grants, remove_hosts, set_hosts, update_key_versions};
+pub(crate) use apply::keys::{adopt_keys, foreign_host, share_if_foreign};
+pub(crate) use apply::registry::add_host;
+pub use command::{GrantHost, HostCommand, NewAttachment};
+pub(crate) use health::check_health;
+pub use queries::admission::Admission;
+pub use state::attachment::{HostAttachment, HostBinding, Sharing, is_attachment};
+pub use state::grants::{ANY_HOST, Grant, Grants};
+pub use state::host::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};

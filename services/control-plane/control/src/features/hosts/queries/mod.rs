@@ -1,0 +1,4 @@
+//! The hosts that a volume admits, and the registrations of CSI node plugins.
+
+pub(super) mod admission;
+pub(super) mod registrations;

@@ -1,0 +1,17 @@
+//! Lost blocks, their acceptance by an operator, and requested scrubs (CONTROL C43).
+
+mod apply;
+mod command;
+mod health;
+mod queries;
+mod state;
+
+pub(crate) use apply::alterations::record_alteration;
+pub(crate) use apply::apply;
+pub use command::IntegrityCommand;
+pub(crate) use health::check_health;
+pub use queries::LostData;
+pub use state::{
+    Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts,
+    ScrubStage, merge_lost_ranges,
+};

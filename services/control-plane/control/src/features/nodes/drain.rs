@@ -1,0 +1,155 @@
+//! Node and device drains: admission and progress (CONTROL C11).
+//!
+//! A drain is a flag in the state. The `rebuild` reconciler moves the replicas, and `failover` moves the primaries.
+
+use super::PinnedVolumes;
+use crate::ids::{NodeId, PoolId, SegmentId};
+use crate::rebuild::{Classifier, DrainBacklog, DrainSet, PlacementError, parents_first};
+use crate::volumes::Volume;
+use crate::{ClusterView, MissingPath};
+
+/// The reason that the replicas of a node cannot move.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DrainBlocker {
+    /// Volumes are pinned to the node. No amount of capacity helps (CONTROL C75).
+    #[error("{} cannot leave the node; {}", .0, unpin_remedy(.0))]
+    Pinned(PinnedVolumes),
+    #[error(transparent)]
+    NoPlacement(#[from] PlacementError),
+}
+
+/// Says how to let a drain move pinned volumes, which may belong to any project.
+pub(super) fn unpin_remedy(volumes: &PinnedVolumes) -> String {
+    format!("{} (an administrator who is not limited to a project can unpin any volume)", volumes.remedy())
+}
+
+/// The work that remains in a drain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DrainProgress {
+    /// Number of primaries that still have to move.
+    pub primary_volumes: u64,
+    /// Number of replicas that still have to move.
+    pub replicas: u64,
+    /// Total size of those replicas.
+    pub replica_bytes: u64,
+    /// The reason that a replica cannot move, if any.
+    pub blocked: Option<DrainBlocker>,
+    /// The paths that hosts must connect, because they depend on the node (CONTROL C17).
+    pub missing_paths: Vec<MissingPath>,
+    /// Names a volume whose primary cannot move, because the nodes of its other replicas lack its master key.
+    pub missing_key: Option<String>,
+    /// Whether everything has moved, the space has been freed and no host depends on the node.
+    pub is_done: bool,
+}
+
+/// Checks that all replicas of a node can move.
+///
+/// # Errors
+/// Names the volumes that are pinned to the node, or else the first one for which there is no capacity.
+pub(crate) fn check_drain(view: ClusterView<'_>, node: NodeId) -> Result<(), DrainBlocker> {
+    let state = view.state;
+    let name = state.node_name(node);
+    let pinned = state.volumes.values().filter(|volume| {
+        volume.pinned_node() == Some(name.as_str()) && state.replica_nodes(volume).contains(&node)
+    });
+    if let Some(volumes) = PinnedVolumes::new(pinned) {
+        return Err(DrainBlocker::Pinned(volumes));
+    }
+    Ok(check_drain_capacity(view, &DrainSet::node(node))?)
+}
+
+/// Checks that there is capacity for draining `new` in addition to the drains in progress. The space of the trash
+/// counts as free, because the rebuild purges as much of it as it needs (CONTROL C64).
+///
+/// # Errors
+/// Names the first volume whose replica cannot be placed.
+pub fn check_drain_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
+    match check_placement(view, new) {
+        Err(_) if view.state.has_deleted_data() => check_placement(view.without_trash().view(), new),
+        result => result,
+    }
+}
+
+fn check_placement(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
+    let mut classifier = Classifier::new(view);
+    classifier.draining.nodes.extend(&new.nodes);
+    classifier.draining.replicas.extend(&new.replicas);
+    let mut capacity = classifier.capacity();
+    for segment in parents_first(classifier.all_unsettled()) {
+        // A clone moves with its ancestors, even if it has no data of its own on a device.
+        let ancestors = segment.all.history.ancestors.iter();
+        let ancestors =
+            ancestors.filter_map(|item| view.state.segment(SegmentId { volume: item.volume, ..segment.id }));
+        let mut replicas = ancestors.chain([segment.all]).flat_map(|segment| &segment.replicas);
+        let is_affected = replicas.any(|(id, replica)| new.contains(view.state, *id, replica));
+        // Reserve for unrelated segments too, since they compete for the same capacity.
+        let reserved = segment.reserve_all(view.state, &mut capacity);
+        if is_affected {
+            reserved?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the progress of a node drain.
+pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
+    let state = view.state;
+    let draining = DrainSet::node(node);
+    let primaries = state.volumes.values().filter_map(|volume| volume.primary);
+    let primary_volumes = primaries.filter(|primary| primary.node == node).count() as u64;
+    let DrainBacklog { replicas, replica_bytes } = draining.remaining(state);
+    // A down node or a missing device never reports its space as freed.
+    let has_missing_device =
+        |pool: &PoolId| state.devices.values().any(|device| device.pool == *pool && device.is_missing);
+    let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
+    let is_free =
+        !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
+    let is_key_bound = |volume: &Volume| {
+        let nodes = state.replica_nodes(volume).into_iter();
+        let mut others = nodes.filter(|other| *other != node).peekable();
+        others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
+    };
+    let mut served =
+        state.volumes.values().filter(|volume| volume.primary.is_some_and(|primary| primary.node == node));
+    let missing_key = served
+        .find(|volume| is_key_bound(volume))
+        .map(|volume| format!("the other nodes of volume {} lack its master key", volume.name));
+    let missing_paths = view.replacement_paths(node);
+    DrainProgress {
+        primary_volumes,
+        replicas,
+        replica_bytes,
+        blocked: check_drain(view, node).err(),
+        missing_key,
+        is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
+        missing_paths,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::fixture::{cluster, id, nodes, set_scheduling, view};
+    use crate::ids::ReplicaId;
+    use crate::nodes::SchedulingState;
+
+    #[test]
+    fn progress_reports_remaining_bytes_and_obstacle() {
+        let mut state = cluster(1);
+        let live_nodes = nodes([1, 2, 3]);
+        set_scheduling(&mut state, 1, SchedulingState::Draining);
+        set_scheduling(&mut state, 3, SchedulingState::Draining);
+        let first = drain_progress(view(&state, &live_nodes), NodeId(id(1)));
+        assert!(!first.is_done);
+        assert_eq!(first.replica_bytes, 64 << 20);
+        assert!(first.blocked.is_some());
+        let third = drain_progress(view(&state, &live_nodes), NodeId(id(3)));
+        assert!(third.is_done, "node 3 is empty");
+        assert_eq!(third.blocked, None);
+        let device = DrainSet::replicas([ReplicaId(id(12))].into());
+        assert_eq!(device.remaining(&state), DrainBacklog { replicas: 1, replica_bytes: 64 << 20 });
+        let error = check_drain_capacity(view(&state, &live_nodes), &device).expect_err("no node is left");
+        assert!(error.to_string().contains("volume v1"), "{error}");
+    }
+}

@@ -1,0 +1,125 @@
+//! Conditions of devices and pools.
+
+use crate::health::{Condition, Kind, Object};
+use crate::ids::{DeviceId, PoolId};
+use crate::nodes::Device;
+use crate::report::{DeviceReport, PoolUsage};
+use crate::{ClusterView, State};
+
+/// Free space below which a pool is nearly full. Leaves time to add a device.
+pub(crate) const NEAR_FULL_FREE_PERCENT: u64 = 10;
+
+/// Free space below which writes are about to fail.
+pub(crate) const FULL_FREE_PERCENT: u64 = 3;
+
+/// Describes how to extend a pool. Without `--pool`, the device may go to another.
+fn add_device(state: &State, pool: PoolId) -> String {
+    let Some(pool) = state.pools.get(&pool) else { return "add a device".to_owned() };
+    let node = state.node_name(pool.node);
+    format!("add a device with `ashlar device add --pool {} {node}:PATH`", pool.name)
+}
+
+pub(crate) fn read_only_remedy(device: DeviceId) -> String {
+    format!(
+        "if its backing storage is full or it was set read-only, correct that and it resumes by itself; otherwise run \
+         `ashlar device replace {device} PATH`, which moves its data"
+    )
+}
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    check_devices(view, found);
+    check_pools(view, found);
+}
+
+fn is_detached(device: &Device, report: Option<&DeviceReport>) -> bool {
+    device.is_missing
+        || report.is_some_and(|report| {
+            report.failure.is_some() && report.used_bytes == 0 && report.free_bytes == 0
+        })
+}
+
+/// Returns whether a device is detached from a node that lacks the resources to open it. Its state is then unknown, and
+/// the node's condition names it (CONTROL C16).
+pub(crate) fn awaits_resources(view: ClusterView<'_>, id: DeviceId, device: &Device) -> bool {
+    view.state.node_of(device.pool).and_then(|node| view.report(node)).is_some_and(|report| {
+        report.summary.resource_shortage.is_some() && is_detached(device, report.summary.devices.get(&id))
+    })
+}
+
+fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for (id, device) in &view.state.devices {
+        let node_report = view.state.node_of(device.pool).and_then(|node| view.report(node));
+        let report = node_report.and_then(|node_report| node_report.summary.devices.get(id));
+        let failure = report.and_then(|report| report.failure.as_deref());
+        if (device.is_missing || failure.is_some()) && !awaits_resources(view, *id, device) {
+            let kind = if is_detached(device, report) { Kind::DeviceMissing } else { Kind::DeviceDamaged };
+            let add = add_device(view.state, device.pool);
+            let mut remedy = format!(
+                "reattach the device or, if it is permanently lost, {add} and run `ashlar device remove {id}`"
+            );
+            let mut in_pool = view
+                .state
+                .devices
+                .iter()
+                .filter(|(other_id, other)| *other_id != id && other.pool == device.pool);
+            if let Some((old, _)) = in_pool.find(|(_, other)| other.draining.is_some() && !other.is_missing) {
+                remedy += &format!(
+                    "; to go back to the old device instead of adding one, run `ashlar device remove --cancel {old}`"
+                );
+            }
+            let mut cause = failure.unwrap_or("missing").to_owned();
+            if device.is_lost {
+                cause += "; declared lost";
+            }
+            if let Some(start) = report.and_then(|report| report.rebuild_start) {
+                cause += &format!("; for replicas that fit elsewhere, {start}");
+            }
+            found.push(kind.on(Object::Device(*id), cause, remedy));
+        }
+        let Some(report) = report else { continue };
+        if !report.warnings.is_empty() {
+            let replace = format!("run `ashlar device replace {id} PATH`");
+            let (kind, remedy) = match (report.is_failing, device.draining.is_some()) {
+                (true, true) => {
+                    (Kind::DeviceFailing, "it is being drained; replace the drive afterwards".to_owned())
+                }
+                (true, false) if report.is_read_only => (Kind::DeviceFailing, read_only_remedy(*id)),
+                (true, false) => (Kind::DeviceFailing, replace),
+                (false, _) => (Kind::DeviceAtRisk, format!("check its cooling or, if it is worn, {replace}")),
+            };
+            found.push(kind.on(Object::Device(*id), report.warnings.join("; "), remedy));
+        }
+        let shards = report.damaged_shards;
+        if shards > 0 {
+            found.push(Kind::DeviceMetadataLost.on(
+                Object::Device(*id),
+                format!(
+                    "{shards} shards have uncertain blocks because metadata was unreadable or corrupt, or the device \
+                     has returned with older contents"
+                ),
+                "blocks with another replica are repaired automatically; scrub the other volumes, follow the remedy of \
+                 any VolumeDataLost condition, and then consider replacing the device",
+            ));
+        }
+    }
+}
+
+fn check_pools(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for (id, pool) in &view.state.pools {
+        let Some(PoolUsage { used_bytes, free_bytes }) = view.pool_usage(*id) else { continue };
+        let total_bytes = used_bytes.saturating_add(free_bytes);
+        let is_below = |percent| free_bytes < total_bytes / 100 * percent;
+        if is_below(NEAR_FULL_FREE_PERCENT) {
+            let is_full = is_below(FULL_FREE_PERCENT) && pool.provisioned_bytes > total_bytes;
+            let kind = if is_full { Kind::PoolFull } else { Kind::PoolNearFull };
+            found.push(kind.on(
+                Object::Pool(*id),
+                format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
+                format!(
+                    "{}, delete snapshots or volumes, or run `fstrim` on their hosts",
+                    add_device(view.state, *id)
+                ),
+            ));
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The cluster's certificate authorities, and the keys of its members (CONTROL C26).
+
+mod apply;
+mod health;
+mod plan;
+mod queries;
+mod state;
+
+pub(crate) use apply::apply;
+pub(crate) use health::check_health;
+pub use plan::{Blocker, LocalStatus, PkiCommand, PkiView, RotationCause, Step, TRUSTED_CAS_MAX};
+pub use state::{CaGeneration, CertificateAuthority, Holdings, MemberKey};

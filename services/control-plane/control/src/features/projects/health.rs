@@ -1,0 +1,48 @@
+//! Projects that are close to their quota, or to their share of a table (CONTROL C66, C67).
+
+use super::{Share, SharedTable};
+use crate::ClusterView;
+use crate::health::{Condition, Kind, Object};
+use crate::size::Size;
+
+/// The part of a limit at which a condition is raised.
+const NEAR_LIMIT_PERCENT: u128 = 90;
+
+fn is_near(used: u64, limit: u64) -> bool {
+    used > 0 && u128::from(used) * 100 >= u128::from(limit) * NEAR_LIMIT_PERCENT
+}
+
+pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let state = view.state;
+    let usages = state.usage_by_project();
+    let tables = SharedTable::ALL.map(|table| (table, state.shares(table)));
+    for (name, project) in state.all_projects() {
+        let used_bytes = usages.get(name).map_or(0, |usage| usage.bytes);
+        if let Some(quota_bytes) = project.quota_bytes
+            && is_near(used_bytes, quota_bytes)
+        {
+            found.push(Kind::ProjectQuotaLow.on(
+                Object::Project(name.to_owned()),
+                format!("it uses {} of its quota of {}", Size(used_bytes), Size(quota_bytes)),
+                format!(
+                    "delete volumes or snapshots, or raise the quota with `ashlar project set {name} --quota`"
+                ),
+            ));
+        }
+        let mut shares = tables.iter().map(|(table, shares)| (*table, shares.of(name)));
+        if let Some((table, share)) = shares.find(|(_, share)| is_near(share.used, share.limit)) {
+            found.push(limit_near(name, table, share));
+        }
+    }
+}
+
+fn limit_near(project: &str, table: SharedTable, share: Share) -> Condition {
+    let cause = format!("it has {} {}, and may have {}", share.used, table.noun(), share.limit);
+    let remedy = if table == SharedTable::CsiNodes {
+        "if it has far fewer workers, one may be compromised: replace the csi-node credential. Attachments still work, \
+         and the registrations expire after 7 days"
+    } else {
+        "delete those that are unused"
+    };
+    Kind::ProjectLimitNear.on(Object::Project(project.to_owned()), cause, remedy)
+}

@@ -1,0 +1,18 @@
+//! Projects, which divide volumes and hosts among tenants, with their quotas and shares (CONTROL C65, C66).
+
+mod apply;
+mod command;
+mod health;
+mod limits;
+mod queries;
+mod shares;
+mod state;
+
+pub(crate) use apply::{apply, check_move, check_room, on_move, require, restore};
+pub use command::{ProjectChange, ProjectCommand};
+pub(crate) use health::check_health;
+pub(crate) use limits::check_limits;
+pub use shares::{Share, SharedTable, Shares};
+pub use state::{
+    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_project_name,
+};

@@ -1,0 +1,39 @@
+//! Rebalancing of replicas between pools and of primaries between nodes (CONTROL C22).
+//!
+//! The leader plans a whole rebalance at once and commits the list of moves. Planning ahead avoids moving a replica
+//! twice, a new leader continues the same plan, and every member can report what remains.
+//!
+//! A move only adds a blank replica in the destination pool. From there on it is a drain of the old replica: the
+//! primary copies the data, and the rebuild reconciler removes the old replica once the new one is in sync.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `constraints` | the space for moves, and the replicas that stay near their hosts |
+//! | `planner` | the choice of moves that even out the pools |
+//! | `locality` | the choice of moves to the node of a volume's host (CONTROL C73) |
+//! | `replicas` | when to plan, start and cancel moves |
+//! | `primaries` | switchovers that even out the number of primaries |
+
+mod apply;
+mod command;
+mod queries;
+mod reconcile;
+mod state;
+
+pub(crate) use apply::apply;
+pub(crate) use apply::moves::{complete_move, set_priority, update_settings};
+pub use command::RebalanceCommand;
+pub use queries::locality::Origins;
+pub use reconcile::locality::{Localities, LocalityObstacle, LocalityStatus, LocalityWait, RemoteCause};
+pub(crate) use reconcile::primaries::PrimaryBalancer;
+pub use reconcile::primaries::{PrimaryProgress, primary_progress};
+pub(crate) use reconcile::replicas::ReplicaBalancer;
+pub use reconcile::replicas::{Blocker, Progress, progress};
+pub use state::background::BackgroundPriority;
+pub use state::locality::{Home, HomeFailures, Locality};
+pub use state::moves::{
+    MoveCause, MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
+};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,27 @@
+//! Restores the redundancy of segments, and moves replicas that must leave their pools (CONTROL C11).
+//!
+//! `classifier` sorts a segment's replicas into those that stay, must move or are lost. The reconciler adds and removes
+//! replicas accordingly, within the limits of `mass_failure`, and moves the clones of a `family` after their
+//! ancestors. Primaries copy the data.
+
+mod classifier;
+mod copy_estimate;
+mod dependents;
+mod family;
+mod health;
+mod mass_failure;
+mod outlook;
+mod reconcile;
+mod spare_capacity;
+
+pub(crate) use classifier::{ClassifiedSegment, Classifier, parents_first};
+pub use classifier::{DrainBacklog, DrainSet, PlacementError};
+pub use copy_estimate::{CopyProgress, Resyncs, estimate_copy};
+pub(crate) use dependents::Dependents;
+pub(crate) use health::{PendingRebuilds, check_health};
+pub use outlook::{RebuildOutlook, RebuildStart};
+pub(crate) use reconcile::{Rebuild, has_source};
+pub(crate) use spare_capacity::SpareCapacity;
+
+#[cfg(test)]
+mod scale_tests;

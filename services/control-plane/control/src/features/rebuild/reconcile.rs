@@ -1,0 +1,457 @@
+//! The replica reconciler (design §7, CONTROL C11).
+//!
+//! It replaces lost and evicted replicas and applies replica count changes. The volume's primary copies the data. A
+//! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
+//! replicas stay provisioned until their node frees them (PROTOCOL R10).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_io::Bug;
+
+use super::classifier::ExpiredOutages;
+use super::{ClassifiedSegment, Classifier, PlacementError, RebuildOutlook, RebuildStart, mass_failure};
+use crate::failover::Candidates;
+use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::reconcile::{Plan, Reconciler, Timers};
+use crate::replicas::ReplicaCommand;
+use crate::state::State;
+use crate::trash::{PurgeCause, Relief, TRASH_VOLUMES_MAX};
+use crate::volumes::{Placement, Replica, Segment, Volume};
+use crate::{ClusterView, Command, snapshots};
+
+/// Maximum number of replicas that a primary writes to (docs/design/replication.md).
+const ACTIVE_REPLICAS_MAX: usize = 4;
+
+/// Maximum number of concurrent rebuilds, so that the least redundant segments get enough bandwidth.
+const REBUILDS_MAX: usize = 16;
+
+/// Raises that limit in large clusters, which can lose many nodes at once and have many sources to rebuild from.
+const REBUILDS_PER_NODE: usize = 2;
+
+/// Maximum number of removals per pass, so that other proposals are not delayed.
+const REMOVALS_MAX: usize = 64;
+
+/// Maximum number of further commands per pass for unwritten segments, whose rebuilds copy nothing (PROTOCOL R21).
+const UNWRITTEN_CHANGES_MAX: usize = 256;
+
+/// The rebuild delay and the outages that it applies to.
+#[derive(Debug)]
+pub(crate) struct Rebuild {
+    /// `None` disables automatic rebuilds.
+    delay: Option<Duration>,
+    down_nodes: Timers<NodeId>,
+    unusable_pools: Timers<PoolId>,
+    /// As of the last pass.
+    outlook: RebuildOutlook,
+}
+
+impl Rebuild {
+    pub(crate) fn new(delay: Option<Duration>) -> Self {
+        Self {
+            delay,
+            down_nodes: Timers::new(),
+            unusable_pools: Timers::new(),
+            outlook: RebuildOutlook::default(),
+        }
+    }
+
+    pub(crate) fn outlook(&self) -> &RebuildOutlook {
+        &self.outlook
+    }
+
+    /// Returns when the delay ends for each pool with an outage that has not expired. A drain does not wait for it.
+    fn pending(
+        &self,
+        state: &State,
+        expired: &ExpiredOutages,
+        elapsed: Duration,
+    ) -> BTreeMap<PoolId, RebuildStart> {
+        let mut pending = BTreeMap::new();
+        for (&id, pool) in &state.pools {
+            if pool.provisioned_bytes == 0
+                || state.is_draining(pool.node)
+                || expired.pools.contains(&id)
+                || expired.nodes.contains(&pool.node)
+            {
+                continue;
+            }
+            if let Some(age) =
+                self.down_nodes.age(pool.node, elapsed).max(self.unusable_pools.age(id, elapsed))
+            {
+                pending.insert(id, RebuildStart::after(self.delay.map(|delay| delay.saturating_sub(age))));
+            }
+        }
+        pending
+    }
+}
+
+impl Reconciler for Rebuild {
+    const TASK: &str = "rebuild";
+    const INTERVAL: Duration = Duration::from_secs(2);
+
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
+        let down = view.down_nodes();
+        let undersized = view.state.undersized_pools();
+        let unusable = &(&undersized | &view.state.slow_pools()) | &view.read_only_pools();
+        let has_outage = !down.is_empty() || !unusable.is_empty();
+        // A pool without devices has nothing that could return, so the delay does not apply.
+        let mut empty = undersized;
+        empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
+        let delay = self.delay.unwrap_or(Duration::MAX);
+        let given_up = BTreeSet::from_iter(down.iter().copied().filter(|node| view.state.is_given_up(*node)));
+        let expired = ExpiredOutages {
+            nodes: &self.down_nodes.update(down, elapsed, delay) | &given_up,
+            pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
+            allows_early: self.delay.is_some(),
+        };
+        self.outlook.pending = self.pending(view.state, &expired, elapsed);
+        let ReplicaPlan { mut plan, withheld_bytes, starved } = plan_replicas(view, expired.clone(), ids);
+        if !starved.is_empty() {
+            plan_purge(view, &expired, &mut plan);
+        }
+        for command in &plan.commands {
+            log(view.state, command);
+        }
+        plan.commands = merge_unwritten(view, plan.commands);
+        self.outlook.withheld_bytes = withheld_bytes;
+        Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
+    }
+}
+
+/// Adds the purge that lets as many volumes be rebuilt as an empty trash would (CONTROL C64).
+fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) {
+    let undersized = view.state.undersized_pools();
+    let shortage = |view: ClusterView<'_>| -> u64 {
+        // A pool that has lost a device rebuilds its replicas by itself if the other devices suffice.
+        let relieved = &(&undersized - &view.state.undersized_pools()) - &view.state.slow_pools();
+        let expired = ExpiredOutages { pools: &expired.pools - &relieved, ..expired.clone() };
+        let starved = plan_replicas(view, expired, &mut IdGenerator::new(0)).starved;
+        let in_use = starved.iter().filter(|id| view.state.trashed_volume(**id).is_none()).count() as u64;
+        // To purge a volume for the sake of a drain is of no use while others are stuck too.
+        if in_use > 0 { in_use + u64::from(TRASH_VOLUMES_MAX) } else { starved.len() as u64 }
+    };
+    let relief = view.relief(PurgeCause::BlockedRebuild, shortage);
+    if relief == Relief::Impossible {
+        return;
+    }
+    // The trash must not take the space that is being freed for other volumes.
+    plan.commands.retain(|command| match command {
+        Command::Replica(ReplicaCommand::Place { segment, .. }) => {
+            !view.state.volumes.get(&segment.volume).is_some_and(Volume::is_trashed)
+        }
+        _ => true,
+    });
+    if let Relief::Purge(command) = relief {
+        plan.commands.push(*command);
+    }
+}
+
+/// Puts the commands for the unwritten segments of each volume into one. Every command copies and stores the record of
+/// the whole volume, so one per segment would take quadratic time (PROTOCOL R39).
+fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command> {
+    let mut merged = Vec::new();
+    let mut by_volume = BTreeMap::<VolumeId, Vec<Command>>::new();
+    for command in commands {
+        match command {
+            Command::Replica(ReplicaCommand::Place { segment, .. })
+            | Command::Replica(ReplicaCommand::Remove { segment, .. })
+                if is_unwritten(view, segment) =>
+            {
+                by_volume.entry(segment.volume).or_default().push(command);
+            }
+            _ => merged.push(command),
+        }
+    }
+    merged.extend(by_volume.into_values().map(|commands| Command::Batch { commands }));
+    merged
+}
+
+fn log(state: &State, command: &Command) {
+    match command {
+        Command::Replica(ReplicaCommand::Remove { segment, replica, .. }) => {
+            tracing::info!(%segment, %replica, "removing surplus replica");
+        }
+        Command::Replica(ReplicaCommand::Place { segment, new: Placement { replica, pool }, .. }) => {
+            tracing::info!(%segment, %replica, pool = state.pool_name(*pool), "placing new replica");
+        }
+        _ => {}
+    }
+}
+
+/// The commands that unwritten segments may still add to a pass, beyond the ordinary limits.
+struct UnwrittenBudget {
+    remaining: usize,
+}
+
+impl UnwrittenBudget {
+    /// Uses up one command if `segment` is unwritten and one is left. Returns whether it did.
+    fn spend_on(&mut self, view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
+        if self.remaining == 0 || !is_unwritten(view, segment.id) {
+            return false;
+        }
+        self.remaining -= 1;
+        true
+    }
+}
+
+/// The result of one pass.
+struct ReplicaPlan {
+    plan: Plan,
+    /// See [`RebuildOutlook::withheld_bytes`].
+    withheld_bytes: u64,
+    /// See [`Unplaced::starved`].
+    starved: BTreeSet<VolumeId>,
+}
+
+/// The segments for which a pass has placed no replica.
+#[derive(Default)]
+struct Unplaced {
+    /// The clones that cannot follow their parents.
+    stranded: BTreeSet<VolumeId>,
+    withheld_bytes: u64,
+    /// The volumes that have found no pool, and are worth a purge. One in the trash is only if it holds up a drain.
+    starved: BTreeSet<VolumeId>,
+}
+
+/// Plans at most one command per segment, because each changes the membership epoch.
+fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> ReplicaPlan {
+    let mut classifier = Classifier::new(view);
+    classifier.expired = expired;
+    let mut plan = Plan::default();
+    let mut budget = UnwrittenBudget { remaining: UNWRITTEN_CHANGES_MAX };
+    let incomplete = plan_removals(&classifier, &mut budget, &mut plan);
+    if incomplete.is_empty() || view.state.has_bug(Bug::SkipRebuild) {
+        return ReplicaPlan { plan, withheld_bytes: 0, starved: BTreeSet::new() };
+    }
+    let Unplaced { stranded, withheld_bytes, starved } =
+        plan_placements(&classifier, incomplete, &mut budget, ids, &mut plan);
+    plan_flattens(view, stranded, &mut plan);
+    ReplicaPlan { plan, withheld_bytes, starved }
+}
+
+fn rebuilds_max(view: ClusterView<'_>) -> usize {
+    REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len())
+}
+
+/// Adds the removals of surplus replicas to `plan`. Returns the segments whose next step is a new replica instead.
+fn plan_removals<'a>(
+    classifier: &Classifier<'a>,
+    budget: &mut UnwrittenBudget,
+    plan: &mut Plan,
+) -> Vec<ClassifiedSegment<'a>> {
+    let view = classifier.view;
+    let state = view.state;
+    let mut incomplete = Vec::new();
+    let mut switchovers = BTreeMap::new();
+    let slow = state.slow_pools();
+    for segment in classifier.all_unsettled() {
+        plan.is_waiting = true;
+        if segment.needs_replica() && !has_source(view, segment.all) {
+            continue;
+        }
+        // At the replica limit, one replica must be removed before the next is added.
+        let can_grow =
+            segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX;
+        let surplus = segment.surplus(&slow);
+        if can_grow && surplus.as_ref().is_none_or(Vec::is_empty) {
+            incomplete.push(segment);
+            continue;
+        }
+        let can_switch_over = *switchovers.entry(segment.id.volume).or_insert_with(|| {
+            let switchover = Candidates::new(classifier, segment.id.volume, segment.volume).switchover();
+            switchover.is_some_and(|(_, nodes)| !nodes.is_empty())
+        });
+        // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
+        let must_wait = |id| {
+            (can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id))
+                || classifier.may_have_lost_blocks(&segment, id)
+        };
+        let removable = match surplus {
+            Some(surplus) => surplus.into_iter().find(|id| !must_wait(*id)),
+            None => removable_replica(state, &segment, must_wait),
+        };
+        if let Some(replica) = removable
+            && (plan.commands.len() < REMOVALS_MAX || budget.spend_on(view, &segment))
+        {
+            plan.commands.push(Command::Replica(ReplicaCommand::Remove {
+                segment: segment.id,
+                epoch: segment.all.membership_epoch,
+                replica,
+            }));
+        }
+    }
+    incomplete
+}
+
+/// Adds new replicas to `plan`, the least redundant segments first, and those in the trash last.
+fn plan_placements(
+    classifier: &Classifier<'_>,
+    mut incomplete: Vec<ClassifiedSegment<'_>>,
+    budget: &mut UnwrittenBudget,
+    ids: &mut IdGenerator,
+    plan: &mut Plan,
+) -> Unplaced {
+    let view = classifier.view;
+    let state = view.state;
+    let slow = state.slow_pools();
+    incomplete.sort_by_cached_key(|segment| {
+        (
+            segment.volume.is_trashed(),
+            is_unwritten(view, segment.id),
+            segment.all.in_sync().count(),
+            segment.only_replaces_slow(),
+            segment.id,
+        )
+    });
+    // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
+    let rebuilds = active_rebuilds(classifier);
+    let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
+    let max = rebuilds_max(view);
+    let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
+    let mut capacity = classifier.capacity();
+    mass_failure::set_limits(view, &mut capacity);
+    let mut active = rebuilds.len() - suspended;
+    let mut unplaced = Unplaced::default();
+    for segment in incomplete {
+        capacity.enforces_limits = mass_failure::is_limited(view, &segment);
+        let reserved = segment.reserve(view, &mut capacity);
+        if !matches!(reserved, Ok(Some(_))) && segment.only_replaces_slow() {
+            continue;
+        }
+        let is_draining =
+            |(id, replica): (&ReplicaId, &Replica)| classifier.draining.contains(state, *id, replica);
+        let is_worth_a_purge = !segment.volume.is_trashed() || segment.all.replicas.iter().any(is_draining);
+        if reserved.as_ref().is_err_and(PlacementError::is_withheld) {
+            if is_worth_a_purge {
+                unplaced.starved.insert(segment.id.volume);
+            }
+            unplaced.withheld_bytes += segment.volume.segment_space(segment.id.index.into());
+            continue;
+        }
+        let is_stranded = segment.all.parent().is_some_and(|parent| match reserved {
+            Ok(Some(_)) => false,
+            Ok(None) => Rebuild::is_blocked(state, parent),
+            Err(_) => true,
+        });
+        if is_stranded && segment.reserve_flattened(state, &mut capacity).is_some() {
+            unplaced.stranded.insert(segment.id.volume);
+            continue;
+        }
+        match reserved {
+            Ok(Some(pool)) if active < limit(pool) || budget.spend_on(view, &segment) => {
+                active += 1;
+                let replica = ReplicaId(ids.generate());
+                let old = replaced_replica(classifier, &segment, pool);
+                let epoch = segment.all.membership_epoch;
+                let new = Placement { replica, pool };
+                plan.commands.push(Command::Replica(ReplicaCommand::Place {
+                    segment: segment.id,
+                    epoch,
+                    new,
+                    old,
+                }));
+            }
+            Ok(_) => {}
+            Err(error) => {
+                if is_worth_a_purge {
+                    unplaced.starved.insert(segment.id.volume);
+                }
+                plan.blocked.entry(segment.id.volume).or_insert_with(|| error.to_string());
+            }
+        }
+    }
+    unplaced
+}
+
+/// Picks the lost replica that a new one in `pool` replaces.
+fn replaced_replica(
+    classifier: &Classifier<'_>,
+    segment: &ClassifiedSegment<'_>,
+    pool: PoolId,
+) -> Option<ReplicaId> {
+    // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first. One that may
+    // return goes last, or the replacement of the others would escape the limit for mass failures.
+    segment
+        .lost
+        .iter()
+        .filter(|(_, lost)| !segment.is_pinned(lost.pool))
+        .filter(|(id, lost)| lost.pool == pool || !classifier.may_have_lost_blocks(segment, *id))
+        .min_by_key(|(_, lost)| (lost.pool != pool, mass_failure::is_awaited(classifier.view, lost.pool)))
+        .map(|(id, _)| *id)
+}
+
+/// Starts flattening the `stranded` clones, which are then rebuilt like any other volume.
+fn plan_flattens(view: ClusterView<'_>, stranded: BTreeSet<VolumeId>, plan: &mut Plan) {
+    let state = view.state;
+    let is_flattening = |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.is_flattening());
+    let (running, waiting): (Vec<_>, Vec<_>) = stranded.into_iter().partition(is_flattening);
+    let mut next = state.clone();
+    let flattens = waiting.into_iter().filter_map(|id| snapshots::start_flatten(&mut next, id));
+    plan.commands.extend(flattens.take(rebuilds_max(view).saturating_sub(running.len())));
+}
+
+/// Returns whether the primary reports a segment as unwritten.
+fn is_unwritten(view: ClusterView<'_>, segment: SegmentId) -> bool {
+    if let Some(primary) = view.state.volumes.get(&segment.volume).and_then(|volume| volume.primary)
+        && let Some(node_report) = view.report(primary.node)
+        && let Some(report) = node_report.volumes.get(&segment.volume)
+    {
+        let position = report.unwritten.partition_point(|range| range.end <= segment.index);
+        return report.unwritten.get(position).is_some_and(|range| range.start <= segment.index);
+    }
+    false
+}
+
+/// Returns whether a live node has an in-sync replica to rebuild from.
+pub(crate) fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
+    segment.replicas.values().any(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
+}
+
+/// Returns the pool of each rebuild that has a source and a destination. Stalled ones must not hold up the others.
+fn active_rebuilds(classifier: &Classifier<'_>) -> Vec<PoolId> {
+    let view = classifier.view;
+    let undersized = view.state.undersized_pools();
+    let volumes = view.state.volumes.values().filter(|volume| volume.primary.is_some());
+    let segments = volumes.flat_map(|volume| &volume.segments).filter(|segment| has_source(view, segment));
+    segments
+        .flat_map(|segment| &segment.replicas)
+        .filter(|(id, replica)| {
+            replica.is_blank && replica.in_sync.is_none() && !classifier.is_lost(**id, replica)
+        })
+        .filter(|(_, replica)| view.is_pool_live(replica.pool) && !undersized.contains(&replica.pool))
+        .map(|(_, replica)| replica.pool)
+        .collect()
+}
+
+/// Picks a replica to remove. Hosts keep their paths to its node (CONTROL C17).
+fn removable_replica(
+    state: &State,
+    segment: &ClassifiedSegment<'_>,
+    must_wait: impl Fn(ReplicaId) -> bool,
+) -> Option<ReplicaId> {
+    let usable = |replicas: &[(ReplicaId, Replica)]| {
+        replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).count()
+    };
+    let pick = |replicas: &[(ReplicaId, Replica)], may_be_in_sync: bool| {
+        let candidates =
+            replicas.iter().rev().filter(|(_, replica)| may_be_in_sync || replica.in_sync.is_none());
+        candidates.map(|(id, _)| *id).find(|id| !must_wait(*id))
+    };
+    let desired = segment.desired();
+    let kept = usable(&segment.keep);
+    if segment.needs_replica() {
+        return pick(&segment.evict, kept + usable(&segment.evict) > desired);
+    }
+    let is_replaced = kept >= desired && !state.has_bug(Bug::KeepDrainedReplica);
+    if let Some(lost) = pick(&segment.lost, false) {
+        return Some(lost);
+    }
+    if is_replaced && let Some(evicted) = pick(&segment.evict, true) {
+        return Some(evicted);
+    }
+    if segment.keep.len() > desired { pick(&segment.keep, kept > desired) } else { None }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,13 @@
+//! Backups of the control plane, and the adoption of the newer state that nodes hold after a restore (PROTOCOL R10).
+
+mod apply;
+mod backup_file;
+mod command;
+mod queries;
+mod state;
+
+pub(crate) use apply::adoption::{adopt_ready, delete_pending};
+pub(crate) use apply::apply;
+pub use backup_file::{Backup, BackupError};
+pub use command::{RecoveryCommand, VolumeReport};
+pub use state::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};

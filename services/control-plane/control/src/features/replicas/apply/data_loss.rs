@@ -1,0 +1,243 @@
+//! An operator's recovery of a volume whose latest data may be on unavailable replicas (PROTOCOL R32).
+//!
+//! Each segment loses as little as possible:
+//!
+//! - If a usable in-sync replica can be served as it is, the segment does not change.
+//! - If usable in-sync replicas are waiting for absent ones (R31), those leave the in-sync set. Only unflushed writes
+//!   can be lost.
+//! - Otherwise a stale replica becomes authoritative. All others are discarded, because their history diverges from the
+//!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37). A replica that has only a part
+//!   of a finished import, restore or revert is refused, because the volume has never had its contents.
+//!
+//! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::PrimaryEpoch;
+
+use super::unflushed;
+use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::integrity::{self, Integrity};
+use crate::replicas::Standing;
+use crate::state::{Rejection, ReplicaChange, State, VolumeChange};
+use crate::volumes::{self, Replica, Segment, Volume, add_tombstone};
+use crate::{backups, snapshots};
+
+#[derive(PartialEq, Eq)]
+pub(crate) enum Recovery {
+    Unneeded,
+    StopWaiting,
+    UseStaleReplica,
+}
+
+/// What a recovery gives up.
+#[derive(Default)]
+struct Losses {
+    evicted: Vec<EvictedReplica>,
+    discarded: Vec<DiscardedReplica>,
+    /// The first layer that each newly authoritative replica has missed.
+    missed: BTreeSet<Layer>,
+}
+
+/// A replica that has left its in-sync set.
+struct EvictedReplica {
+    segment: SegmentId,
+    pool: PoolId,
+    id: ReplicaId,
+}
+
+struct DiscardedReplica {
+    segment: SegmentId,
+    pool: PoolId,
+    id: ReplicaId,
+    /// The capacity that its tombstone holds.
+    bytes: u64,
+}
+
+pub(crate) fn select_recovery(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Recovery {
+    let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+    let usable = members().filter(|replica| is_usable(replica));
+    match usable.filter_map(|replica| state.standing(volume, segment, replica)).max() {
+        None => Recovery::UseStaleReplica,
+        Some(Standing::Waiting) if !members().all(&is_usable) => Recovery::StopWaiting,
+        Some(_) => Recovery::Unneeded,
+    }
+}
+
+/// Returns whether choosing node `from` decides between a segment's in-sync replicas and a newer one.
+fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from: NodeId) -> bool {
+    segment.replicas.values().any(|replica| {
+        // A blank replica cannot be chosen, but can be discarded.
+        let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
+        integrity.is_newer(replica) || (is_rejected && integrity.newer_pools.contains(&replica.pool))
+    })
+}
+
+/// Removes the unusable replicas from the in-sync set, and returns them.
+fn evict_unusable(
+    segment_id: SegmentId,
+    segment: &mut Segment,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Vec<EvictedReplica> {
+    let mut evicted = Vec::new();
+    for (id, replica) in segment.replicas.iter_mut().filter(|(_, replica)| !is_usable(replica)) {
+        if replica.in_sync.take().is_some() {
+            replica.is_blank = false;
+            evicted.push(EvictedReplica { segment: segment_id, pool: replica.pool, id: *id });
+        }
+    }
+    evicted
+}
+
+/// Returns the complete, usable replica on node `from` that becomes authoritative. A newer one is preferred.
+fn select_replica(
+    state: &State,
+    volume: &Volume,
+    index: usize,
+    from: NodeId,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Result<(ReplicaId, Replica), Rejection> {
+    let segment = &volume.segments[index];
+    let name = state.node_name(from);
+    let candidates = segment.replicas.iter().filter(|(_, replica)| {
+        (!replica.is_blank || replica.in_sync.is_some())
+            && state.node_of(replica.pool) == Some(from)
+            && is_usable(replica)
+    });
+    let is_partial = |id: &ReplicaId| volume.would_expose_partial(segment, *id);
+    match candidates.min_by_key(|(id, replica)| (is_partial(id), !volume.integrity.is_newer(replica))) {
+        None => Err(Rejection::Invalid(format!(
+            "node {name} has no complete replica of segment {index} of the volume; `ashlar cluster check` says what \
+             else can be done"
+        ))),
+        Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
+            "the replica on node {name} has missed a part of an import, restore or revert; bring \
+             back another replica, restore or import the volume again, or revert it to an earlier snapshot and then \
+             repeat the recovery"
+        ))),
+        Some((id, replica)) => Ok((*id, *replica)),
+    }
+}
+
+/// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
+pub(crate) fn accept_data_loss(
+    state: &mut State,
+    id: VolumeId,
+    epoch: PrimaryEpoch,
+    from: NodeId,
+    lost: &BTreeSet<NodeId>,
+    failed: &BTreeSet<PoolId>,
+) -> Result<(), Rejection> {
+    let before = volumes::find_mut(state, id)?.clone();
+    let mut volume = before.clone();
+    if volume.primary_epoch != epoch {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
+    }
+    let name = state.node_name(from);
+    let instance = match state.nodes.get(&from) {
+        Some(node) if !lost.contains(&from) => node.instance,
+        _ => return Err(Rejection::NotFound(format!("reachable node {name}"))),
+    };
+    let is_usable = |replica: &Replica| {
+        !failed.contains(&replica.pool)
+            && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))
+    };
+    let mut losses = Losses::default();
+    for index in 0..volume.segments.len() {
+        let segment_id = SegmentId { volume: id, index: index as u32 };
+        let bytes = volume.segment_space(index as u64);
+        let Some(segment) = volume.segments.get_mut(index) else { continue };
+        let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
+            Recovery::UseStaleReplica
+        } else {
+            select_recovery(state, &before, segment, is_usable)
+        };
+        match recovery {
+            Recovery::Unneeded => continue,
+            Recovery::StopWaiting => losses.evicted.extend(evict_unusable(segment_id, segment, is_usable)),
+            Recovery::UseStaleReplica => {
+                let (kept, replica) = select_replica(state, &before, index, from, is_usable)?;
+                snapshots::check_recovery(state, segment_id, replica.pool)?;
+                if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
+                    segment.history.written_since.take_if(|layer| *layer >= first);
+                    losses.missed.insert(first);
+                }
+                segment.history.partial.clear();
+                let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
+                losses.discarded.extend(others.map(|(other, replica)| DiscardedReplica {
+                    segment: segment_id,
+                    pool: replica.pool,
+                    id: *other,
+                    bytes,
+                }));
+                segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
+            }
+        }
+        segment.membership_epoch.advance();
+    }
+    let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
+    if losses.evicted.is_empty() && losses.discarded.is_empty() && newer_pools.is_empty() {
+        return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
+    }
+    // The next resync would stop the volume again.
+    let is_incomplete = |replica: &Replica| {
+        newer_pools.contains(&replica.pool) && state.node_of(replica.pool) == Some(from) && replica.is_blank
+    };
+    if losses.discarded.is_empty()
+        && volume.segments.iter().flat_map(|segment| segment.replicas.values()).any(is_incomplete)
+    {
+        return Err(Rejection::Invalid(format!(
+            "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"
+        )));
+    }
+    // Nothing tells which snapshots the rollback has damaged, and a standby can fetch its backup again. The snapshots
+    // of a volume that is being restored in place are its user's.
+    let is_derived = volume.contents.restore().is_some_and(|restore| restore.previous.is_none());
+    if !newer_pools.is_empty() && is_derived {
+        losses.missed.insert(Layer::default());
+    }
+    let is_altered = !losses.discarded.is_empty() || !newer_pools.is_empty();
+    let first_missed = losses.missed.first().copied();
+    volume.primary = None;
+    volume.primary_epoch.advance();
+    volume.blocked_nodes.clear();
+    // A stale replica can lack even flushed writes.
+    volume.unflushed.may_be_lost |= is_altered;
+    state.volumes.insert(id, volume);
+    apply_losses(state, id, losses);
+    if is_altered {
+        snapshots::on_recovery(state, id, first_missed);
+        integrity::record_alteration(state, id, Layer::default());
+    }
+    Ok(())
+}
+
+/// Records the events and tombstones of a recovered volume, and removes what depended on the lost data.
+fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
+    let Losses { mut evicted, discarded, mut missed } = losses;
+    evicted.sort_by_key(|replica| replica.pool);
+    for EvictedReplica { segment, pool, id: replica } in evicted {
+        backups::on_out_of_sync(state, segment, replica);
+        if state.may_have_lost_writes(segment) {
+            unflushed::record_loss(state, id);
+        }
+        state.record_replica_event(id, pool, ReplicaChange::OutOfSync);
+    }
+    if !discarded.is_empty() {
+        state.record_volume_event(id, VolumeChange::Recovered);
+    }
+    for DiscardedReplica { segment, pool, id: replica, bytes } in discarded {
+        add_tombstone(state, id, pool, replica, bytes);
+        state.record_replica_event(id, pool, ReplicaChange::Removed);
+        snapshots::remove_dependents(state, segment, pool);
+    }
+    snapshots::on_new_epoch(state, id);
+    if let Some(first) = missed.pop_first() {
+        snapshots::delete_missed(state, id, first);
+    }
+}

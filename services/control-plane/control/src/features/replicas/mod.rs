@@ -1,0 +1,22 @@
+//! Primaries, replicas and in-sync sets: which copies of a segment have its latest data (PROTOCOL R1–R4).
+//!
+//! `takeover` decides what a new primary commits before it serves I/O, and `plan` whether an operator may give up newer
+//! data.
+
+mod apply;
+mod command;
+mod plan;
+mod state;
+mod takeover;
+
+pub(crate) use apply::apply;
+#[cfg(test)]
+pub(crate) use apply::data_loss::accept_data_loss;
+pub(crate) use apply::membership::{change_primary, check_instance};
+pub use command::unflushed::UnflushedChange;
+pub use command::{InSyncChange, PrimaryChange, ReplicaCommand, UnwrittenSet};
+pub(crate) use plan::{Assessment, Source, assess_recovery, plan_recovery};
+pub use state::cache::{CacheRecord, CacheReport, CacheUse, WaitStage};
+pub use state::latest_data::{LatestData, Retained, Standing};
+pub use state::unflushed::{LOSS_HOSTS_MAX, LeftInCache, Unflushed, WriteLoss};
+pub use takeover::{ReachedReplicas, TakeoverBlocked, begin_takeover, confirm_takeover, retained_writes};

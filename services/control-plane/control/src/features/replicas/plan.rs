@@ -1,0 +1,178 @@
+//! Decides whether an operator may recover a volume, and which nodes and pools that gives up (PROTOCOL R32, R38).
+//!
+//! The request and the health conditions both use [`assess`], so a recovery is offered only if it is permitted.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use ashlar_io::Bug;
+
+use super::ReplicaCommand;
+use super::apply::data_loss::{Recovery, select_recovery};
+use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::volumes::{Replica, Segment, Volume};
+use crate::{ClusterView, Command, Rejection};
+
+/// What a recovery could do for a volume.
+pub(crate) enum Assessment {
+    /// The replicas that are available have the latest data.
+    Unneeded,
+    /// It would give up in-sync replicas that may still return. The text says what to do about them first.
+    Premature(String),
+    /// Everything that it gives up has been declared lost.
+    Permitted(Source),
+}
+
+/// Where a recovery can take the affected segments from.
+pub(crate) enum Source {
+    /// This node has a replica of each.
+    Node(NodeId),
+    /// Each has another replica, but no reachable node has all of them.
+    Unreachable,
+    /// Some segment has no other replica that may return.
+    Lost,
+}
+
+/// Assesses a recovery from node `from`, or from any node.
+pub(crate) fn assess_recovery(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: Option<NodeId>,
+) -> Assessment {
+    let state = view.state;
+    let failed = failed_pools(view, id, volume, from);
+    let is_usable = |replica: &Replica| view.is_pool_live(replica.pool) && !failed.contains(&replica.pool);
+    // After a rollback, both sides have writes that the other lacks, so waiting helps neither (PROTOCOL R33).
+    let is_affected = |segment: &&Segment| {
+        !segment.replicas.values().any(|replica| volume.integrity.is_newer(replica))
+            && select_recovery(state, volume, segment, is_usable) != Recovery::Unneeded
+    };
+    let affected = Vec::from_iter(volume.segments.iter().filter(is_affected));
+    if affected.is_empty() && volume.integrity.newer_pools.is_empty() {
+        return Assessment::Unneeded;
+    }
+    let replicas = affected.iter().flat_map(|segment| segment.replicas.values());
+    let given_up = replicas.filter(|replica| replica.in_sync.is_some() && !is_usable(replica));
+    let mut awaited = BTreeSet::from_iter(given_up.map(|replica| replica.pool));
+    awaited.retain(|pool| !is_declared_lost(view, *pool));
+    if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
+        return Assessment::Premature(state.describe_wait(&awaited, |node| view.is_live(node)));
+    }
+    let is_complete = |replica: &Replica| replica.in_sync.is_some() || !replica.is_blank;
+    let has_replica = |node: NodeId, segment: &Segment| {
+        let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
+        local.any(|replica| is_usable(replica) && is_complete(replica))
+    };
+    // A segment that only stops waiting keeps its usable members, wherever they are.
+    let can_recover = |node: NodeId, segment: &Segment| {
+        has_replica(node, segment)
+            || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
+    };
+    let held = |node: &NodeId| affected.iter().filter(|segment| has_replica(*node, segment)).count();
+    let nodes = view.live_nodes.iter().copied();
+    let sources = nodes.filter(|node| affected.iter().all(|segment| can_recover(*node, segment)));
+    let may_be_used = |replica: &Replica| {
+        is_complete(replica) && (is_usable(replica) || !is_declared_lost(view, replica.pool))
+    };
+    let source = match sources.min_by_key(|node| Reverse(held(node))) {
+        Some(node) => Source::Node(node),
+        None if affected.iter().all(|segment| segment.replicas.values().any(may_be_used)) => {
+            Source::Unreachable
+        }
+        None => Source::Lost,
+    };
+    Assessment::Permitted(source)
+}
+
+/// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
+fn is_declared_lost(view: ClusterView<'_>, pool: PoolId) -> bool {
+    match view.state.node_of(pool) {
+        Some(node) if !view.is_live(node) => view.state.is_marked_lost(node),
+        _ => view.state.devices_in(pool).all(|(_, device)| device.is_lost || !device.is_missing),
+    }
+}
+
+pub(crate) fn plan_recovery(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: NodeId,
+) -> Result<Command, Rejection> {
+    match assess_recovery(view, id, volume, Some(from)) {
+        Assessment::Unneeded => Err(Rejection::InUse(format!(
+            "the latest data is still available on reachable nodes; if the volume stays unavailable, `ashlar volume \
+             show {}` says why",
+            volume.display_name(id)
+        ))),
+        Assessment::Premature(wait) => Err(Rejection::InUse(format!(
+            "a replica that may still return has the latest data of volume {}; {wait}",
+            volume.display_name(id)
+        ))),
+        Assessment::Permitted(_) => Ok(Command::Replica(ReplicaCommand::AcceptDataLoss {
+            volume: id,
+            epoch: volume.primary_epoch,
+            from,
+            lost: view.down_nodes(),
+            failed_pools: failed_pools(view, id, volume, Some(from)),
+        })),
+    }
+}
+
+/// Returns the pools whose missing devices keep a volume from being served.
+fn failed_pools(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    from: Option<NodeId>,
+) -> BTreeSet<PoolId> {
+    let state = view.state;
+    let report = volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&id));
+    let is_served = report.is_some_and(|report| {
+        report.open_epoch == Some(volume.primary_epoch) && !report.symptoms.is_suspended
+    });
+    if is_served {
+        return BTreeSet::new();
+    }
+    let mut failed = volume.pools();
+    let is_chosen = |pool: &PoolId| from.is_some() && state.node_of(*pool) == from;
+    let is_degraded = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| device.is_missing);
+    let has_device = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| !device.is_missing);
+    // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
+    // that node has found shards to be missing and has another replica.
+    let is_vouched_for = from.is_none_or(|from| !volume.blocked_nodes.contains(&from))
+        || failed.iter().filter(|pool| is_chosen(pool)).all(is_degraded);
+    failed.retain(|pool| is_degraded(pool) && !(is_chosen(pool) && is_vouched_for && has_device(pool)));
+    failed
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::fixture::{cluster, id, nodes, start, view};
+    use crate::volumes::WriteCache;
+
+    #[test]
+    fn wait_can_end_although_no_node_has_all_segments() {
+        let mut state = cluster(1);
+        let volume_id = VolumeId(id(1));
+        for number in 1..=3 {
+            state.pools.get_mut(&PoolId(id(number))).expect("find pool").is_volatile = true;
+        }
+        // The nodes 1 and 3 have one segment each and restart. Node 2 has both and is lost.
+        start(&mut state, 1, 11);
+        start(&mut state, 3, 13);
+        state.nodes.get_mut(&NodeId(id(2))).expect("find node").is_lost = true;
+        let mut volume = Volume::clone(&state.volumes[&volume_id]);
+        volume.spec.write_cache = WriteCache::WriteBack;
+        volume.grants.add("host");
+        let mut second = Segment::clone(&volume.segments[0]);
+        let moved = second.replicas.values_mut().find(|replica| replica.pool == PoolId(id(1)));
+        moved.expect("find replica").pool = PoolId(id(3));
+        volume.segments.push(second);
+
+        let assessment = assess_recovery(view(&state, &nodes([1, 3])), volume_id, &volume, None);
+        assert!(matches!(assessment, Assessment::Permitted(Source::Node(_))));
+    }
+}

@@ -1,0 +1,41 @@
+//! Snapshots, clones and reverts (CONTROL C32–C37, C48).
+//!
+//! A snapshot is pending until its primary has sealed it. A clone inherits blocks from the pools of its ancestors, so such
+//! a *family* moves together until the clone is flattened.
+
+mod apply;
+mod command;
+mod error;
+mod health;
+mod queries;
+mod reconcile;
+mod state;
+
+pub(crate) use apply::apply;
+pub(crate) use apply::clones::{create_clone, draft_clone, draft_copy, drop_head, unlink_clone};
+pub(crate) use apply::family::{
+    check_join, check_placement, check_recovery, check_unused, delete_missed, invalidate_dependents,
+    remove_dependents, set_placement,
+};
+pub(crate) use apply::family_limits::check_size;
+pub use apply::lifecycle::assume_sealed;
+pub(crate) use apply::lifecycle::{
+    NAME_MAX, abort, abort_member, check_name, collect_unused, delete_ready, find_ready, make_ready,
+    on_new_epoch, remove_ready, served_by, set_thick,
+};
+pub(crate) use apply::reverts::{begin_revert, find_revertible, on_recovery};
+pub(crate) use apply::space::update_space;
+pub use command::{CopyLayout, Proposer, SealStage, SnapshotCommand};
+pub use error::SnapshotError;
+pub(crate) use health::check_health;
+pub(crate) use queries::family_size::{DeviceLimits, FamilySize};
+pub(crate) use reconcile::flatten::{room_before_crowding, start_flatten};
+pub(crate) use reconcile::timeouts::Snapshots;
+pub use state::origin::{Access, Flatten, Origin};
+pub use state::snapshot::{
+    ANCESTORS_MAX, AbortCause, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, SNAPSHOTS_MAX,
+    SegmentHistory, Snapshot, SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,140 @@
+//! Queries about the snapshots and ancestors of volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{Layer, PoolId, SnapshotId, VolumeId};
+use crate::snapshots::{AbortCause, Access, Ancestor, CopyStage, Snapshot};
+use crate::state::{EXTENT_BYTES, SnapshotKey, State, VolumeKey, round_up_to_extents};
+use crate::volumes::{Segment, Volume};
+
+impl Segment {
+    /// Returns the volume in whose pools the replicas must be.
+    pub fn parent(&self) -> Option<VolumeId> {
+        self.history.ancestors.first().map(|ancestor| ancestor.volume)
+    }
+}
+
+impl Volume {
+    /// Returns whether the volume has or had thin snapshots, and so writes to its pools' shared space (SNAPSHOTS F9).
+    pub fn uses_shared_space(&self) -> bool {
+        !self.spec.has_thick_snapshots && self.history.head > Layer(0)
+    }
+
+    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C33).
+    pub fn has_thin_snapshots(&self) -> bool {
+        !self.spec.has_thick_snapshots && !self.history.snapshots.is_empty()
+    }
+
+    /// Returns whether a pending thick snapshot has reserved space that its seal may release.
+    pub fn reserves_for_seal(&self) -> bool {
+        self.spec.has_thick_snapshots && self.history.cut.as_ref().is_some_and(|cut| !cut.is_sealed)
+    }
+
+    /// Returns the ancestors of all segments.
+    pub fn ancestors(&self) -> BTreeSet<Ancestor> {
+        if self.origin.is_none() {
+            return BTreeSet::new();
+        }
+        self.segments.iter().flat_map(|segment| &segment.history.ancestors).copied().collect()
+    }
+
+    /// Returns the largest number of ancestors that a segment has.
+    pub fn depth(&self) -> usize {
+        self.segments.iter().map(|segment| segment.history.ancestors.len()).max().unwrap_or(0)
+    }
+
+    /// Returns the number of shards that can have data in a segment that is `bytes` long.
+    pub(crate) fn used_shards(&self, bytes: u64) -> u64 {
+        bytes.div_ceil(EXTENT_BYTES).min(self.shards.into())
+    }
+
+    /// Returns the space for `bytes` in packs: 12 of a pack's 1,024 blocks are metadata, and each shard has one that is
+    /// partly filled.
+    pub(crate) fn packed_space(&self, bytes: u64) -> u64 {
+        let bytes = round_up_to_extents(bytes);
+        round_up_to_extents(bytes.saturating_add(bytes / 64))
+            .saturating_add(self.used_shards(bytes) * EXTENT_BYTES)
+    }
+
+    /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).
+    pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
+        let history = &self.history;
+        let whole = round_up_to_extents(bytes);
+        if self.is_plain() {
+            return whole;
+        }
+        let inherits = segment.is_some_and(|segment| segment.parent().is_some());
+        let has_snapshots = !history.snapshots.is_empty();
+        let head = match self.access() {
+            Some(Access::ReadWrite) if self.has_thin_snapshots() && !inherits => whole,
+            // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
+            Some(Access::ReadWrite) => self.packed_space(bytes),
+            Some(Access::ReadOnly) | None => 0,
+        };
+        // A flatten copies to the base delta, which the head does not own.
+        let is_copying = inherits && has_snapshots && self.flatten_stage() == Some(CopyStage::Copying);
+        let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
+        let held = round_up_to_extents(usage.held_bytes);
+        let stored = if self.spec.has_thick_snapshots {
+            head.saturating_add(held)
+        } else {
+            head.max(held).max(round_up_to_extents(usage.allocated_bytes))
+        };
+        // Every replica counts, so that a pool with nothing provisioned is empty.
+        stored.saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
+    }
+
+    /// Returns the pool capacity that the volume's replicas use in each of their pools.
+    pub fn space_by_pool(&self) -> BTreeMap<PoolId, u64> {
+        self.sum_by_pool(|index, _| self.segment_space(index))
+    }
+
+    /// Sums a figure of each segment over the pools of its replicas.
+    pub(crate) fn sum_by_pool(&self, figure: impl Fn(u64, &Segment) -> u64) -> BTreeMap<PoolId, u64> {
+        let mut sums = BTreeMap::<PoolId, u64>::new();
+        for (index, segment) in (0..).zip(&self.segments) {
+            for replica in segment.replicas.values() {
+                let sum = sums.entry(replica.pool).or_default();
+                *sum = sum.saturating_add(figure(index, segment));
+            }
+        }
+        sums
+    }
+}
+
+impl State {
+    /// Returns why a snapshot is gone, unless its volumes are gone too or have lost another since.
+    pub fn removal_cause(&self, snapshot: SnapshotId) -> Option<AbortCause> {
+        let mut removals = self.volumes.values().filter_map(|volume| volume.history.last_removal);
+        removals.find(|(id, _)| *id == snapshot).map(|(_, cause)| cause)
+    }
+
+    /// Returns all snapshots that are pending or ready, with their volumes.
+    pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
+        self.volumes.iter().flat_map(|(id, volume)| {
+            volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
+        })
+    }
+
+    /// Returns those of [`Self::snapshots`] that have `key`. The cost does not depend on the others.
+    pub fn find_snapshots(&self, key: SnapshotKey<'_>) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
+        self.volumes_with([VolumeKey::Snapshot(key)]).flat_map(move |(id, volume)| {
+            let listed =
+                volume.history.listed().filter(move |(_, item)| SnapshotKey::of(item).any(|own| own == key));
+            listed.map(move |(layer, snapshot)| (id, layer, snapshot))
+        })
+    }
+
+    /// Looks up a hidden volume by its [`Volume::display_name`].
+    pub fn find_hidden(&self, name: &str) -> Option<VolumeId> {
+        let mut hidden = self.known_volumes().filter(|(_, volume)| volume.is_hidden());
+        hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
+    }
+
+    /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
+    pub fn awaits_seal(&self, volume: &Volume) -> bool {
+        let pools = volume.pools();
+        let mut others = self.volumes.values();
+        others.any(|other| other.reserves_for_seal() && !other.pools().is_disjoint(&pools))
+    }
+}

@@ -1,0 +1,33 @@
+//! Commands for the trash (CONTROL C62, C64).
+
+use serde::{Deserialize, Serialize};
+
+use super::{PurgeCause, TrashRef};
+use crate::ids::VolumeId;
+
+/// A change to the trash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum TrashCommand {
+    /// Takes a volume out of the trash.
+    Undelete {
+        volume: VolumeId,
+        /// The name that it gets, which may be its former one.
+        name: String,
+    },
+    /// Deletes volumes permanently. If one has left the trash since, the others stay too.
+    Purge { volumes: Vec<TrashRef>, cause: PurgeCause },
+    /// Records for how many seconds volumes have been in the trash. Those that have left it are skipped.
+    RecordAges { ages_s: Vec<(TrashRef, u32)> },
+}
+
+impl TrashCommand {
+    /// See [`crate::command::Command::is_idempotent`].
+    pub(crate) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Undelete { .. } => false,
+            Self::Purge { cause, .. } => *cause != PurgeCause::Requested,
+            Self::RecordAges { .. } => true,
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! Plans the expansion of a volume.
+
+use super::create::{place, segment_sizes};
+use crate::ClusterView;
+use crate::ids::{IdGenerator, SegmentId, VolumeId};
+use crate::operator::PlanError;
+use crate::placement::{PlacementRequest, group_counts};
+use crate::size::Size;
+use crate::volumes::{Placement, Volume};
+
+/// Validates the new size and places the added segments.
+pub(super) fn place_growth(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    volume: &Volume,
+    bytes: u64,
+    ids: &mut IdGenerator,
+) -> Result<Vec<Vec<Placement>>, PlanError> {
+    let state = view.state;
+    let mut sizes = segment_sizes(bytes, volume.segment_bytes)?;
+    if bytes < volume.bytes {
+        let name = &volume.name;
+        let current = Size(volume.bytes);
+        let desired = Size(bytes);
+        return Err(PlanError::InvalidSize(format!(
+            "cannot shrink volume {name} from {current} to {desired}"
+        )));
+    }
+    // The last segment grows in place, so reserve its space before placing the new ones.
+    let last = volume.segments.len().saturating_sub(1);
+    let grown = volume.space_for(sizes.nth(last).unwrap_or(0), volume.segments.last());
+    let growth = grown.saturating_sub(volume.segment_space(last as u64));
+    let mut reserved = state.clone();
+    let offline_pools = state.offline_pools(volume);
+    for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
+        let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
+        let free_bytes =
+            offline_pools.get(&replica.pool).copied().unwrap_or(view.available_bytes(replica.pool));
+        if growth > free_bytes {
+            let moves = state
+                .pending_moves()
+                .filter(|status| status.from == replica.pool && !state.rebalance.is_paused);
+            // A replica that leaves the pool does not grow in it.
+            let is_last = |segment: SegmentId| segment.volume == id && segment.index as usize == last;
+            let leaving: u64 =
+                moves.map(|status| if is_last(status.plan.segment) { growth } else { status.bytes }).sum();
+            let is_temporary = growth <= free_bytes + leaving + state.unfreed_bytes(replica.pool);
+            return Err(PlanError::PoolFull {
+                pool: state.pool_name(replica.pool),
+                free_bytes,
+                is_temporary,
+            });
+        }
+        pool.provisioned_bytes += growth;
+    }
+    let request = PlacementRequest {
+        replica_count: volume.spec.replica_count,
+        segments: sizes.map(|bytes| volume.space_for(bytes, None)).collect(),
+        class: volume.spec.class.clone(),
+        node: volume.spec.node.clone(),
+        group_counts: group_counts(state, &volume.name, &volume.spec.labels, volume.spec.replica_count),
+        required: volume.spec.domain.clone(),
+        preferred_topology: volume.spec.preferred_topology.clone(),
+        offline_pools: reserved.offline_pools(volume),
+        write_cache: volume.spec.write_cache,
+    };
+    place(ClusterView { state: &reserved, ..view }, &request, ids)
+}
