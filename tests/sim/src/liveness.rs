@@ -7,6 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::nodes::SchedulingState;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{FailureDomain, Volume};
+use ashlar_control::{failover, gray_failure, recovery};
 
 use crate::cluster::{Cluster, Machine};
 use crate::multipath;
@@ -32,8 +33,12 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), String> {
     let expected = (members.min(if has_zones { 3 } else { VOTERS_MAX }) - 1) | 1;
     ensure!(voters >= expected, "only {voters} of {members} members vote");
     ensure!(voters != 2, "neither of two voters can be stopped");
-    ensure!(state.slow_pools().is_empty(), "pools are slow: {:?}", state.slow_pools());
-    ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", state.pending_nodes());
+    ensure!(
+        gray_failure::slow_pools(&state).is_empty(),
+        "pools are slow: {:?}",
+        gray_failure::slow_pools(&state)
+    );
+    ensure!(state.adoptions.is_empty(), "volumes await reports of {:?}", recovery::pending_nodes(&state));
     for (id, history) in cluster.histories.borrow().iter() {
         let is_visible = state.volumes.get(id).is_some_and(|volume| !volume.is_hidden());
         ensure!(history.may_be_deleted || is_visible, "volume {id} has disappeared");
@@ -128,7 +133,8 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
         );
         let expected = match volume {
             Some(volume)
-                if !volume.is_hidden() && state.exporting_nodes(id, volume).contains(&local.node) =>
+                if !volume.is_hidden()
+                    && failover::exporting_nodes(state, id, volume).contains(&local.node) =>
             {
                 Some((volume.bytes, epoch.is_some(), volume.is_read_only()))
             }

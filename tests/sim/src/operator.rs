@@ -22,7 +22,7 @@ use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{
     BlockSize, FailureDomain, NewVolume, Source, SpecPatch, VolumePatch, WriteCache,
 };
-use ashlar_control::{ClusterView, Command};
+use ashlar_control::{ClusterView, Command, recovery, replicas};
 use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::Random;
 use ashlar_volume::OnOtherPool;
@@ -123,8 +123,9 @@ impl Operator {
 
     fn is_recovering(&self) -> bool {
         let state = self.cluster.state();
-        let has_reported =
-            |machine: &Rc<Machine>| machine.node(&state).is_some_and(|node| !state.awaits_report(node));
+        let has_reported = |machine: &Rc<Machine>| {
+            machine.node(&state).is_some_and(|node| !recovery::awaits_report(&state, node))
+        };
         !self.cluster.machines().iter().all(has_reported)
     }
 
@@ -578,7 +579,7 @@ fn is_indispensable(state: &State, is_broken: impl Fn(PoolId) -> bool) -> bool {
         .values()
         .flat_map(|volume| volume.segments.iter().map(move |segment| (volume, segment)));
     segments.any(|(volume, segment)| {
-        let latest = state.latest_data(volume, segment);
+        let latest = replicas::latest_data(state, volume, segment);
         let in_sync =
             segment.replicas.values().filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool);
         let mut pools =

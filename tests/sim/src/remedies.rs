@@ -22,10 +22,10 @@ use std::time::Duration;
 use ashlar_control::gray_failure::{GrayFailureCommand, PastDropouts};
 use ashlar_control::health::{Condition, Kind, Object, Severity};
 use ashlar_control::ids::{IdGenerator, NodeId, PoolId, VolumeId};
-use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::integrity::{self, IntegrityCommand};
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::{Request, plan};
-use ashlar_control::recovery::RecoveryCommand;
+use ashlar_control::recovery::{self, RecoveryCommand};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Replica, Segment, Volume};
 use ashlar_control::{ClusterView, Command, Entry, apply};
@@ -83,7 +83,7 @@ impl Operator {
             if let Some(node) = state.node_of(pool)
                 && state.is_down(node)
                 && !state.nodes[&node].is_lost
-                && !state.awaits_report(node)
+                && !recovery::awaits_report(&state, node)
             {
                 self.propose(Command::Recovery(RecoveryCommand::MarkNodeLost { node })).await;
             }
@@ -161,7 +161,7 @@ impl Operator {
 
     /// A restore can revive the record of a volume whose node was removed before the backup. Its pools are named by ID.
     async fn give_up_removed_pools(&self, state: &State) {
-        for pool in state.pending_nodes().iter().filter_map(|name| Uuid::parse_str(name).ok()) {
+        for pool in recovery::pending_nodes(state).iter().filter_map(|name| Uuid::parse_str(name).ok()) {
             let is_elsewhere = |drive: &Rc<Drive>| {
                 drive.is_broken.get() || drive.superblock().is_some_and(|found| found.pool != PoolId(pool))
             };
@@ -255,7 +255,7 @@ impl Operator {
     pub(crate) async fn accept_lost_blocks(&self, volume: VolumeId) {
         let state = self.cluster.state();
         let Some(record) = state.volumes.get(&volume) else { return };
-        let lost = state.lost_data(volume, record);
+        let lost = integrity::lost_data(&state, volume, record);
         if lost.iter().any(|lost| state.volumes[&lost.owner].integrity.acceptance.is_some()) {
             return;
         }
@@ -433,7 +433,7 @@ impl Harness {
     ) -> Result<(), String> {
         let id = path.volume;
         let are_listed = |state: &State| {
-            let listed = state.lost_data(id, &state.volumes[&id]);
+            let listed = integrity::lost_data(state, id, &state.volumes[&id]);
             lost.iter()
                 .all(|block| listed.iter().any(|entry| (entry.range.start..entry.range.end).contains(block)))
                 && self.operator.reports_lost_blocks(id)

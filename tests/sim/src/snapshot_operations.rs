@@ -10,7 +10,7 @@ use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::policies::PolicyRef;
 use ashlar_control::report::Reports;
-use ashlar_control::snapshots::{Access, SnapshotCommand, SnapshotRef, SnapshotState};
+use ashlar_control::snapshots::{self, Access, SnapshotCommand, SnapshotRef, SnapshotState};
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{VolumePatch, layout_copy};
 use ashlar_control::{ClusterView, Command};
@@ -46,7 +46,9 @@ const SAVE_TIME: Duration = Duration::from_millis(2);
 pub(crate) const POLICY_INTERVAL_S: u32 = 60;
 
 pub(crate) fn listed(state: &State) -> Vec<SnapshotRef> {
-    state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
+    snapshots::all_snapshots(state)
+        .map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id })
+        .collect()
 }
 
 /// Returns a policy of one volume that runs at the start of each minute, and keeps one snapshot or backup. `target` is

@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_control::ids::{DeviceId, Instance, MemberId, PoolId, VolumeId};
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
+use ashlar_control::{failover, rebalance, recovery};
 use ashlar_io::Bug;
 
 use crate::devices::registration::Registration;
@@ -58,7 +59,7 @@ struct RegistrationInputs {
 
 /// Returns whether a volume that a recovering control plane does not know may still be reported by another node.
 fn may_be_unreported(state: &State, id: VolumeId) -> bool {
-    !state.unreported_nodes().is_empty() && !state.unfreed_volumes().contains(&id)
+    !recovery::unreported_nodes(state).is_empty() && !state.unfreed_volumes().contains(&id)
 }
 
 pub(crate) struct Dispatcher<E: Environment> {
@@ -134,11 +135,11 @@ impl<E: Environment> Dispatcher<E> {
             match state.volumes.get(&id) {
                 Some(volume)
                     if self.node.bug(Bug::AgentDropsConnectedExport)
-                        && !state.advertised_nodes(id, volume).contains(&self.node.id()) =>
+                        && !failover::advertised_nodes(state, id, volume).contains(&self.node.id()) =>
                 {
                     self.set_desired(id, None)
                 }
-                Some(volume) if state.exporting_nodes(id, volume).contains(&self.node.id()) => {
+                Some(volume) if failover::exporting_nodes(state, id, volume).contains(&self.node.id()) => {
                     self.set_desired(id, Some(volume))
                 }
                 Some(volume) if self.volumes.contains(id) => obsolete.push((id, volume)),
@@ -176,7 +177,7 @@ impl<E: Environment> Dispatcher<E> {
             self.registration.request_check();
         }
         enter_cluster(&self.node, state.cluster).await?;
-        if state.awaits_report(node) {
+        if recovery::awaits_report(&state, node) {
             // Recovery evaluates the report against the node's instance and pools, so these must be registered first.
             if !self.node.is_registered(&state) {
                 return Ok(());
@@ -209,7 +210,9 @@ impl<E: Environment> Dispatcher<E> {
         self.dispatched.publish(&state, node);
         for &id in &changed {
             // The read policy depends on the home, which is not part of the volume's record.
-            if previous.as_ref().is_some_and(|previous| previous.home(id) != state.home(id))
+            if previous
+                .as_ref()
+                .is_some_and(|previous| rebalance::home_of(&previous, id) != rebalance::home_of(&state, id))
                 && let Some(slot) = self.volumes.get(id)
             {
                 slot.wake();

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::failover::plan_shutdown;
+use ashlar_control::failover::{self, plan_shutdown};
 use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::state::State;
@@ -128,8 +128,11 @@ impl<E: Environment> Shutdown<E> {
         let state = self.node.env().read_local().await?.state;
         let mut candidates = BTreeMap::new();
         for &(id, epoch) in &open {
-            let nodes =
-                state.volumes.get(&id).into_iter().flat_map(|volume| state.exporting_nodes(id, volume));
+            let nodes = state
+                .volumes
+                .get(&id)
+                .into_iter()
+                .flat_map(|volume| failover::exporting_nodes(&state, id, volume));
             candidates.extend(nodes.filter(|node| *node != self.node.id()).map(|node| (node, id)));
             if self.node.bug(Bug::ReleaseBeforePromotion) {
                 self.node

@@ -19,11 +19,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::encryption::EncryptionCommand;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
 use ashlar_control::volumes::{Volume, WriteCache};
+use ashlar_control::{Command, hosts};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
@@ -315,7 +315,8 @@ impl<E: Environment> Reconciler<'_, E> {
             && (self.lock == LockState::Unlocked || volume.encryption.is_none());
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let state = self.parts.dispatched.get().ok_or(ControlError::NotInCluster)?;
-        let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
+        let admission =
+            hosts::admission(&state, volume, self.export.as_ref().map(|export| &export.admission));
         let read_only_hosts = volume.grants.read_only_hosts().cloned().collect();
         self.apply(Export {
             name: volume.name.to_string(),

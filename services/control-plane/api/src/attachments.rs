@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_control::Command;
 use ashlar_control::hosts::{HostAttachment, HostCommand, KeySet, NewAttachment, Sharing, is_attachment};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
+use ashlar_control::{Command, pki};
 use ashlar_nvme::Nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_server::AttachmentService;
@@ -288,7 +288,7 @@ impl AttachmentService for Api {
             attachment: Some(attachment),
             stale: quorum_error.is_some(),
             api_addresses: state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
-            ca_certificate: state.ca_bundle(),
+            ca_certificate: pki::ca_bundle(&state),
         }))
     }
 

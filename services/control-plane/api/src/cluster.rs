@@ -11,9 +11,9 @@ use ashlar_control::health::Condition;
 use ashlar_control::ids::{DiskId, MemberId, NodeId, VolumeId};
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
-use ashlar_control::recovery::Backup;
+use ashlar_control::recovery::{self, Backup};
 use ashlar_control::volumes::adoption_condition;
-use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
+use ashlar_control::{ClusterView, Command, Entry, FeatureLevel, pki};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
 use ashlar_control_server::leader::{Delivery, LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
@@ -410,7 +410,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         lag_entries: followers.get(id).map(|follower| follower.lag_entries),
         unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),
         diverged: followers.get(id).is_some_and(|follower| follower.diverged),
-        ca_key_holder: state.ca().is_some_and(|(_, ca)| ca.holders.contains(&known.disk)),
+        ca_key_holder: pki::current_ca(&state).is_some_and(|(_, ca)| ca.holders.contains(&known.disk)),
         node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
     let describe_problem = |id: &VolumeId| {
@@ -427,7 +427,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         voter_limit: voter_limit(member.state(), member.identity().id, &member.voters()) as u32,
         members: state.members.iter().map(to_proto).collect(),
         responder_id: identity.id.0,
-        pending_nodes: state.pending_nodes().into_iter().collect(),
+        pending_nodes: recovery::pending_nodes(&state).into_iter().collect(),
         pending_volumes: state.adoptions.len() as u64,
         pending_volume_problems: state
             .adoptions
@@ -438,8 +438,8 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         feature_level: state.feature_level.0,
         max_feature_level: FeatureLevel::NEWEST.0,
         contacted_id: 0,
-        ca_certificate: state.ca_bundle(),
-        ca_generation: state.ca().map_or(0, |(newest, _)| newest.0),
+        ca_certificate: pki::ca_bundle(&state),
+        ca_generation: pki::current_ca(&state).map_or(0, |(newest, _)| newest.0),
     }
 }
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
 use ashlar_control::credentials::{self, CredentialCommand, CredentialRole, HostScope};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::projects::is_project_name;
 use ashlar_control::state::State;
+use ashlar_control::{Command, pki};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
@@ -206,7 +206,7 @@ fn stored_name(
         return Err(Reason::NameTaken.status(format!("credential {name} already exists")));
     }
     // The holder of that certificate would otherwise act in this project.
-    if state.credential(&new.certificate, now_ms()).is_some() {
+    if credentials::authenticate(state, &new.certificate, now_ms()).is_some() {
         return Err(Reason::InvalidField.status("certificate: another credential has it; generate a new key"));
     }
     Ok(format!("{project}/{name}"))
@@ -243,7 +243,7 @@ impl CredentialService for Api {
         self.workflows().submit(Command::Credential(CredentialCommand::Add { name, credential })).await?;
         let read = self.plane.read(|state| {
             (
-                state.ca_bundle(),
+                pki::ca_bundle(&state),
                 state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
             )
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use ashlar_control::Command;
-use ashlar_control::hosts::{HostBinding, HostCommand, KeySet, Keys};
+use ashlar_control::hosts::{self, HostBinding, HostCommand, KeySet, Keys};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
@@ -37,7 +37,7 @@ pub(crate) fn to_proto(state: &State, volume: &Volume) -> Vec<v1::HostBinding> {
             HostBinding::Unbound | HostBinding::AnyAddress => Vec::new(),
         },
         any_address: *binding == HostBinding::AnyAddress,
-        keys_lost: state.host(nqn).is_some_and(|host| host.keys == Keys::Lost),
+        keys_lost: hosts::find_host(state, nqn).is_some_and(|host| host.keys == Keys::Lost),
     };
     volume.grants.bindings().map(convert).collect()
 }

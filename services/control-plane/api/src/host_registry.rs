@@ -1,7 +1,7 @@
 //! Registers, looks up and deletes the hosts that run a CSI node plugin. Each project has its own node IDs.
 
-use ashlar_control::hosts::{HostChange, HostCommand};
-use ashlar_control::projects::QualifiedName;
+use ashlar_control::hosts::{self, HostChange, HostCommand};
+use ashlar_control::projects::{self, QualifiedName};
 use ashlar_control::{Command, State};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, check_label};
@@ -16,7 +16,7 @@ impl Api {
         check_label(&name, LABEL_VALUE_BYTES_MAX)
             .map_err(|reason| Reason::InvalidField.status(format!("host: {reason}")))?;
         let node = QualifiedName::new(self.scope.home(), &name);
-        if !self.plane.read_local(State::clone).await?.needs_registration(node, now_ms()) {
+        if !hosts::needs_registration(&self.plane.read_local(State::clone).await?, node, now_ms()) {
             return Ok(());
         }
         self.workflows().submit(Command::Host(HostCommand::Register { name: node.to_string() })).await
@@ -24,8 +24,9 @@ impl Api {
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
         let state = self.plane.read(State::clone).await?;
-        let mut projects = state.all_projects().into_keys().filter(|project| self.scope.lists(project));
-        if projects.any(|project| state.knows_csi_node(QualifiedName::new(project, &name))) {
+        let mut projects =
+            projects::all_projects(&state).into_keys().filter(|project| self.scope.lists(project));
+        if projects.any(|project| hosts::knows_csi_node(&state, QualifiedName::new(project, &name))) {
             return Ok(());
         }
         Err(Reason::NoSuchResource.status(format!(
@@ -36,9 +37,10 @@ impl Api {
     /// Deletes the registration of a CSI node ID. A node plugin that is running registers again within a minute.
     pub(crate) async fn delete_registration(&self, name: &str) -> Result<(), Status> {
         let state = self.plane.read(State::clone).await?;
-        let projects = state.all_projects().into_keys().filter(|project| self.scope.lists(project));
+        let projects = projects::all_projects(&state).into_keys().filter(|project| self.scope.lists(project));
         let nodes = projects.map(|project| QualifiedName::new(project, name));
-        let registered = Vec::from_iter(nodes.filter(|node| state.csi_node_renewed_ms(*node).is_some()));
+        let registered =
+            Vec::from_iter(nodes.filter(|node| hosts::csi_node_renewed_ms(&state, *node).is_some()));
         let nqn = match registered.as_slice() {
             [node] => node.to_string(),
             [] => {

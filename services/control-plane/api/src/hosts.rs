@@ -120,7 +120,7 @@ fn page(state: &State, scope: &Scope, request: &ListHostsRequest) -> Result<List
         "" => None,
         token => Some(Uuid::parse_str(token).map_err(|_| Reason::InvalidField.status("invalid page_token"))?),
     };
-    let listed = state.hosts().filter(|(_, host)| scope.lists(&host.project));
+    let listed = hosts::all_hosts(state).filter(|(_, host)| scope.lists(&host.project));
     let all = listed.map(|(nqn, host)| (Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_bytes()), (nqn, host)));
     let mut hosts = Vec::from_iter(all.filter(|(key, _)| Some(*key) > after));
     hosts.sort_by_key(|(key, _)| *key);
@@ -132,16 +132,18 @@ fn page(state: &State, scope: &Scope, request: &ListHostsRequest) -> Result<List
 
 /// Looks up a host that the caller may see.
 pub(crate) fn host_in<'a>(state: &'a State, scope: &Scope, nqn: &str) -> Option<&'a hosts::Host> {
-    state.host(nqn).filter(|host| scope.contains(&host.project))
+    hosts::find_host(state, nqn).filter(|host| scope.contains(&host.project))
 }
 
 /// Checks that the caller may read or change the keys of a host. Those of a shared host also protect the volumes of
 /// other projects, so no limited credential may (CONTROL C65).
 fn check_not_shared(state: &State, scope: &Scope, nqn: &str) -> Result<(), Status> {
     match host_in(state, scope, nqn) {
-        Some(host) if state.other_project_listing(nqn, &host.project).is_some() => scope.check_unlimited(
-            &format!("read or change the keys of host {}, which other projects use", redact_host_nqn(nqn)),
-        ),
+        Some(host) if hosts::other_project_listing(state, nqn, &host.project).is_some() => scope
+            .check_unlimited(&format!(
+                "read or change the keys of host {}, which other projects use",
+                redact_host_nqn(nqn)
+            )),
         Some(_) | None => Ok(()),
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &volumes::Volume)
             relative_name(&state.volume_name(owner), volume.project())
         },
     };
-    state.lost_data(id, volume).into_iter().map(convert).collect()
+    integrity::lost_data(state, id, volume).into_iter().map(convert).collect()
 }
 
 pub(crate) fn requested_scrub(scrub: integrity::Scrub) -> RequestedScrub {
@@ -79,8 +79,7 @@ impl Api {
         self.workflows().submit(Command::Integrity(change(volume))).await?;
         // Operations are listed from local state, which this read brings up to date.
         let state = self.plane.read(State::clone).await?;
-        let others = state
-            .data_holders(volume)
+        let others = integrity::data_holders(&state, volume)
             .into_iter()
             .filter(|other| *other != volume && self.scope.has_volume(&state, *other));
         Ok(resource_names(&state, [volume].into_iter().chain(others)))
@@ -100,7 +99,10 @@ impl Api {
         }
         let blocks = offset_bytes / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
         let state = self.plane.read_local(State::clone).await?;
-        if !state.data_holders(volume).into_iter().all(|holder| self.scope.has_volume(&state, holder)) {
+        if !integrity::data_holders(&state, volume)
+            .into_iter()
+            .all(|holder| self.scope.has_volume(&state, holder))
+        {
             self.scope.check_unlimited("accept lost blocks of a clone whose source is in another project")?;
         }
         let sources = source_pools(&state, source)?;
@@ -109,6 +111,6 @@ impl Api {
         let state = self.plane.read(State::clone).await?;
         let is_pending =
             |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.integrity.acceptance.is_some());
-        Ok(resource_names(&state, state.data_holders(volume).into_iter().filter(is_pending)))
+        Ok(resource_names(&state, integrity::data_holders(&state, volume).into_iter().filter(is_pending)))
     }
 }

@@ -1,7 +1,7 @@
 //! Describes whether the I/O of a volume is local (CONTROL C72, C73).
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::rebalance::{Localities, LocalityStatus};
+use ashlar_control::rebalance::{self, Localities, LocalityStatus};
 use ashlar_control::state::State;
 use ashlar_proto::v1::{self, LocalityState};
 
@@ -18,6 +18,6 @@ pub(crate) fn describe<'a>(
         LocalityStatus::Blocked(obstacle) => (LocalityState::Blocked, obstacle.to_string()),
         LocalityStatus::Remote(cause) => (LocalityState::Remote, cause.to_string()),
     };
-    let host_node = state.home(id).map(|home| state.node_name(home.node)).unwrap_or_default();
+    let host_node = rebalance::home_of(state, id).map(|home| state.node_name(home.node)).unwrap_or_default();
     Some(v1::LocalityStatus { state: outcome.into(), host_node, reason })
 }

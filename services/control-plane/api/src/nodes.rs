@@ -4,7 +4,7 @@ use ashlar_control::failover::PathPolicy;
 use ashlar_control::gray_failure::{GrayFailureCommand, PastDropouts};
 use ashlar_control::ids::NodeId;
 use ashlar_control::nodes::{NodeCommand, SchedulingState};
-use ashlar_control::recovery::{Adoption, RecoveryCommand};
+use ashlar_control::recovery::{self, Adoption, RecoveryCommand};
 use ashlar_control::state::State;
 use ashlar_control::{Command, operator};
 use ashlar_control_server::leader::Delivery;
@@ -214,7 +214,7 @@ impl NodeService for Api {
         let pending = self.plane.read(move |state| {
             let depends_on_node = |adoption: &&Adoption| {
                 adoption.newest.volume.pools().iter().any(|pool| state.node_of(*pool) == Some(node))
-                    || state.pending_nodes_for(adoption).contains(&state.node_name(node))
+                    || recovery::pending_nodes_for(&state, adoption).contains(&state.node_name(node))
             };
             state.adoptions.values().find(depends_on_node).map(|adoption| adoption.newest.volume.name.clone())
         });

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::policies::{
-    Assignment, Calendar, Policy, PolicyCommand, PolicyRef, PolicyScope, policy_condition,
+    self, Assignment, Calendar, Policy, PolicyCommand, PolicyRef, PolicyScope, policy_condition,
 };
 use ashlar_control::projects::QualifiedName;
 use ashlar_control::state::State;
@@ -57,7 +57,8 @@ impl<'a> Converter<'a> {
         v1::PolicyVolume {
             volume: relative_name(&volume.name, self.implied),
             group: policy.group_of(&volume.spec.labels).unwrap_or_default().to_owned(),
-            newest_time: self.state.protected_ms(id, assignment, self.calendar.now_ms()).and_then(time),
+            newest_time: policies::protected_ms(&self.state, id, assignment, self.calendar.now_ms())
+                .and_then(time),
             next_time: next_ms.and_then(time),
             skipped,
             condition: condition.map(|condition| crate::health::to_proto(self.state, &condition)),

@@ -1,7 +1,7 @@
 //! `ProjectService` handlers (CONTROL C65, C66).
 
 use ashlar_control::Command;
-use ashlar_control::projects::{Project, ProjectChange, ProjectCommand};
+use ashlar_control::projects::{self, Project, ProjectChange, ProjectCommand};
 use ashlar_control::state::State;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
@@ -14,12 +14,12 @@ use crate::context::Api;
 type Reply<T> = Result<Response<T>, Status>;
 
 fn to_proto(state: &State, name: &str, project: Project) -> v1::Project {
-    let volumes = state.volumes_in(name).filter(|(_, volume)| !volume.is_hidden());
+    let volumes = projects::volumes_in(state, name).filter(|(_, volume)| !volume.is_hidden());
     v1::Project {
         name: format!("projects/{name}"),
         display_name: name.to_owned(),
         quota_bytes: project.quota_bytes,
-        provisioned_bytes: state.project_usage(name).bytes,
+        provisioned_bytes: projects::project_usage(state, name).bytes,
         volume_count: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
     }
 }
@@ -27,7 +27,7 @@ fn to_proto(state: &State, name: &str, project: Project) -> v1::Project {
 impl Api {
     async fn describe_project(&self, name: &str) -> Result<v1::Project, Status> {
         let state = self.plane.read(State::clone).await?;
-        match state.project(name) {
+        match projects::find_project(&state, name) {
             Some(project) if self.scope.contains(name) => Ok(to_proto(&state, name, project)),
             _ => Err(Reason::NoSuchResource
                 .status(format!("project {name} not found; run `ashlar project list` to see all projects"))),
@@ -44,7 +44,8 @@ impl ProjectService for Api {
     async fn list_projects(&self, _: Request<v1::ListProjectsRequest>) -> Reply<v1::ListProjectsResponse> {
         // Like a list of volumes, this works without a quorum.
         let state = self.plane.read_local(State::clone).await?;
-        let visible = state.all_projects().into_iter().filter(|(name, _)| self.scope.contains(name));
+        let visible =
+            projects::all_projects(&state).into_iter().filter(|(name, _)| self.scope.contains(name));
         Ok(Response::new(v1::ListProjectsResponse {
             projects: visible.map(|(name, project)| to_proto(&state, name, project)).collect(),
             caller_project: self.scope.limit().unwrap_or_default().to_owned(),

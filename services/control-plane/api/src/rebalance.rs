@@ -15,7 +15,8 @@ use crate::context::Api;
 pub(crate) fn operation(view: ClusterView<'_>, resyncs: &Resyncs) -> Option<Operation> {
     let Progress { replicas, remaining_bytes, total_bytes, bytes_per_s, blocked } =
         rebalance::progress(view)?;
-    let leaving = DrainSet::replicas(view.state.pending_moves().map(|status| status.replica).collect());
+    let leaving =
+        DrainSet::replicas(rebalance::pending_moves(view.state).map(|status| status.replica).collect());
     let mut copies = rebuild::estimate_copy(view, &leaving, resyncs);
     // Completed moves are recorded in provisioned bytes. Assume that they were as full as the remaining ones.
     let fill = copies.total_bytes as f64 / remaining_bytes.max(1) as f64;
@@ -27,7 +28,9 @@ pub(crate) fn operation(view: ClusterView<'_>, resyncs: &Resyncs) -> Option<Oper
         (None, rate) => rate,
     };
     let mut message = format!("rebalancing pools; replicas to move: {replicas}");
-    let local = view.state.pending_moves().filter(|status| status.plan.cause == MoveCause::Locality).count();
+    let local = rebalance::pending_moves(view.state)
+        .filter(|status| status.plan.cause == MoveCause::Locality)
+        .count();
     if local > 0 {
         message += &format!(", of which {local} to the nodes of their hosts");
     }

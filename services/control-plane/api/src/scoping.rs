@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use ashlar_control::backups::Authority;
 use ashlar_control::credentials::CredentialRole;
-use ashlar_control::projects::{KUBERNETES_PROJECT, is_project_name};
+use ashlar_control::projects::{self, KUBERNETES_PROJECT, is_project_name};
 use ashlar_control::state::State as ClusterState;
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::delegation::DELEGATION_HEADER;
@@ -73,7 +73,9 @@ fn uses_selection(path: &str) -> bool {
 /// Fails if there is no such project. A misspelled one would otherwise look empty.
 async fn check_exists(plane: &ControlPlane, project: &str) -> Result<(), Status> {
     let name = project.to_owned();
-    let exists = move |state: &ClusterState| name == KUBERNETES_PROJECT || state.project(&name).is_some();
+    let exists = move |state: &ClusterState| {
+        name == KUBERNETES_PROJECT || projects::find_project(&state, &name).is_some()
+    };
     // Needs a quorum only if this node does not know the project.
     if plane.read_local(exists.clone()).await? || plane.read(exists).await? {
         return Ok(());

@@ -3,7 +3,7 @@
 use ashlar_control::Command;
 use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
 use ashlar_control::state::State;
-use ashlar_control::trash::{TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
+use ashlar_control::trash::{self, TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
 use ashlar_control::volumes::VolumeHealth;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::trash_service_server::TrashService;
@@ -66,7 +66,7 @@ impl TrashService for Api {
         let now_s = self.now_ms() / 1000;
         let mut volumes = Vec::new();
         for trashed in
-            state.trashed().into_iter().filter(|trashed| self.scope.lists(trashed.volume.project()))
+            trash::trashed(&state).into_iter().filter(|trashed| self.scope.lists(trashed.volume.project()))
         {
             let health = match &conditions {
                 Some(conditions) => VolumeHealth::from_conditions(&conditions(trashed.id)),

@@ -9,6 +9,7 @@ use ashlar_control::operator::Request;
 use ashlar_control::placement::pending_segments;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{self, subsystem};
+use ashlar_control::{failover, snapshots};
 use ashlar_proto::v1::{Replica, Volume, VolumeHealth, VolumeOrigin};
 use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
 use ashlar_workflows::scope::{Scope, bare_name};
@@ -43,7 +44,7 @@ impl Api {
         }
         let state = self.plane.read(State::clone).await?;
         resolve_in(&state, &self.scope, name_or_id).or_else(|error| {
-            let hidden = state.find_hidden(&self.scope.stored_name(&state, name_or_id));
+            let hidden = snapshots::find_hidden(&state, &self.scope.stored_name(&state, name_or_id));
             hidden.filter(|id| self.scope.has_volume(&state, *id)).ok_or(error)
         })
     }
@@ -147,7 +148,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &volumes::Volume) -> Volume {
         replica.pool = state.pool_name(*id);
     }
     let primary = volume.primary.and_then(|primary| state.nodes.get(&primary.node));
-    let exporters = state.advertised_nodes(id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
+    let exporters =
+        failover::advertised_nodes(state, id, volume).into_iter().filter_map(|node| state.nodes.get(&node));
     let mut addresses = BTreeSet::new();
     if !volume.is_hidden() {
         addresses.extend(exporters.flat_map(|node| node.addresses.clone()));

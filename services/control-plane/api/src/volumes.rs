@@ -7,7 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{self, Deletion, Format, VolumeCommand};
-use ashlar_control::{Command, operator};
+use ashlar_control::{Command, operator, projects, trash};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
@@ -232,12 +232,13 @@ impl VolumeService for Api {
         let (capacity, replica_count) = self
             .plane
             .query(|view| {
-                let capacity = volumes::capacity(view.without_trash().view(), &new);
+                let capacity = volumes::capacity(trash::without_trash(view).view(), &new);
                 (capacity, new.resolve_spec(view.state).replica_count)
             })
             .await?;
         let project = self.scope.home().to_owned();
-        let quota_left_bytes = self.plane.read_local(move |state| state.quota_left_bytes(&project)).await?;
+        let quota_left_bytes =
+            self.plane.read_local(move |state| projects::quota_left_bytes(&state, &project)).await?;
         let allowed_bytes = quota_left_bytes
             .map_or(u64::MAX, |left| left / u64::from(replica_count) / EXTENT_BYTES * EXTENT_BYTES);
         Ok(Response::new(match capacity {

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ashlar_control::credentials::Credential;
+use ashlar_control::credentials::{self, Credential};
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
@@ -47,7 +47,7 @@ impl ControlPlane {
     pub async fn credential(&self, certificate: &[u8]) -> Result<Option<(String, Credential)>, Status> {
         let hash = fingerprint(certificate);
         self.read_local(move |state| {
-            let (name, _) = state.credential(&hash, now_ms())?;
+            let (name, _) = credentials::authenticate(&state, &hash, now_ms())?;
             let credential = state.credentials.get(&name)?.clone();
             Some((name, credential))
         })

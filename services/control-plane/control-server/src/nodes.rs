@@ -3,7 +3,7 @@
 use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::nodes::{self, SchedulingState};
-use ashlar_control::{ClusterView, cluster};
+use ashlar_control::{ClusterView, cluster, placement};
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
 use tonic::Status;
@@ -63,7 +63,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &nodes::Node)
         provisioned_bytes: pool.provisioned_bytes,
         name: format!("pools/{id}"),
         overcommit_percent: pool.overcommit_percent.unwrap_or(100),
-        available_bytes: view.available_bytes(*id),
+        available_bytes: placement::available_bytes(view, *id),
         used_bytes: view.pool_usage(*id).map(|usage| usage.used_bytes),
     };
     let to_proto = |(id, node): (&NodeId, &nodes::Node)| Node {
@@ -85,7 +85,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &nodes::Node)
         member_id: node.member.0,
         conditions: Vec::new(),
         unreachable: is_unreachable(*id, node),
-        pools: state.nonempty_pools(*id).map(pool).collect(),
+        pools: nodes::nonempty_pools(state, *id).map(pool).collect(),
         drain: state.is_draining(*id).then(|| drain_progress(view, *id)),
     };
     let mut nodes: Vec<Node> = state.nodes.iter().map(to_proto).collect();

@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::MemberId;
+use ashlar_control::pki;
 use ashlar_control::raft::{Identity, SalvagedState, bootstrap_from_state, salvage};
-use ashlar_control::recovery::Backup;
+use ashlar_control::recovery::{self, Backup};
 use ashlar_control::state::{ClusterChange, State};
 use tonic::Status;
 
@@ -52,7 +53,7 @@ fn bootstrap_incarnation(
     // Use the time so that two recoveries from the same state get different incarnations.
     let incarnation = previous.saturating_add(1).max(now_ms() / 1000);
     let identity = Identity { cluster: state.cluster, incarnation, id, disk };
-    state.reset_for_recovery(previous, id, member, change);
+    recovery::reset_for_recovery(&mut state, previous, id, member, change);
     bootstrap_from_state(&mut open(directory)?, identity, &state)?;
     let mut keyring = Keyring::generate(state.cluster, disk)?;
     if let Some(old_directory) = old_directory {
@@ -171,7 +172,7 @@ impl ControlPlane {
     /// Fails if a reachable member shows that it is.
     pub async fn check_backup_cluster_down(&self, backup: &Backup) -> Result<(), ControlPlaneError> {
         let state = &backup.state;
-        if state.ca().is_none() {
+        if pki::current_ca(state).is_none() {
             // A roster from the devices has no CA with which to authenticate the members.
             let addresses =
                 Vec::from_iter(state.members.values().flat_map(ControlMember::addresses).cloned());

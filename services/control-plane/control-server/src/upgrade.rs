@@ -3,7 +3,7 @@
 use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::MemberId;
 use ashlar_control::state::State;
-use ashlar_control::{Command, FeatureLevel};
+use ashlar_control::{Command, FeatureLevel, recovery};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::MemberCheck;
 use tonic::Status;
@@ -39,7 +39,7 @@ fn next_level(state: &State, checked: &[MemberCheck]) -> Result<Option<FeatureLe
         Vec::from_iter(state.members.keys().filter_map(|id| member_blocker(state, *id, checked)));
     // A restored control plane has only the members that have rejoined it.
     for (id, node) in &state.nodes {
-        if state.awaits_report(*id) && !state.members.contains_key(&node.member) {
+        if recovery::awaits_report(state, *id) && !state.members.contains_key(&node.member) {
             let name = &node.name;
             blockers.push(format!(
                 "node {name} has not rejoined; join it, or run `ashlar node mark-lost {name}` if it is permanently lost"
@@ -90,7 +90,7 @@ mod tests {
     use ashlar_control::cluster::ControlMember;
     use ashlar_control::ids::{DiskId, Instance, NodeId};
     use ashlar_control::nodes::NodeCommand;
-    use ashlar_control::recovery::RecoveryCommand;
+    use ashlar_control::recovery::{self, RecoveryCommand};
     use ashlar_control::state::ClusterChange;
     use ashlar_control::{Entry, apply};
     use uuid::Uuid;
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn finalization_after_a_restore_waits_for_the_nodes_of_the_backup() {
         let mut fixture = Fixture::new();
-        fixture.state.reset_for_recovery(1, MemberId(1), member(1), ClusterChange::Restored);
+        recovery::reset_for_recovery(&mut fixture.state, 1, MemberId(1), member(1), ClusterChange::Restored);
         fixture.register(1);
         fixture.assert_refused("node n2 has not rejoined");
         fixture.apply(Command::Recovery(RecoveryCommand::MarkNodeLost { node: NodeId(uuid(2)) }));

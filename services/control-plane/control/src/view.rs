@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::nodes;
 use crate::rebuild::RebuildOutlook;
 use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
 use crate::state::State;
@@ -67,7 +68,7 @@ impl<'a> ClusterView<'a> {
         let read_only =
             reports.flat_map(|report| &report.summary.devices).filter(|(_, report)| report.is_read_only);
         let pools = read_only.filter_map(|(id, _)| Some(self.state.devices.get(id)?.pool));
-        pools.filter(|pool| self.state.is_undersized(*pool)).collect()
+        pools.filter(|pool| nodes::is_undersized(&self.state, *pool)).collect()
     }
 
     pub(crate) fn is_live(&self, node: NodeId) -> bool {

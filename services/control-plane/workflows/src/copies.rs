@@ -2,7 +2,7 @@
 
 use ashlar_control::backups::{Authority, CopyDestination, Protection, Weakening};
 use ashlar_control::hosts::ANY_HOST;
-use ashlar_control::projects::{KUBERNETES_PROJECT, QualifiedName};
+use ashlar_control::projects::{self, KUBERNETES_PROJECT, QualifiedName};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{NewVolume, Source};
 use ashlar_proto::reason::Reason;
@@ -61,7 +61,9 @@ impl CopyRequest {
     /// Puts the copy in the project of its source, unless the request says otherwise. A foreign backup can be of a
     /// project that this cluster does not have.
     pub(crate) fn inherit_project(&mut self, state: &State, project: &str) {
-        if !self.sets_project && (project == KUBERNETES_PROJECT || state.project(project).is_some()) {
+        if !self.sets_project
+            && (project == KUBERNETES_PROJECT || projects::find_project(state, project).is_some())
+        {
             let name = QualifiedName::parse(&self.volume.name).name;
             self.volume.name = QualifiedName::new(project, name).to_string();
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_cipher::{CipherError, DataKey, KeyId};
-use ashlar_control::encryption::EncryptionCommand;
+use ashlar_control::encryption::{self, EncryptionCommand};
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
 use ashlar_control::volumes::{VolumeCommand, VolumeSource};
@@ -32,7 +32,7 @@ struct NodeKeyring {
 }
 
 fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
-    let in_use = state.master_keys_in_use();
+    let in_use = encryption::master_keys_in_use(state);
     let settings = state.encryption;
     let names = |select: &dyn Fn(Option<&KeyringReport>) -> bool| {
         Vec::from_iter(

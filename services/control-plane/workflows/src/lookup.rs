@@ -5,6 +5,7 @@ use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::projects::QualifiedName;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{self, adoption_condition};
+use ashlar_control::{recovery, trash};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use tonic::Status;
@@ -34,7 +35,7 @@ pub fn resolve_in(state: &State, scope: &Scope, name_or_id: &str) -> Result<Volu
     }
     let name = scope.stored_name(state, name_or_id);
     let is_meant = |volume: &volumes::Volume| volume.name == name && scope.contains(volume.project());
-    if state.trashed().iter().any(|trashed| is_meant(trashed.volume)) {
+    if trash::trashed(state).iter().any(|trashed| is_meant(trashed.volume)) {
         return Err(Reason::NoSuchResource.status(format!(
             "volume {name_or_id} not found; it was deleted, and `ashlar volume undelete {name_or_id}` brings it back"
         )));
@@ -69,7 +70,7 @@ pub fn find_pool(state: &State, name_or_id: &str) -> Result<Option<PoolId>, Stat
 /// Fails while control plane recovery could still find `object`. Callers treat "not found" as proof that it is deleted,
 /// and that no host can write to it.
 pub fn check_all_reported(state: &State, object: &str) -> Result<(), Status> {
-    let pending_nodes = state.unreported_nodes();
+    let pending_nodes = recovery::unreported_nodes(state);
     if pending_nodes.is_empty() {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! The projects that a caller can reach, and what a name means to it (CONTROL C69).
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::projects::{DEFAULT_PROJECT, QualifiedName};
+use ashlar_control::projects::{self, DEFAULT_PROJECT, QualifiedName};
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
@@ -129,7 +129,7 @@ pub fn bare_name(stored_name: &str) -> String {
 
 /// Returns the project that has all volumes, if there is one.
 fn only_project(state: &State) -> Option<&str> {
-    let mut projects = state.projects_with_volumes();
+    let mut projects = projects::projects_with_volumes(state);
     let first = projects.pop_first()?;
     projects.is_empty().then_some(first)
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::ids::{Layer, SnapshotId, VolumeId};
-use ashlar_control::snapshots::{Ancestor, Snapshot, SnapshotRef, SnapshotState};
+use ashlar_control::snapshots::{self, Ancestor, Snapshot, SnapshotRef, SnapshotState};
 use ashlar_control::state::{SnapshotKey, State};
 use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
@@ -111,7 +111,10 @@ impl<'a> Selector<'a> {
     fn candidates(self, state: &State) -> BTreeSet<VolumeId> {
         let Some(name) = self.snapshot else { return state.known_volumes().map(|(id, _)| id).collect() };
         let id = Uuid::parse_str(name).ok().map(|id| SnapshotKey::Id(SnapshotId(id)));
-        let found = id.into_iter().chain([SnapshotKey::Name(name)]).flat_map(|key| state.find_snapshots(key));
+        let found = id
+            .into_iter()
+            .chain([SnapshotKey::Name(name)])
+            .flat_map(|key| snapshots::find_snapshots(state, key));
         found.map(|(id, ..)| id).chain(state.adoptions.keys().copied()).collect()
     }
 

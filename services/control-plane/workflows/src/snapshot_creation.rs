@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::backups::BACKUP_PREFIX;
+use ashlar_control::backups::{self, BACKUP_PREFIX};
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::snapshots::{
-    ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotCommand, SnapshotError, SnapshotState,
+    self, ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotCommand, SnapshotError, SnapshotState,
 };
 use ashlar_control::state::{SnapshotEvent, State};
 use ashlar_control::{ClusterView, Command};
@@ -188,7 +188,7 @@ impl<C: Client> Workflows<'_, C> {
                 && listed != previous
             {
                 attempts += 1;
-                let cause = state.removal_cause(ended).unwrap_or(AbortCause::Failed);
+                let cause = snapshots::removal_cause(&state, ended).unwrap_or(AbortCause::Failed);
                 self.0.sleep(backoff(name, cause, attempts)?).await;
                 continue;
             }
@@ -234,7 +234,10 @@ impl<C: Client> Workflows<'_, C> {
         let create = SnapshotCommand::Create { snapshot, name, volumes: volumes.clone(), policy: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
         let awaits_seal = |state: &State| {
-            volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))
+            volumes
+                .iter()
+                .filter_map(|id| state.volumes.get(id))
+                .any(|volume| snapshots::awaits_seal(state, volume))
         };
         let is_temporary = match Reason::from_status(&refusal) {
             Some(Reason::SnapshotBusy | Reason::NotInSync) => true,
@@ -252,9 +255,10 @@ pub(crate) fn check_space(
     volumes: &BTreeSet<VolumeId>,
 ) -> Result<(), Status> {
     for id in volumes {
-        view.check_headroom(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        snapshots::check_headroom(view, *id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
         if name.starts_with(BACKUP_PREFIX) {
-            view.check_backup_space(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+            backups::check_backup_space(view, *id)
+                .map_err(|error| Reason::NoSpace.status(error.to_string()))?;
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::snapshots::{SnapshotCommand, assume_sealed};
 use ashlar_control::state::State;
-use ashlar_control::trash::{PurgeCause, Relief, TrashCommand, TrashedVolume};
+use ashlar_control::trash::{self, PurgeCause, Relief, TrashCommand, TrashedVolume};
 use ashlar_control::volumes::{Deletion, VolumeCommand};
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Instant;
@@ -51,7 +51,7 @@ pub(crate) enum Trial<'a> {
 
 /// Returns the volumes in the trash that the caller may see, oldest first.
 pub fn trashed_in<'a>(state: &'a State, scope: &Scope) -> Vec<TrashedVolume<'a>> {
-    let mut trash = state.trashed();
+    let mut trash = trash::trashed(state);
     trash.retain(|trashed| scope.contains(trashed.volume.project()));
     trash
 }
@@ -87,7 +87,7 @@ pub fn find_trashed<'a>(state: &'a State, scope: &Scope, key: &str) -> Result<Tr
         )));
     }
     let whole = short_id::expand(key, trashed_in(state, scope).iter().map(|trashed| trashed.id))?;
-    if let Some(trashed) = whole.and_then(|id| state.trashed_volume(id)) {
+    if let Some(trashed) = whole.and_then(|id| trash::trashed_volume(state, id)) {
         return Ok(trashed);
     }
     check_all_reported(state, &format!("deleted volume {key}"))?;
@@ -101,7 +101,7 @@ pub fn find_trashed<'a>(state: &'a State, scope: &Scope, key: &str) -> Result<Tr
 /// # Errors
 /// Fails if it is in the trash. Its list is empty there, so a revocation would seem to succeed until an undelete.
 pub fn check_hosts_can_change(state: &State, id: VolumeId) -> Result<(), Status> {
-    let Some(trashed) = state.trashed_volume(id) else { return Ok(()) };
+    let Some(trashed) = trash::trashed_volume(state, id) else { return Ok(()) };
     Err(Reason::NoSuchResource.status(format!(
         "volume {} is in the trash, and gets its former hosts back if it is undeleted; change them after that",
         trashed.volume.display_name(id)
@@ -111,7 +111,8 @@ pub fn check_hosts_can_change(state: &State, id: VolumeId) -> Result<(), Status>
 /// Returns whether the volumes in the trash could be the cause of a refusal.
 fn may_blame_trash(state: &State, refusal: &Status) -> bool {
     let reasons = [Reason::NoSpace, Reason::SnapshotLimit, Reason::CloneDependency];
-    Reason::from_status(refusal).is_some_and(|reason| reasons.contains(&reason)) && state.has_deleted_data()
+    Reason::from_status(refusal).is_some_and(|reason| reasons.contains(&reason))
+        && trash::has_deleted_data(state)
 }
 
 impl<C: Client> Workflows<'_, C> {
@@ -125,7 +126,7 @@ impl<C: Client> Workflows<'_, C> {
         deletion: Deletion,
     ) -> Result<Option<String>, Status> {
         let state = self.0.read().await?;
-        if let Some(trashed) = state.trashed_volume(volume) {
+        if let Some(trashed) = trash::trashed_volume(&state, volume) {
             if deletion == Deletion::ToTrash {
                 let text = "the volume is in the trash already; use --purge to delete it permanently";
                 return Err(Reason::NoSuchResource.status(text));
@@ -140,7 +141,7 @@ impl<C: Client> Workflows<'_, C> {
         }
         self.submit(Command::Volume(VolumeCommand::Delete { volume, deletion })).await?;
         let state = self.0.read().await?;
-        Ok(state.trashed_volume(volume).map(|trashed| trashed.volume.display_name(volume)))
+        Ok(trash::trashed_volume(&state, volume).map(|trashed| trashed.volume.display_name(volume)))
     }
 
     /// Takes a volume out of the trash, and returns its ID. An empty `new_name` stands for its former one.
@@ -211,8 +212,9 @@ impl<C: Client> Workflows<'_, C> {
         let view = observation.view(state);
         let now = self.0.now();
         let waited = now.since(*waiting_since.get_or_insert(now));
-        let relief =
-            view.relief_for_project(self.0.scope().project(), |view| self.try_out(view, trial).is_ok());
+        let relief = trash::relief_for_project(view, self.0.scope().project(), |view| {
+            self.try_out(view, trial).is_ok()
+        });
         match relief {
             // A report may have arrived since the refusal.
             Relief::Impossible if waited < SPACE_TIMEOUT && self.try_out(view, trial).is_ok() => {}
@@ -250,7 +252,7 @@ impl<C: Client> Workflows<'_, C> {
 
     /// Like [`Self::try_out`] with an empty trash, so that a refusal says how much a purge would make room for.
     fn try_without_trash(&self, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
-        let forecast = view.without_trash();
+        let forecast = trash::without_trash(view);
         self.try_out(forecast.view(), trial).map_err(|refusal| match trial {
             Trial::Request { request, .. } => add_what_fits(forecast.view(), request, refusal),
             Trial::Command(_) | Trial::Snapshot { .. } => refusal,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ashlar_agent::{AgentHandle, VolumeSelection};
 use ashlar_api::{RequestMetrics, Sample, Sampler};
 use ashlar_control::health::Observation;
+use ashlar_control::trash;
 use ashlar_control_server::ControlPlane;
 use ashlar_reactor::CoresHandle;
 use ashlar_transfer::TransferStatus;
@@ -123,7 +124,7 @@ impl Observer {
         *self.hidden_names.lock() =
             hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
         *self.trashed.lock() =
-            observation.state.trashed().iter().map(|trashed| trashed.id.to_string()).collect();
+            trash::trashed(&observation.state).iter().map(|trashed| trashed.id.to_string()).collect();
         let mut reported = self.events.lock();
         let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
         // A concurrent scrape may already have counted these events.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::BackupName;
-use ashlar_control::backups::{Authority, BackupCommand, DeletionCause, SeriesChange};
+use ashlar_control::backups::{self, Authority, BackupCommand, DeletionCause, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::snapshots::SnapshotRef;
 use ashlar_control::state::{EXTENT_BYTES, State};
@@ -192,7 +192,7 @@ impl Operator {
 
     /// Releases a snapshot at any stage of its backup, as the leader does when a pool runs short.
     fn release_backup_snapshot(self: &Rc<Self>, state: &State, random: &mut Random) {
-        let snapshots = Vec::from_iter(state.releasable_snapshots());
+        let snapshots = Vec::from_iter(backups::releasable_snapshots(state));
         let Some(&snapshot) = snapshots.get(random.index(snapshots.len().max(1))) else { return };
         let Some(&pool) = state.pools.keys().next() else { return };
         self.spawn(format!("release {snapshot:?}"), async move |operator| {
@@ -289,7 +289,7 @@ impl Operator {
                 series.garbage_revision == series.collected_revision && series.abandoned_attempt.is_none();
             if !series.pending.is_empty()
                 || !is_collected
-                || state.changed_description(&key, series).is_some()
+                || backups::changed_description(state, &key, series).is_some()
             {
                 return problem;
             }

@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, VersionedState};
-use ashlar_control::Command;
 use ashlar_control::cluster::ControlMember;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
 use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
-use ashlar_control::recovery::Revision;
+use ashlar_control::recovery::{self, Revision};
 use ashlar_control::state::{ClusterChange, State};
 use ashlar_control::volumes::Contents;
+use ashlar_control::{Command, failover};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;
@@ -282,8 +282,11 @@ impl Cluster {
     /// Returns the machines at which discovery advertises a volume.
     fn advertised_machines(&self, id: VolumeId) -> Vec<usize> {
         let state = self.state();
-        let nodes =
-            state.volumes.get(&id).map(|volume| state.advertised_nodes(id, volume)).unwrap_or_default();
+        let nodes = state
+            .volumes
+            .get(&id)
+            .map(|volume| failover::advertised_nodes(&state, id, volume))
+            .unwrap_or_default();
         let machines = self.machines().into_iter();
         machines
             .filter(|machine| machine.node(&state).is_some_and(|node| nodes.contains(&node)))
@@ -356,7 +359,8 @@ impl Cluster {
         let id = MemberId(state.last_member.0 + 1);
         if let Some(backup) = backup {
             self.snapshots.borrow().restore();
-            state.reset_for_recovery(
+            recovery::reset_for_recovery(
+                &mut state,
                 backup.revision.incarnation,
                 id,
                 founder.as_member(&self.network),

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::gray_failure;
 use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
-use ashlar_control::rebalance::{Locality, MoveCause, MoveStage};
+use ashlar_control::rebalance::{self, Locality, MoveCause, MoveStage};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{FailureDomain, Segment, Volume};
 use ashlar_io::{Instant, World};
@@ -81,7 +82,7 @@ impl Checker {
     fn poll(&self) {
         let state = self.cluster.state();
         let previous = self.previous.replace(state.clone());
-        if !state.slow_pools().is_empty()
+        if !gray_failure::slow_pools(&state).is_empty()
             || state.devices.values().any(|device| device.is_missing)
             || state.nodes.values().any(|node| node.is_down || !node.is_schedulable())
             || self.cluster.processes().len() < state.nodes.len()
@@ -112,7 +113,7 @@ impl Checker {
                 return Err("the removal of a replica has reduced the redundancy".to_owned());
             }
         }
-        for status in state.pending_moves().filter(|status| status.plan.segment.volume == id) {
+        for status in rebalance::pending_moves(state).filter(|status| status.plan.segment.volume == id) {
             let plan = status.plan;
             let is_new = previous.segment(plan.segment).is_some_and(|old| old.replica_in(plan.to).is_none());
             if is_new && status.stage != MoveStage::Planned {

@@ -9,7 +9,7 @@ use ashlar_control::failover::PathPolicy;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::nodes::{NodeCommand, SchedulingState};
 use ashlar_control::operator::Request;
-use ashlar_control::rebalance::{Locality, MoveCause};
+use ashlar_control::rebalance::{self, Locality, MoveCause};
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{EXTENT_BYTES, EventKind, PrimaryChangeCause, State};
 use ashlar_io::World;
@@ -220,7 +220,8 @@ impl<'a> Probes<'a> {
         let cluster = &self.harness.cluster;
         let world = &cluster.world;
         let is_located = |pod: &Pod| {
-            self.state().home(pod.volume).is_some_and(|home| home.node == self.node(pod.machine()))
+            rebalance::home_of(&self.state(), pod.volume)
+                .is_some_and(|home| home.node == self.node(pod.machine()))
         };
         self.harness.converge(Duration::ZERO).await?;
         for pod in pods {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
 use ashlar_control::nodes::{MaintenanceStart, NodeCommand};
+use ashlar_control::{Command, gray_failure};
 
 use crate::harness::Harness;
 
@@ -34,7 +34,7 @@ impl Harness {
     }
 
     pub(super) fn is_held(&self, node: usize) -> bool {
-        self.cluster.state().is_flapping(self.node_id(node))
+        gray_failure::is_flapping(&self.cluster.state(), self.node_id(node))
     }
 }
 

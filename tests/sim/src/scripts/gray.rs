@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_control::gray_failure::Impairment;
+use ashlar_control::gray_failure::{self, Impairment};
 use ashlar_control::health::{Kind, Object};
 use ashlar_io::World;
 
@@ -73,7 +73,7 @@ impl Harness {
     }
 
     fn impairment(&self, node: usize) -> Option<Impairment> {
-        self.cluster.state().impairment(self.node_id(node))
+        gray_failure::impairment_of(&self.cluster.state(), self.node_id(node))
     }
 
     fn has_slow_drive(&self, node: usize) -> bool {
@@ -121,7 +121,11 @@ pub(super) async fn all_drives_slow(h: &Harness) {
     let body = async {
         for _ in 0..DEADLINE.as_secs() {
             h.sleep_ms(1_000).await;
-            h.ensure(h.cluster.state().slow_pools().is_empty(), "a drive is no slower than its peers").await;
+            h.ensure(
+                gray_failure::slow_pools(&h.cluster.state()).is_empty(),
+                "a drive is no slower than its peers",
+            )
+            .await;
         }
     };
     h.with_fault(GrayFault::SlowWrites, &[0, 1, 2], body).await;

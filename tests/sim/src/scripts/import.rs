@@ -4,9 +4,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
-use ashlar_control::Command;
 use ashlar_control::nodes::{NodeCommand, SchedulingState};
 use ashlar_control::operator::Request;
+use ashlar_control::{Command, recovery};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
 use ashlar_store::EXTENT_BLOCKS;
@@ -128,7 +128,7 @@ pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
     h.wait("the adoption", || {
         let state = h.cluster.state();
-        !state.volumes.is_empty() && state.unreported_nodes().is_empty()
+        !state.volumes.is_empty() && recovery::unreported_nodes(&state).is_empty()
     })
     .await;
     h.primary().await;

@@ -1,7 +1,7 @@
 //! Node maintenance (CONTROL C51).
 
 use ashlar_control::Command;
-use ashlar_control::nodes::NodeCommand;
+use ashlar_control::nodes::{self, NodeCommand};
 use futures_util::future::join_all;
 
 use super::setup::{PAIR, Setup};
@@ -14,7 +14,11 @@ const RETRY_INTERVAL_MS: u64 = 50;
 async fn enter(h: &Harness, index: usize) {
     let node = h.node_id(index);
     loop {
-        h.ensure(h.cluster.state().nodes_in_maintenance().len() < 2, "two maintenances conflict (C51)").await;
+        h.ensure(
+            nodes::nodes_in_maintenance(&h.cluster.state()).len() < 2,
+            "two maintenances conflict (C51)",
+        )
+        .await;
         let observation = h.cluster.leader().and_then(|leader| observe(&leader));
         match observation.map(|observed| observed.plan_maintenance(node, "reboot".to_owned())) {
             Some(Ok(Some(command))) => {

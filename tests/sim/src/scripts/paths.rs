@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
-use ashlar_control::failover::PathPolicy;
+use ashlar_control::failover::{self, PathPolicy};
 use ashlar_control::health::Kind;
 use ashlar_control::nodes::{DrainProgress, NodeCommand, SchedulingState, drain_progress};
 use ashlar_control::operator::Request;
 use ashlar_control::volumes::VolumePatch;
+use ashlar_control::{Command, recovery};
 
 use super::moves::on_agent;
 use crate::associations::Host;
@@ -126,7 +126,7 @@ pub(super) async fn hosts_conflict(h: &Harness) {
     attach(h, &[second]).await;
     let stranded = attach(h, &[first, third]).await;
     ensure_stays(h, first).await;
-    let missing = h.operator.view(|view| view.stranded_hosts(h.volume_id())).await;
+    let missing = h.operator.view(|view| failover::stranded_hosts(view, h.volume_id())).await;
     h.ensure(missing.iter().map(|path| &path.host).eq([&stranded.nqn]), "the stranded host is not named")
         .await;
     stranded.blocked.borrow_mut().remove(&third);
@@ -211,7 +211,7 @@ pub(super) async fn restore_waits_for_primary(h: &Harness) {
     h.cluster.control_blocked.take();
     h.start(stale);
     h.wait("the reports", || {
-        [current, stale].iter().all(|node| !h.cluster.state().awaits_report(h.node_id(*node)))
+        [current, stale].iter().all(|node| !recovery::awaits_report(&h.cluster.state(), h.node_id(*node)))
     })
     .await;
     h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without its primary (R10)").await;
@@ -242,7 +242,7 @@ pub(super) async fn path_survives_restore(h: &Harness) {
         h.kill(node);
     }
     h.cluster.bootstrap(&h.cluster.machine(drained), Some(backup));
-    h.wait("the first report", || h.cluster.state().unreported_nodes().len() == 2).await;
+    h.wait("the first report", || recovery::unreported_nodes(&h.cluster.state()).len() == 2).await;
     h.sleep_ms(3_000).await;
     h.ensure(h.cluster.state().known_volumes().next().is_none(), "the volume is already known").await;
     h.ensure(exports(h, drained), "the host has lost its path (C17)").await;

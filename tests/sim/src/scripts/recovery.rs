@@ -4,7 +4,7 @@ use ashlar_agent::VersionedState;
 use ashlar_control::Command;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
-use ashlar_control::recovery::{Backup, RecoveryCommand, Revision};
+use ashlar_control::recovery::{self, Backup, RecoveryCommand, Revision};
 use ashlar_control::replicas::ReplicaCommand;
 use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use futures_util::future::join;
@@ -52,7 +52,7 @@ pub(super) async fn restore_after_deletion(h: &Harness) {
     h.start(stale);
     h.wait("the reports", || {
         let state = h.cluster.state();
-        state.node_reports.is_some() && state.unreported_nodes().is_empty()
+        state.node_reports.is_some() && recovery::unreported_nodes(&state).is_empty()
     })
     .await;
     h.ensure(h.cluster.state().volumes.is_empty(), "a stale replica of a deleted volume was adopted (R10)")
@@ -73,7 +73,7 @@ pub(super) async fn restore_revives_closed_volume(h: &Harness) {
         h.sleep_ms(1).await;
     }
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
-    h.wait("the reports", || h.cluster.state().unreported_nodes().is_empty()).await;
+    h.wait("the reports", || recovery::unreported_nodes(&h.cluster.state()).is_empty()).await;
     // With some seeds, garbage collection comes first.
     if h.cluster.state().volumes.contains_key(&volume) {
         h.cluster.simulation.cover("deletions undone");
@@ -94,14 +94,14 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
     // The primary persists the record asynchronously.
     h.sleep_ms(1_000).await;
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
-    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    h.wait("the other reports", || recovery::unreported_nodes(&h.cluster.state()).len() == 1).await;
     h.wait("the adoption", || !h.cluster.state().volumes.is_empty()).await;
     h.cluster.history(volume).may_be_deleted = true;
     h.execute(Request::DeleteVolume { volume }).await;
     // Several rounds of garbage collection.
     h.sleep_ms(10_000).await;
     h.start(stale);
-    h.wait("the last report", || h.cluster.state().unreported_nodes().is_empty()).await;
+    h.wait("the last report", || recovery::unreported_nodes(&h.cluster.state()).is_empty()).await;
     h.ensure(h.cluster.state().known_volumes().next().is_none(), "a deleted volume was revived (R10)").await;
 }
 
@@ -133,9 +133,9 @@ pub(super) async fn restore_during_replica_creation(h: &Harness) {
     h.cluster.network.heal();
     h.sleep_ms(3_000).await;
     h.cluster.bootstrap(&h.cluster.machine(primary), Some(backup));
-    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() <= 1).await;
+    h.wait("the other reports", || recovery::unreported_nodes(&h.cluster.state()).len() <= 1).await;
     h.sleep_ms(3_000).await;
-    let is_awaited = h.cluster.state().unreported_nodes().contains(&machine.name);
+    let is_awaited = recovery::unreported_nodes(&h.cluster.state()).contains(&machine.name);
     h.ensure(is_awaited, "a node has reported without the replica that it was creating (R10)").await;
     machine.state_disk.set(StateDisk::Healthy);
 }
@@ -157,7 +157,10 @@ pub(super) async fn restore_during_replica_removal(h: &Harness) {
     h.sleep_ms(500).await;
     h.cluster.bootstrap(&machine, Some(backup));
     h.cluster.frozen_machine.take();
-    h.wait("the primary's report", || !h.cluster.state().unreported_nodes().contains(&machine.name)).await;
+    h.wait("the primary's report", || {
+        !recovery::unreported_nodes(&h.cluster.state()).contains(&machine.name)
+    })
+    .await;
     machine.state_disk.set(StateDisk::Healthy);
     let write = async {
         let is_written = path.write(0..1, h.value()).await.is_ok();
@@ -183,7 +186,7 @@ pub(super) async fn mark_node_lost(h: &Harness) {
     h.cut_power(lost);
     h.cluster.machine(lost).is_retired.set(true);
     h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
-    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    h.wait("the other reports", || recovery::unreported_nodes(&h.cluster.state()).len() == 1).await;
     h.ensure(h.cluster.state().volumes.is_empty(), "the volume was adopted without consent (R10)").await;
     for command in [
         Command::Recovery(RecoveryCommand::MarkNodeLost { node }),

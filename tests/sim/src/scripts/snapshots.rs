@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::ids::SnapshotId;
 use ashlar_control::nodes::NodeCommand;
-use ashlar_control::recovery::RecoveryCommand;
+use ashlar_control::recovery::{self, RecoveryCommand};
 use ashlar_control::snapshots::{Access, SnapshotCommand};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
@@ -299,7 +299,7 @@ pub(super) async fn restore_after_snapshot_deletion(h: &Harness) {
     h.cluster.frozen_machine.take();
     h.cluster.bootstrap(&h.cluster.machine(spare), Some(backup));
     h.start(lagging);
-    h.wait("the other reports", || h.cluster.state().unreported_nodes().len() == 1).await;
+    h.wait("the other reports", || recovery::unreported_nodes(&h.cluster.state()).len() == 1).await;
     for command in [
         Command::Recovery(RecoveryCommand::MarkNodeLost { node }),
         Command::Node(NodeCommand::Remove { node }),

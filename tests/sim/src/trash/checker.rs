@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::gray_failure;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{EventKind, State, VolumeChange};
-use ashlar_control::trash::PurgeCause;
+use ashlar_control::trash::{self, PurgeCause};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;
@@ -105,7 +106,7 @@ impl Checker {
             stay.pools.extend(state.volumes.get(&stay.volume).into_iter().flat_map(|volume| volume.pools()));
         }
         let expected = Vec::from_iter(stays.iter().map(|stay| stay.volume));
-        let actual = Vec::from_iter(state.trashed().iter().map(|trashed| trashed.id));
+        let actual = Vec::from_iter(trash::trashed(&state).iter().map(|trashed| trashed.id));
         if actual != expected || actual.len() > state.trash.volumes_max as usize {
             self.cluster
                 .simulation
@@ -126,7 +127,7 @@ impl Checker {
                 .any(|segment| segment.in_sync().count() < volume.spec.replica_count as usize)
         });
         if lacks_replica
-            || !state.slow_pools().is_empty()
+            || !gray_failure::slow_pools(state).is_empty()
             || state.devices.values().any(|device| device.is_missing)
             || state.nodes.iter().any(|(id, node)| node.is_down || state.is_draining(*id))
             || self.cluster.processes().len() < state.nodes.len()

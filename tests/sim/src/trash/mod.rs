@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
@@ -24,6 +23,7 @@ use ashlar_control::rebalance::RebalanceUpdate;
 use ashlar_control::snapshots::Access;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_control::volumes::{Deletion, FailureDomain, Volume, VolumePatch};
+use ashlar_control::{Command, trash};
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
@@ -299,7 +299,7 @@ impl Run {
             9 if !trashed.is_empty() => {
                 let volume = *random.pick(&trashed);
                 operator.spawn(format!("purge {volume}"), async move |operator| {
-                    if let Some(trashed) = state.trashed_volume(volume) {
+                    if let Some(trashed) = trash::trashed_volume(&state, volume) {
                         operator.outcome(Workflows(operator).purge(trashed).await);
                     }
                 });

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{DeviceId, PoolId, SegmentId};
 use ashlar_control::nodes::{NodeCommand, ReplicaLoss};
 use ashlar_control::replicas::{CacheReport, CacheUse};
+use ashlar_control::{Command, recovery};
 use ashlar_io::Bug;
 use ashlar_volume::state::State as NodeState;
 use ashlar_volume::{InterruptedReplica, Platform};
@@ -66,7 +66,8 @@ impl<E: Environment> CacheReporter<E> {
         devices.release_replicas(&Vec::from_iter(interrupted.extract_if(.., is_gone)));
         // A control plane that is being recovered would forget the report.
         interrupted.retain(|entry| {
-            devices.is_attached(entry.device) && !state.may_be_stale(entry.segment.volume, self.node.id())
+            devices.is_attached(entry.device)
+                && !recovery::may_be_stale(&state, entry.segment.volume, self.node.id())
         });
         for chunk in interrupted.chunks(ITEMS_MAX) {
             let replicas = chunk.iter().map(|InterruptedReplica { replica, segment, .. }| {

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
-use ashlar_control::nodes::{NodeCommand, ReplicaLoss};
+use ashlar_control::nodes::{self, NodeCommand, ReplicaLoss};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
-use ashlar_control::trash::Relief;
-use ashlar_control::{ClusterView, Command};
+use ashlar_control::trash::{self, Relief};
+use ashlar_control::{ClusterView, Command, integrity, recovery};
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_volume::state::LostReplicas;
 use ashlar_volume::{EngineError, OnOtherPool, Platform};
@@ -88,7 +88,7 @@ fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), R
     if !state.devices.get(&device).is_some_and(|device| device.is_missing) {
         return Err(RebuildBlocker::NotReported);
     }
-    if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
+    if nodes::undersized_pools(state).contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
 }
 
 /// Explains why a segment's in-sync replica in `pool` keeps a missing device from being removed.
@@ -99,10 +99,12 @@ fn explain_blocker(state: &State, id: SegmentId, pool: PoolId) -> RebuildBlocker
         replicas.filter(|replica| replica.pool != pool && (replica.in_sync.is_some() || !replica.is_blank));
     let nodes = others.filter_map(|replica| Some((state.node_of(replica.pool)?, replica)));
     match nodes.min_by_key(|(node, replica)| (state.is_down(*node), replica.in_sync.is_none())) {
-        Some((node, replica)) if replica.in_sync.is_some() || state.trashed_volume(id.volume).is_none() => {
+        Some((node, replica))
+            if replica.in_sync.is_some() || trash::trashed_volume(state, id.volume).is_none() =>
+        {
             RebuildBlocker::NewestReplica { volume, node: state.node_name(node) }
         }
-        _ => RebuildBlocker::LastReplica { volume, deletion: state.describe_deletion(id.volume) },
+        _ => RebuildBlocker::LastReplica { volume, deletion: integrity::describe_deletion(state, id.volume) },
     }
 }
 
@@ -188,7 +190,7 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Purges the trash if that lets the rest of a pool take the data of a device (CONTROL C64). Returns whether it
     /// can now.
     async fn make_room_in_pool(&self, device: DeviceId) -> Result<bool, AgentError> {
-        if self.node.env().read_local().await?.state.trashed().is_empty() {
+        if trash::trashed(&self.node.env().read_local().await?.state).is_empty() {
             return Ok(false);
         }
         let platform = self.node.platform();
@@ -203,7 +205,7 @@ impl<E: Environment> DeviceAdmin<E> {
             let reports = self.node.env().reports().await;
             let now_ms = platform.unix_time_s() * 1000;
             let view = ClusterView { state: &state, live_nodes: &live_nodes, reports: &reports, now_ms };
-            match view.relief_for_request(|view| rest.suffices(view.state)) {
+            match trash::relief_for_request(view, |view| rest.suffices(view.state)) {
                 Relief::Impossible => return Ok(false),
                 Relief::Pending => platform.sleep(POLL_INTERVAL).await,
                 Relief::Purge(command) => self.node.commit(*command).await?,
@@ -446,7 +448,7 @@ impl<E: Environment> DeviceAdmin<E> {
     ) -> Result<(), RebuildBlocker> {
         let node = self.node.id();
         if state.node_of(pool).is_some_and(|owner| owner != node)
-            || stored.iter().any(|(segment, _)| state.may_be_stale(segment.volume, node))
+            || stored.iter().any(|(segment, _)| recovery::may_be_stale(state, segment.volume, node))
         {
             return Err(RebuildBlocker::NotReported);
         }

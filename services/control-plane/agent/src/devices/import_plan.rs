@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
-use ashlar_control::recovery::ReportStatus;
+use ashlar_control::recovery::{self, ReportStatus};
 use ashlar_control::state::State;
 use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::SegmentId;
@@ -73,7 +73,7 @@ impl ImportRequest<'_> {
         let owner = self.state.node_of(self.pool).filter(|owner| *owner == backup.node);
         let status = owner.and_then(|owner| self.state.node_reports.as_ref()?.get(&owner));
         let was_reported = status == Some(&ReportStatus::Reported)
-            && self.state.unreported_nodes().is_empty()
+            && recovery::unreported_nodes(&self.state).is_empty()
             && !(self.bug)(Bug::ImportKeepsDeletedVolume);
         let recorded = replicas.keys().map(|segment| segment.volume).filter(|volume| {
             !backup.foreign_volumes.contains_key(volume)
@@ -128,8 +128,8 @@ impl ImportRequest<'_> {
     fn check_owner(&self) -> Result<(), ImportError> {
         let state = self.state;
         let owner = self.state.node_of(self.pool);
-        let awaits_report =
-            owner.is_some_and(|owner| state.awaits_report(owner)) || state.awaits_report(self.local);
+        let awaits_report = owner.is_some_and(|owner| recovery::awaits_report(&state, owner))
+            || recovery::awaits_report(&state, self.local);
         let awaits_adoption =
             state.adoptions.values().any(|adoption| adoption.newest.volume.pools().contains(&self.pool));
         if awaits_report || awaits_adoption {

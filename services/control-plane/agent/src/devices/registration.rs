@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
 use ashlar_control::ids::PoolId;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::state::State;
+use ashlar_control::{Command, recovery};
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
 use ashlar_volume::task::until;
@@ -115,7 +115,7 @@ impl<E: Environment> Registration<E> {
         for (name, &pool) in local.pools.iter().filter(|(_, pool)| other_owner(&state, **pool).is_some()) {
             let state = self.node.env().read().await?.state;
             let Some(from) = other_owner(&state, pool) else { continue };
-            if !state.awaits_report(to) || *name != imported_name(pool) {
+            if !recovery::awaits_report(&state, to) || *name != imported_name(pool) {
                 tracing::warn!(
                     pool = name,
                     node = state.node_name(from),

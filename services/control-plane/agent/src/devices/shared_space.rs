@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_control::backups;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::report::SharedSpace;
 use ashlar_control::state::State;
@@ -43,7 +44,7 @@ fn update_releasing(state: &State, releasing: &mut BTreeSet<VolumeId>) {
             volume.primary.is_some() && volume.history.reported_revision != volume.history.revision
         })
     });
-    releasing.extend(state.releasable_snapshots().map(|snapshot| snapshot.volume));
+    releasing.extend(backups::releasable_snapshots(state).map(|snapshot| snapshot.volume));
 }
 
 /// Applies the limits. `releasing` and `trash` must be kept between calls, and start empty.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::State;
+use ashlar_control::trash;
 use ashlar_control::volumes::Volume;
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
@@ -70,7 +71,7 @@ impl TrashUsage {
         if self.measured_revision == state.revision {
             return Ok(());
         }
-        let trash = state.trashed();
+        let trash = trash::trashed(state);
         if !trash.is_empty() {
             let allocated = node.engine().shared_space().allocated_by_pool().await?;
             for trashed in trash {

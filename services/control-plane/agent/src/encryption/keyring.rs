@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_cipher::{CipherError, KeyId, Keyring, MasterKey, Purpose, Wrapped, Zeroizing};
 use ashlar_control::command::ITEMS_MAX;
-use ashlar_control::encryption::EncryptionCommand;
+use ashlar_control::encryption::{self, EncryptionCommand};
 use ashlar_control::ids::NodeId;
 use ashlar_control::report::{KeyringReport, STALE_AFTER};
 use ashlar_control::revision::StateRevision;
@@ -85,7 +85,7 @@ impl<E: Environment> MasterKeys<E> {
         if !vanished.is_empty()
             && let Some(state) = self.dispatched.get()
         {
-            let in_use = state.master_keys_in_use();
+            let in_use = encryption::master_keys_in_use(&state);
             vanished.retain(|key| in_use.contains_key(&key.id()) && !self.node.bug(Bug::ForgetVanishedKey));
         }
         let in_file = file.ids().collect();

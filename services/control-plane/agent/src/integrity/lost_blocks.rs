@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ashlar_control::ids::{Layer, PoolId, ReplicaId};
-use ashlar_control::integrity::{Acceptance, IntegrityCommand, LostRange, merge_lost_ranges};
+use ashlar_control::integrity::{self, Acceptance, IntegrityCommand, LostRange, merge_lost_ranges};
 use ashlar_control::state::BLOCK_BYTES;
 use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
@@ -169,7 +169,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
             let mut members = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
             let source = members.find(|(_, replica)| sources.contains(&replica.pool)).map(|(id, _)| *id);
             let has_source = source.is_some() || sources.is_empty();
-            if has_source && state.repair_sources(volume, recorded(range)).is_empty() {
+            if has_source && integrity::repair_sources(&state, volume, recorded(range)).is_empty() {
                 acceptable.push(AcceptedPart { range, in_sync: segment.in_sync().collect(), source });
             }
         }

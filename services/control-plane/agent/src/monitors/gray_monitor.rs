@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::gray_failure::{
-    BUSY_DEVICE_RATE, BUSY_NODE_RATE, Impairment, LinkHistory, Measurements, Probe, ROUND_INTERVAL,
+    self, BUSY_DEVICE_RATE, BUSY_NODE_RATE, Impairment, LinkHistory, Measurements, Probe, ROUND_INTERVAL,
 };
 use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::report::STALE_AFTER;
@@ -248,7 +248,7 @@ impl Suspects {
 
 /// Returns what the leader has recorded as slow on this node.
 fn on_record(state: &State, local: NodeId, sample: &Sample) -> BTreeSet<Subject> {
-    let node = state.impairment(local).and_then(|impairment| match impairment {
+    let node = gray_failure::impairment_of(state, local).and_then(|impairment| match impairment {
         Impairment::CpuStarved | Impairment::Network => Some(Subject::Node),
         Impairment::Link(peer) => Some(Subject::Link(peer)),
         Impairment::StateDisk => None,

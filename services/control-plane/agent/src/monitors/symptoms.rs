@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::State;
 use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
 use ashlar_control::volumes::Volume;
+use ashlar_control::{State, recovery};
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
@@ -59,7 +59,9 @@ impl Congestion {
 
 /// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
 fn registered_instances(state: &State) -> Option<BTreeSet<Instance>> {
-    state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance).collect())
+    recovery::pending_nodes(state)
+        .is_empty()
+        .then(|| state.nodes.values().map(|node| node.instance).collect())
 }
 
 /// Combines a volume's symptoms on all cores.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use ashlar_control::command::{Command, ITEMS_MAX};
 use ashlar_control::ids::{self, Instance, ReplicaId, VolumeId};
+use ashlar_control::recovery;
 use ashlar_control::replicas::{InSyncChange, ReplicaCommand};
 use ashlar_control::state::{Outcome, Rejection};
 use ashlar_control::volumes::{SEGMENTS_MAX, Segment, Volume};
@@ -360,7 +361,7 @@ impl<E: Environment> Proposer<E> {
         };
         let versioned = self.node.env().read().await.map_err(unavailable)?;
         let Some(volume) = versioned.state.volumes.get(&self.volume) else {
-            if versioned.state.may_be_stale(self.volume, self.node.id()) {
+            if recovery::may_be_stale(&versioned.state, self.volume, self.node.id()) {
                 return Err(unavailable("control plane recovery is waiting for node reports"));
             }
             // The volume was deleted.

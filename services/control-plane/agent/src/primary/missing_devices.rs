@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::replicas;
 use ashlar_control::state::{PrimaryChangeCause, State};
 use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::SegmentIndex;
@@ -115,7 +116,7 @@ pub(super) async fn plan_resignation<E: Environment>(
     volume: &Volume,
 ) -> Result<Resignation, AgentError> {
     let state = node.env().read_local().await?.state;
-    if state.is_blocked_by_missing_device(volume) {
+    if replicas::is_blocked_by_missing_device(&state, volume) {
         let located = locator.locate_replicas(id, volume, &OpenScope::Assigned).await;
         let is_blocked = located.is_ok_and(|locations| lacks_shards(&state, volume, &locations));
         let cause = if is_blocked { PrimaryChangeCause::DeviceMissing } else { PrimaryChangeCause::Failed };

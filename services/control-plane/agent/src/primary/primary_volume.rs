@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use ashlar_control::rebalance;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, PrimaryEpoch};
@@ -116,7 +117,7 @@ impl<E: Environment> PrimaryVolume<E> {
     /// Keeps reads on this node while the volume's host runs here (CONTROL C72).
     async fn update_read_policy(&mut self, volume: &Volume, state: &State) -> Result<(), AgentError> {
         let id = self.open.id();
-        let is_home = state.followed_node(id, volume) == Some(self.node.id());
+        let is_home = rebalance::followed_node(state, id, volume) == Some(self.node.id());
         let policy = if is_home { ReadPolicy::Local } else { ReadPolicy::Balanced };
         if policy != self.read_policy {
             let update = self.node.engine().on_all_cores(move |core| async move {

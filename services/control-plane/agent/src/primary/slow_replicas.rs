@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ashlar_control::gray_failure;
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Replica, Volume};
@@ -203,7 +204,9 @@ pub(super) async fn drop_replicas<E: Environment>(
     let mut out_of_sync = Vec::new();
     for (index, segment) in unwritten.others(volume) {
         for (&id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(*id)) {
-            let reason = *reasons.entry(replica.pool).or_insert_with(|| state.avoidance_reason(replica.pool));
+            let reason = *reasons
+                .entry(replica.pool)
+                .or_insert_with(|| gray_failure::avoidance_reason(state, replica.pool));
             match replica.in_sync {
                 Some(_) => in_sync.push((index, segment, id, reason)),
                 None => out_of_sync.push((index, id, reason)),

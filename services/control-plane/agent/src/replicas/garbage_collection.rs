@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use ashlar_control::Command;
 use ashlar_control::ids::{PoolId, ReplicaId, VolumeId};
-use ashlar_control::recovery::Revision;
+use ashlar_control::recovery::{self, Revision};
 use ashlar_control::state::State;
 use ashlar_control::volumes::VolumeCommand;
 use ashlar_io::Bug;
@@ -41,7 +41,7 @@ fn orphans(state: &State, local: &NodeState) -> BTreeSet<ReplicaId> {
         let assigned =
             state.volumes.get(&id).and_then(|volume| volume.segments.get(segment.index.position()));
         assigned.is_some_and(|segment| !segment.replicas.contains_key(&replica.id))
-            && !state.may_be_stale(id, local.node)
+            && !recovery::may_be_stale(state, id, local.node)
     };
     local.all_replicas().filter(is_orphan).map(|(_, replica)| replica.id).collect()
 }
@@ -141,7 +141,10 @@ impl<E: Environment> GarbageCollector<E> {
     fn has_garbage(&self, state: &State, local: &NodeState, pools: &BTreeSet<PoolId>) -> bool {
         let owns_pools =
             pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.node.id()));
-        if local.cluster != Some(state.cluster) || state.awaits_report(self.node.id()) || !owns_pools {
+        if local.cluster != Some(state.cluster)
+            || recovery::awaits_report(state, self.node.id())
+            || !owns_pools
+        {
             return false;
         }
         pools.iter().any(|pool| state.tombstones.contains_key(pool))
@@ -215,7 +218,8 @@ impl<E: Environment> GarbageCollector<E> {
         let stored: BTreeSet<ReplicaId> =
             self.node.engine().state()?.all_replicas().map(|(_, replica)| replica.id).collect();
         // After a restore, only its tombstones keep a late report from reviving a deleted volume (PROTOCOL R10).
-        let may_forget = state.unreported_nodes().is_empty() || self.node.bug(Bug::ForgetDeletedVolumeEarly);
+        let may_forget =
+            recovery::unreported_nodes(state).is_empty() || self.node.bug(Bug::ForgetDeletedVolumeEarly);
         for (&pool, tombstones) in state.tombstones.iter().filter(|(pool, _)| pools.contains(pool)) {
             let cleared = tombstones.iter().filter(|(id, tombstone)| {
                 !stored.contains(*id) && (may_forget || exists(state, tombstone.volume))

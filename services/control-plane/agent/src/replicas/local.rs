@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::nodes::Device;
+use ashlar_control::snapshots;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
@@ -28,7 +29,7 @@ pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Replica
     let Some(source) = state.volumes.get(&id).filter(|source| !source.history.snapshots.is_empty()) else {
         return by_replica;
     };
-    for (clone, volume) in state.clones() {
+    for (clone, volume) in snapshots::all_clones(state) {
         for (own, source) in volume.segments.iter().zip(&source.segments) {
             if own.history.ancestors.iter().all(|ancestor| ancestor.volume != id) {
                 continue;
@@ -136,7 +137,7 @@ impl<E: Environment> LocalReplicas<E> {
             let replicas = segment.replicas.iter().filter(|(_, replica)| {
                 pools.contains(&replica.pool)
                     && (replica.in_sync.is_some()
-                        || state.may_join(SegmentId { volume: id, index: index.0 }, replica.pool))
+                        || snapshots::may_join(state, SegmentId { volume: id, index: index.0 }, replica.pool))
             });
             replicas.map(|(id, replica)| (*id, replica.pool)).collect()
         });

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::replicas;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, SegmentIndex};
@@ -81,7 +82,7 @@ impl<E: Environment> ReplicaLocator<E> {
 
     /// Returns the other nodes that have replicas of a volume.
     fn remote_nodes(&self, state: &State, volume: &Volume) -> BTreeSet<NodeId> {
-        let nodes = state.replica_nodes(volume).into_iter();
+        let nodes = replicas::replica_nodes(state, volume).into_iter();
         nodes.filter(|node| *node != self.node.id()).collect()
     }
 

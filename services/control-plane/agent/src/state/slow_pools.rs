@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_control::gray_failure::Impairment;
+use ashlar_control::gray_failure::{self, Impairment};
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Segment, Volume};
@@ -35,12 +35,12 @@ pub(crate) struct SlowPools(BTreeMap<PoolId, Avoidance>);
 impl SlowPools {
     pub(crate) fn new(state: &State, primary: NodeId) -> Self {
         // Dropping replicas would not make a slow primary faster, and would leave fewer nodes to switch over to.
-        if state.is_slow(primary) {
+        if gray_failure::is_slow(state, primary) {
             return Self::default();
         }
-        let slow = state.measured_slow_pools().into_iter();
+        let slow = gray_failure::measured_slow_pools(state).into_iter();
         let mut pools: BTreeMap<_, _> = slow.map(|pool| (pool, Avoidance::WhenDelaying)).collect();
-        let has_slow_link = |from, to| state.impairment(from) == Some(Impairment::Link(to));
+        let has_slow_link = |from, to| gray_failure::impairment_of(state, from) == Some(Impairment::Link(to));
         let is_stopping = |node| state.nodes.get(&node).is_some_and(|node| node.is_stopping && !node.is_down);
         for (&id, pool) in state.pools.iter().filter(|(_, pool)| pool.node != primary) {
             if is_stopping(pool.node) {
@@ -49,7 +49,7 @@ impl SlowPools {
                 pools.insert(id, Avoidance::WhenDelaying);
             }
         }
-        for (&id, _) in state.pools.iter().filter(|(_, pool)| state.is_flapping(pool.node)) {
+        for (&id, _) in state.pools.iter().filter(|(_, pool)| gray_failure::is_flapping(state, pool.node)) {
             pools.entry(id).or_insert(Avoidance::WhenRedundant);
         }
         Self(pools)

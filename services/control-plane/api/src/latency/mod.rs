@@ -19,6 +19,7 @@ mod tests;
 
 use std::time::Duration;
 
+use ashlar_control::replicas;
 use ashlar_control::state::State;
 use ashlar_proto::control::v1::describe_load_request::Period;
 use ashlar_proto::control::v1::{IoKind, NewPeriod};
@@ -71,7 +72,7 @@ impl Api {
         let id = self.read_or_stale(Patience::Brief, self.resolve(key), stale).await?;
         let state = self.plane.read_local(State::clone).await?;
         let volume = state.known_volume(id).ok_or_else(|| volume_not_found(key))?;
-        let mut nodes = state.replica_nodes(volume);
+        let mut nodes = replicas::replica_nodes(&state, volume);
         nodes.retain(|node| !state.is_down(*node));
         nodes.extend(volume.primary.map(|primary| primary.node));
         let period =

@@ -8,10 +8,10 @@ mod merge;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::State;
 use ashlar_control::cluster::ControlMember;
 use ashlar_control::health::{Kind, Object, Observation};
 use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::{State, replicas};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::control::v1::describe_load_request::Period;
 use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod};
@@ -37,7 +37,7 @@ fn nodes_by_name(state: &State) -> Vec<NodeId> {
 /// Returns the nodes that have a replica or the primary of a volume.
 fn serving_nodes(state: &State, id: VolumeId) -> BTreeSet<NodeId> {
     let Some(volume) = state.known_volume(id) else { return BTreeSet::new() };
-    let mut nodes = state.replica_nodes(volume);
+    let mut nodes = replicas::replica_nodes(state, volume);
     nodes.extend(volume.primary.map(|primary| primary.node));
     nodes
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::pki::{CaGeneration, PkiCommand, PkiView};
+use ashlar_control::pki::{self, CaGeneration, PkiCommand, PkiView};
 use ashlar_control::{Command, State};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{FetchCaKeysRequest, IssueCertificateRequest};
@@ -117,7 +117,7 @@ impl ControlPlane {
         response: &mut AddMemberResponse,
     ) -> Result<(), Status> {
         let (state, voters) = self.member()?.read(state_and_voters).await.map_err(raft_error_status)?;
-        response.ca_certificate = state.ca_bundle();
+        response.ca_certificate = pki::ca_bundle(&state);
         let key =
             key.ok_or_else(|| Reason::InvalidField.status("public_key: expected an ECDSA P-256 key"))?;
         self.change_pki(PkiCommand::RegisterKey { disk, fingerprint: key.fingerprint() }).await?;
@@ -140,7 +140,8 @@ impl ControlPlane {
     /// # Errors
     /// Fails if there is no quorum.
     pub async fn request_ca_rotation(&self) -> Result<CaGeneration, Status> {
-        let generation = self.read(|state| state.ca().map(|(newest, _)| newest)).await?.unwrap_or_default();
+        let generation =
+            self.read(|state| pki::current_ca(&state).map(|(newest, _)| newest)).await?.unwrap_or_default();
         self.change_pki(PkiCommand::RequestRotation { generation }).await?;
         Ok(generation)
     }
@@ -248,7 +249,8 @@ impl ControlPlane {
         let keyring = &self.active_pki()?.keyring;
         let (state, voters) = self.member()?.read(state_and_voters).await.map_err(raft_error_status)?;
         let view = PkiView { state: &state, voters: &voters };
-        let may_hold = |disk: &DiskId| state.member_of_disk(*disk).is_some_and(|id| view.may_hold_key(id));
+        let may_hold =
+            |disk: &DiskId| pki::member_of_disk(&state, *disk).is_some_and(|id| view.may_hold_key(id));
         let disk = keyring.trust.check(peer)?.filter(may_hold);
         let disk = disk.ok_or_else(|| Reason::NotAllowed.status("only voters may hold the CA key"))?;
         self.change_pki(PkiCommand::GrantCaKey { disk }).await?;

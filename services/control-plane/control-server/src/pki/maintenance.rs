@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
-use ashlar_control::pki::{CaGeneration, LocalStatus, PkiCommand, PkiView, Step};
+use ashlar_control::pki::{self, CaGeneration, LocalStatus, PkiCommand, PkiView, Step};
 use ashlar_control::raft::{Identity, Role};
 use tokio::time::sleep;
 use tonic::Status;
@@ -152,7 +152,7 @@ impl ControlPlane {
     ) -> Result<(), Status> {
         let Identity { disk, id, .. } = identity;
         let keyring = &self.active_pki()?.keyring;
-        let newest = view.state.ca().map_or(CaGeneration::NONE, |(newest, _)| newest);
+        let newest = pki::current_ca(view.state).map_or(CaGeneration::NONE, |(newest, _)| newest);
         match step {
             Step::RegisterKey => {
                 let fingerprint = PublicKey::of(&keyring.node_key)?.fingerprint();

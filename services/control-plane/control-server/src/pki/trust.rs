@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
-use ashlar_control::pki::CaGeneration;
+use ashlar_control::pki::{self, CaGeneration};
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -99,7 +99,7 @@ pub(super) fn is_signed_by(chain: &[CertificateDer<'_>], ca: CertificateDer<'_>)
 impl Trust {
     pub(super) fn from_state(state: &State) -> Self {
         let keys = state.member_keys.iter().map(|(disk, key)| {
-            let is_removed = state.member_of_disk(*disk).is_none();
+            let is_removed = pki::member_of_disk(state, *disk).is_none();
             (key.fingerprint.clone(), KeyOwner { disk: *disk, is_removed })
         });
         let authorities = state.certificate_authorities.values().map(|ca| ca.certificate.clone());

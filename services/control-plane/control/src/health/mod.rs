@@ -18,8 +18,8 @@ use crate::ids::{DeviceId, PoolId, VolumeId};
 use crate::pki::{self, PkiView};
 use crate::volumes::{self, VolumeHealth, adoption_condition};
 use crate::{
-    ClusterView, backups, cluster, encryption, gray_failure, hosts, nodes, policies, projects, rebuild,
-    snapshots,
+    ClusterView, backups, cluster, encryption, failover, gray_failure, hosts, nodes, policies, projects,
+    rebuild, snapshots, trash,
 };
 
 pub use condition::Condition;
@@ -49,7 +49,7 @@ impl Observation {
     /// Returns all conditions, most severe first and grouped by kind.
     pub fn conditions(&self) -> Vec<Condition> {
         let mut found = self.infrastructure_conditions();
-        found.extend(self.state.monitored_volumes().flat_map(self.volume_checker()));
+        found.extend(trash::monitored_volumes(&self.state).flat_map(self.volume_checker()));
         sorted(found)
     }
 
@@ -67,7 +67,7 @@ impl Observation {
 
     /// Returns the NQNs of the hosts that are connected to a volume, but not to its primary.
     pub fn stranded_host_nqns(&self, id: VolumeId) -> Vec<String> {
-        self.view().map_stranded_hosts(id, |nqn, _| nqn.to_owned())
+        failover::map_stranded_hosts(self.view(), id, |nqn, _| nqn.to_owned())
     }
 
     /// Says what follows from the declared loss of a device, or returns `None` if it has not been declared lost. The
@@ -77,7 +77,7 @@ impl Observation {
         let mut text = "The device is now declared lost, so until it returns, `ashlar volume recover` and \
                         `accept-lost-blocks` do not wait for it"
             .to_owned();
-        let mut conditions = self.state.monitored_volumes().flat_map(self.volume_checker());
+        let mut conditions = trash::monitored_volumes(&self.state).flat_map(self.volume_checker());
         let is_outage = |found: &Condition| {
             found.kind == Kind::VolumeUnavailable && found.caused_by.contains(&Object::Device(device))
         };
@@ -115,7 +115,7 @@ impl Observation {
     /// depend on the number of volumes.
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
         // Between its dropouts, a flapping node has its normal speed.
-        let slow_pools = self.state.measured_slow_pools();
+        let slow_pools = gray_failure::measured_slow_pools(&self.state);
         let pending = rebuild::PendingRebuilds::new(self.view());
         move |id| {
             let mut found = Vec::new();
@@ -134,7 +134,7 @@ impl Observation {
     pub(crate) fn conclusiveness_checker(&self) -> impl Fn(&Object) -> bool {
         let volume_conditions = self.volume_checker();
         move |object| match object {
-            Object::Volume(id) if self.state.trashed_volume(*id).is_some() => true,
+            Object::Volume(id) if trash::trashed_volume(&self.state, *id).is_some() => true,
             Object::Volume(id) => VolumeHealth::from_conditions(&volume_conditions(*id)).is_available(),
             _ => object.node(&self.state).is_none_or(|node| {
                 !self.state.nodes.contains_key(&node) || self.view().report(node).is_some()

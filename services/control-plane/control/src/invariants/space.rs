@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::violation::{Violation, ensure};
 use crate::ids::{PoolId, ReplicaId};
-use crate::nodes::Pool;
+use crate::nodes::{self, Pool};
 use crate::state::State;
 use crate::volumes::{Tombstone, Volume};
 
@@ -13,7 +13,7 @@ type Tombstones = BTreeMap<ReplicaId, Tombstone>;
 /// Compares what a pool records with the sum over all volumes.
 pub(super) fn check_pool(state: &State, id: PoolId) -> Result<(), Violation> {
     let Some(recorded) = state.pools.get(&id).map(|pool| pool.provisioned_bytes) else { return Ok(()) };
-    let expected = state.provisioned(id);
+    let expected = nodes::provisioned(state, id);
     ensure!(
         recorded == expected,
         "pool {id} records {recorded} provisioned bytes, expected {expected} (C11)"

@@ -3,7 +3,6 @@
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use super::*;
-use crate::Command;
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId};
 use crate::recovery::ReportStatus;
@@ -12,6 +11,7 @@ use crate::revision::StateRevision;
 use crate::snapshots::Ancestor;
 use crate::state::PrimaryChangeCause;
 use crate::volumes::{Primary, Replica, Segment};
+use crate::{Command, nodes};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
@@ -117,11 +117,11 @@ fn entry_is_not_blamed_for_an_earlier_inconsistency() {
 fn adopted_volume_is_accepted_as_its_nodes_reported_it() {
     let mut before = served();
     let mut reported = before.volumes.remove(&VOLUME).expect("volume exists");
-    before.recompute_provisioned();
+    nodes::recompute_provisioned(&mut before);
     reported.bytes *= 2;
     let add = |state: &mut State| {
         state.volumes.insert(VOLUME, reported.clone());
-        state.recompute_provisioned();
+        nodes::recompute_provisioned(state);
     };
     assert!(check(&before, add).is_err(), "no command creates such a volume");
     let adopt = |state: &mut State| {

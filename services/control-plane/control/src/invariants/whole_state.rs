@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::violation::{Violation, ensure};
 use crate::ids::VolumeId;
-use crate::snapshots::SnapshotState;
+use crate::snapshots::{self, SnapshotState};
 use crate::state::State;
 use crate::volumes::Volume;
 
@@ -26,7 +26,7 @@ fn check_deleted_snapshots(state: &State, id: VolumeId, volume: &Volume) -> Resu
     if history.snapshots.is_empty() {
         return Ok(());
     }
-    let cloned = state.cloned_layers(id);
+    let cloned = snapshots::cloned_layers(state, id);
     for (layer, snapshot) in history.snapshots.iter() {
         let is_read = cloned.contains_key(layer) || volume.keeps_unlisted(*layer);
         ensure!(

@@ -7,7 +7,7 @@ use crate::health::{ConditionKey, LISTED_PER_KIND_MAX, Observation};
 use crate::ids::VolumeId;
 use crate::raft::{Member, Storage};
 use crate::revision::{ReportsRevision, StateRevision};
-use crate::{Command, Entry};
+use crate::{Command, Entry, trash};
 
 /// Volumes evaluated per tick, so that a large cluster does not delay heartbeats.
 const VOLUMES_PER_TICK: usize = 128;
@@ -62,7 +62,7 @@ impl HealthEvents {
             if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
                 self.last_visit = Some(visit);
                 self.found.clear();
-                self.remaining.extend(state.monitored_volumes());
+                self.remaining.extend(trash::monitored_volumes(&state));
             }
         }
         let observation = Observation::new(member, now_ms);

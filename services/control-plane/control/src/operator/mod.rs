@@ -140,9 +140,9 @@ fn plan_move(
     if !volume
         .segments
         .iter()
-        .all(|segment| state.latest_data(volume, segment).is_available(|node| view.is_live(node)))
+        .all(|segment| replicas::latest_data(state, volume, segment).is_available(|node| view.is_live(node)))
     {
-        return Err(PlanError::NotInSync(state.describe_required_nodes(volume)));
+        return Err(PlanError::NotInSync(replicas::describe_required_nodes(state, volume)));
     }
     let request = Command::Failover(FailoverCommand::RequestPrimary { volume: id, node: to, paths });
     let primary = Some(Primary { node: to, instance: node.instance });

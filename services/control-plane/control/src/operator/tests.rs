@@ -8,7 +8,7 @@ use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, new_volume,
 use crate::hosts::ANY_HOST;
 use crate::ids::{DiskId, MemberId, PoolId};
 use crate::nodes::NodeCommand;
-use crate::recovery::RecoveryCommand;
+use crate::recovery::{self, RecoveryCommand};
 use crate::state::ClusterChange;
 use crate::volumes::{FailureDomain, SpecPatch, VolumeCommand, WriteCache};
 use crate::{Entry, Outcome, State, apply, placement};
@@ -226,7 +226,7 @@ fn retry_after_lost_response_reports_success() {
     apply_twice(&mut state, command);
     assert_eq!(state.volumes[&volume].primary_epoch, PrimaryEpoch(1));
     let member = ControlMember::new(DiskId(id(9)), String::new());
-    state.reset_for_recovery(1, MemberId(9), member, ClusterChange::Restored);
+    recovery::reset_for_recovery(&mut state, 1, MemberId(9), member, ClusterChange::Restored);
     apply_twice(&mut state, Command::Recovery(RecoveryCommand::MarkNodeLost { node }));
 }
 

@@ -8,6 +8,7 @@ use ashlar_io::Bug;
 use super::member::{Member, VoteTransfer};
 use super::membership::MemberChange;
 use super::storage::Storage;
+use crate::gray_failure;
 use crate::ids::MemberId;
 
 /// Ticks after which a vote transfer is abandoned. It normally takes five.
@@ -35,7 +36,10 @@ impl<S: Storage> Member<S> {
     /// Returns the best rank for a member without a node.
     pub(crate) fn leader_rank(&self, member: MemberId) -> LeaderRank {
         let Some((id, node)) = self.state.node_of_member(member) else { return LeaderRank::default() };
-        LeaderRank { is_in_maintenance: node.maintenance.is_some(), is_impaired: self.state.is_impaired(id) }
+        LeaderRank {
+            is_in_maintenance: node.maintenance.is_some(),
+            is_impaired: gray_failure::is_impaired(&self.state, id),
+        }
     }
 
     /// Starts a leadership transfer, unless one is in progress. This member remains the leader if it times out.

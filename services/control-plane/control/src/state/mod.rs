@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::backups::Backups;
 use crate::cluster::{ControlMember, FeatureLevel, JoinToken};
-use crate::credentials::{Credential, CredentialRole};
+use crate::credentials::Credential;
 use crate::encryption::EncryptionSettings;
 use crate::failover::VolumePaths;
 use crate::health::ConditionKey;
@@ -208,6 +208,11 @@ impl State {
         candidates.find(|(_, volume)| volume.name == name_or_id && !volume.is_hidden()).map(|(id, _)| id)
     }
 
+    /// Looks up a segment.
+    pub fn segment(&self, id: SegmentId) -> Option<&Segment> {
+        self.volumes.get(&id.volume)?.segments.get(id.index as usize)
+    }
+
     /// Looks up a node by name or ID.
     pub fn find_node(&self, name_or_id: &str) -> Option<NodeId> {
         self.nodes
@@ -222,12 +227,6 @@ impl State {
             .keys()
             .copied()
             .find(|id| self.pool_name(*id) == name_or_id || id.to_string() == name_or_id)
-    }
-
-    /// Returns the name and role of the unexpired credential with the given certificate fingerprint.
-    pub fn credential(&self, certificate: &str, now_ms: u64) -> Option<(String, CredentialRole)> {
-        let mut valid = self.credentials.iter().filter(|(_, item)| item.expires_at_ms > now_ms);
-        valid.find(|(_, item)| item.certificate == certificate).map(|(name, item)| (name.clone(), item.role))
     }
 
     /// Returns a pool's display name, `NODE/POOL`.
@@ -261,20 +260,6 @@ impl State {
         self.pools.get(&pool).map(|pool| pool.node)
     }
 
-    /// Returns the nodes that have a replica of any segment of a volume, whether or not it is in sync.
-    pub fn replica_nodes(&self, volume: &Volume) -> BTreeSet<NodeId> {
-        volume.pools().into_iter().filter_map(|pool| self.node_of(pool)).collect()
-    }
-
-    /// Returns a node's pools, except those without devices and replicas. Their records are kept for reuse.
-    pub fn nonempty_pools(&self, node: NodeId) -> impl Iterator<Item = (&PoolId, &Pool)> {
-        let has_device = |id: PoolId| self.devices.values().any(|device| device.pool == id);
-        let pools = self.pools.iter().filter(move |(_, pool)| pool.node == node);
-        pools.filter(move |(id, pool)| {
-            pool.capacity_bytes > 0 || pool.provisioned_bytes > 0 || has_device(**id)
-        })
-    }
-
     /// Returns the node that runs a member, if it has registered.
     pub fn node_of_member(&self, member: MemberId) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.member == member).map(|(id, node)| (*id, node))
@@ -295,27 +280,9 @@ impl State {
         self.is_draining(node) || self.nodes.get(&node).is_some_and(|node| node.maintenance.is_some())
     }
 
-    pub fn nodes_in_maintenance(&self) -> BTreeSet<NodeId> {
-        self.nodes.iter().filter(|(_, node)| node.maintenance.is_some()).map(|(id, _)| *id).collect()
-    }
-
     /// Returns whether a node is down or unknown.
     pub fn is_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|node| node.is_down)
-    }
-
-    /// See [`Node::is_given_up`].
-    pub(crate) fn is_given_up(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.is_given_up)
-    }
-
-    /// Returns the number of primaries on each node that has any.
-    pub(crate) fn primary_counts(&self) -> BTreeMap<NodeId, u32> {
-        let mut counts = BTreeMap::new();
-        for primary in self.volumes.values().filter_map(|volume| volume.primary) {
-            *counts.entry(primary.node).or_default() += 1;
-        }
-        counts
     }
 
     /// Looks up a volume, which may be hidden or awaiting adoption.
@@ -339,110 +306,9 @@ impl State {
         self.volumes.iter().map(|(id, volume)| (*id, volume)).chain(pending)
     }
 
-    /// Recomputes the provisioned bytes of every pool after adoption has changed the set of replicas.
-    pub(crate) fn recompute_provisioned(&mut self) {
-        let pools: Vec<PoolId> = self.pools.keys().copied().collect();
-        for id in pools {
-            let provisioned_bytes = self.provisioned(id);
-            if let Some(pool) = self.pools.get_mut(&id) {
-                pool.provisioned_bytes = provisioned_bytes;
-            }
-        }
-    }
-
     /// Looks up a replica of a segment.
     pub fn replica(&self, id: SegmentId, replica: ReplicaId) -> Option<&Replica> {
         self.volumes.get(&id.volume)?.segments.get(id.index as usize)?.replicas.get(&replica)
-    }
-
-    /// Returns the replicas that must move off draining devices.
-    pub fn draining_replicas(&self) -> BTreeSet<ReplicaId> {
-        self.devices.values().filter_map(|device| device.draining.as_ref()).flatten().copied().collect()
-    }
-
-    /// Returns whether a replica is on the volume's primary node.
-    pub(crate) fn is_on_primary(&self, volume: &Volume, replica: &Replica) -> bool {
-        volume.primary.is_some_and(|primary| self.node_of(replica.pool) == Some(primary.node))
-    }
-
-    /// Returns whether a replica is on the primary's node, which has no other in-sync replica of the segment.
-    pub(crate) fn is_needed_by_primary(&self, volume: &Volume, segment: &Segment, id: ReplicaId) -> bool {
-        let local = || segment.replicas.iter().filter(|(_, replica)| self.is_on_primary(volume, replica));
-        local().any(|(other, _)| *other == id)
-            && local().all(|(other, replica)| *other == id || replica.in_sync.is_none())
-    }
-
-    /// Returns whether a device is missing and some segment has in-sync replicas only in pools with missing devices or
-    /// on down nodes.
-    pub fn is_blocked_by_missing_device(&self, volume: &Volume) -> bool {
-        let degraded: BTreeSet<PoolId> =
-            self.devices.values().filter(|device| device.is_missing).map(|device| device.pool).collect();
-        let is_down = |pool| self.node_of(pool).is_none_or(|node| self.is_down(node));
-        let is_unusable = |replica: &Replica| {
-            replica.in_sync.is_none() || degraded.contains(&replica.pool) || is_down(replica.pool)
-        };
-        !degraded.is_empty()
-            && volume.segments.iter().any(|segment| segment.replicas.values().all(is_unusable))
-    }
-
-    /// Allows new takeover attempts for volumes with replicas on `node`, after the node or one of its devices has
-    /// recovered.
-    pub(crate) fn unblock_volumes(&mut self, node: NodeId) {
-        let is_on_node = |pool: &PoolId| self.node_of(*pool) == Some(node);
-        let waiting = self.volumes.iter().filter(|(_, volume)| !volume.blocked_nodes.is_empty());
-        let waiting = waiting.filter(|(_, volume)| volume.pools().iter().any(is_on_node)).map(|(id, _)| *id);
-        for id in waiting.collect::<Vec<_>>() {
-            if let Some(volume) = self.volumes.get_mut(&id) {
-                volume.blocked_nodes.clear();
-            }
-        }
-    }
-
-    /// Returns the pools of a volume whose devices are all missing, with the bytes that will be unprovisioned once the
-    /// devices return. The volume can grow into that space, because nothing is written to it until then (CONTROL C11).
-    pub(crate) fn offline_pools(&self, volume: &Volume) -> BTreeMap<PoolId, u64> {
-        let free_bytes = |id: PoolId| {
-            let pool = self.pools.get(&id).filter(|pool| pool.capacity_bytes == 0)?;
-            let devices =
-                self.devices.values().filter(|device| device.pool == id && device.draining.is_none());
-            let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
-            let capacities = capacities.collect::<Option<Vec<u64>>>()?;
-            // Each further device reserves at most one shard (PROTOCOL V5).
-            let total = capacities.iter().copied().fold(0, u64::saturating_add);
-            let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
-            Some((id, pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes)))
-        };
-        volume.pools().into_iter().filter_map(free_bytes).collect()
-    }
-
-    /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
-    pub fn undersized_pools(&self) -> BTreeSet<PoolId> {
-        let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
-        let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
-        let empty = self.pools.keys().copied().filter(|id| !has_device(id));
-        degraded.chain(empty).filter(|id| self.is_undersized(*id)).collect()
-    }
-
-    pub(crate) fn is_undersized(&self, id: PoolId) -> bool {
-        let unfreed = self.unfreed_bytes(id);
-        self.pools
-            .get(&id)
-            .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.limit_bytes())
-    }
-
-    /// Computes a pool's provisioned bytes from its replicas and tombstones.
-    pub(crate) fn provisioned(&self, pool: PoolId) -> u64 {
-        let segments = self.known_volumes().flat_map(|(_, volume)| {
-            (0..).zip(&volume.segments).map(|(index, segment)| (volume.segment_space(index), segment))
-        });
-        let in_pool = segments.filter(|(_, segment)| segment.replicas.values().any(|item| item.pool == pool));
-        let unfreed = self
-            .tombstones
-            .get(&pool)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .map(|tombstone| tombstone.bytes);
-        in_pool.map(|(bytes, _)| bytes).chain(unfreed).fold(0, u64::saturating_add)
     }
 }
 

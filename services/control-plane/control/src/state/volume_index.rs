@@ -287,14 +287,14 @@ impl VolumeIndex {
 mod tests {
 
     use super::*;
-    use crate::State;
     use crate::fixture::{cluster, id};
+    use crate::{State, projects};
 
     #[test]
     fn projects_follow_renamed_and_removed_volumes_before_and_after_an_update() {
         fn expect(state: &mut State, projects: &[&str]) {
             for _ in 0..2 {
-                assert_eq!(Vec::from_iter(state.projects_with_volumes()), projects);
+                assert_eq!(Vec::from_iter(projects::projects_with_volumes(state)), projects);
                 state.update_index();
             }
             assert!(state.has_accurate_index());

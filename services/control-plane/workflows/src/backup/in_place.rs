@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::backups::{Authority, BackupCommand, CopyDestination, Protection, Restore};
+use ashlar_control::backups::{self, Authority, BackupCommand, CopyDestination, Protection, Restore};
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
@@ -60,7 +60,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let id = resolve_in(&state, self.0.scope(), resource_id("volumes", &request.volume)?)?;
         let volume = check_adopted(&state, id)?;
-        state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
+        backups::check_restore_in_place(&state, id).map_err(|rejection| rejection_status(&rejection))?;
         check_fit(volume, &source)?;
         let previous = match volume.contents.before_restore() {
             Some(kept) => kept,

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::LiveObjects;
-use ashlar_control::backups::{RunLink, Series, SeriesChange, SeriesJob};
+use ashlar_control::backups::{self, RunLink, Series, SeriesChange, SeriesJob};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::state::State;
 use ashlar_io::sync::Notify;
@@ -177,7 +177,7 @@ impl<C: DataClient> Workflows<'_, C> {
             // Garbage collection needs no primary.
             if primary.or(fallback) == Some(node) {
                 if series.garbage_revision != series.collected_revision
-                    || state.changed_description(key, series).is_some()
+                    || backups::changed_description(state, key, series).is_some()
                 {
                     due.insert(Job::Collect { series: own(), abandoned_attempt: None });
                 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use ashlar_backup::SeriesName;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::projects::{DEFAULT_PROJECT, QualifiedName};
+use ashlar_control::projects::{self, DEFAULT_PROJECT, QualifiedName};
 use ashlar_control::state::State;
 use tonic::Status;
 use uuid::Uuid;
@@ -41,7 +41,7 @@ pub(super) fn lookup_project<'a>(scope: &'a Scope, state: &'a State, stored: &'a
     if let Some(project) = scope.project() {
         return project;
     }
-    let mut all: BTreeSet<&str> = state.projects_with_volumes();
+    let mut all: BTreeSet<&str> = projects::projects_with_volumes(state);
     all.extend(state.backups.series.values().map(|series| series.project()));
     if all.is_empty() {
         all.extend(stored.iter().map(project_of));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use ashlar_control::backups::{
-    Authority, BACKUP_PREFIX, BackupCommand, DeletionCause, Restore, SeriesChange,
+    self, Authority, BACKUP_PREFIX, BackupCommand, DeletionCause, Restore, SeriesChange,
 };
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::Request;
@@ -115,11 +115,12 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         // The control plane would refuse only the backup, after the snapshot has been taken.
         for volume in volumes.iter().filter_map(|id| state.volumes.get(id)) {
-            let checked = volume.check_complete().and(state.check_backup_protection(volume, &target));
+            let checked =
+                volume.check_complete().and(backups::check_backup_protection(&state, volume, &target));
             checked.map_err(|rejection| rejection_status(&rejection))?;
         }
         if let Some(project) = self.0.scope().limit() {
-            state.check_backup_count(project).map_err(|rejection| rejection_status(&rejection))?;
+            backups::check_backup_count(&state, project).map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
         let snapshots = if entries.is_empty() {

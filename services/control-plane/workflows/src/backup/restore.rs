@@ -14,7 +14,7 @@ use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{
     BackupError, BackupName, Bucket, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
 };
-use ashlar_control::backups::{BackupCommand, Restore, RestoreGoal};
+use ashlar_control::backups::{self, BackupCommand, Restore, RestoreGoal};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
 use ashlar_control::state::State;
@@ -179,7 +179,9 @@ impl<C: DataClient> Workflows<'_, C> {
         let known = goal.as_ref().or(reached.as_ref().map(|(reached, _)| reached)).map(|goal| goal.number);
         let listed = repository.backups(&job.series()).await.map_err(target_status(&target))?;
         let series = job.restore.series;
-        let newest = listed.into_iter().rfind(|name| !state.is_backup_deleted(&target, series, name.number));
+        let newest = listed
+            .into_iter()
+            .rfind(|name| !backups::is_backup_deleted(&state, &target, series, name.number));
         if job.restore.is_confined
             && let Some(newest) = &newest
         {

@@ -8,7 +8,7 @@ use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
 use ashlar_control::backups::{BackupCommand, BackupTarget, BucketAddressing, TargetSecrets};
 use ashlar_control::credentials::Secret;
-use ashlar_control::projects::{KUBERNETES_PROJECT, is_project_name};
+use ashlar_control::projects::{self, KUBERNETES_PROJECT, is_project_name};
 use ashlar_control::state::State;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
@@ -100,7 +100,10 @@ fn parse_projects(projects: Vec<String>) -> Result<BTreeSet<String>, Status> {
 
 /// Checks that the projects that an update adds exist. A misspelled one would lose access to its backups.
 fn check_added_projects(state: &State, old: &BTreeSet<String>, new: &BTreeSet<String>) -> Result<(), Status> {
-    match new.difference(old).find(|name| *name != KUBERNETES_PROJECT && state.project(name).is_none()) {
+    match new
+        .difference(old)
+        .find(|name| *name != KUBERNETES_PROJECT && projects::find_project(state, name).is_none())
+    {
         Some(name) => {
             Err(Reason::NoSuchResource.status(format!("project {name} not found; see `ashlar project list`")))
         }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::pin::pin;
 
 use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
-use ashlar_control::backups::{Chain, Parent, PendingBackup, SeriesChange, Upload, VolumeBackup};
+use ashlar_control::backups::{self, Chain, Parent, PendingBackup, SeriesChange, Upload, VolumeBackup};
 use ashlar_control::snapshots::SnapshotRef;
 use ashlar_control::state::State;
 use ashlar_io::Instant;
@@ -214,7 +214,7 @@ impl<C: DataClient> Workflows<'_, C> {
         if snapshot_bytes(state, base).is_none_or(|bytes| bytes > job.backup.bytes) {
             return full("the snapshot of the previous backup is gone or larger");
         }
-        if state.is_snapshot_altered(base) {
+        if backups::is_snapshot_altered(state, base) {
             return full("a remedy for lost data has changed the volume since the previous backup");
         }
         if self.check_chain(state, job.series, job.repository, job.backup_number, &chain).await?.is_some() {

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::hosts::Mechanism;
+use ashlar_control::failover;
+use ashlar_control::hosts::{self, Mechanism};
 use ashlar_control::ids::{MemberId, VolumeId};
 use ashlar_control::nodes::Node;
 use ashlar_control::recovery::Revision;
@@ -107,10 +108,11 @@ fn visible_volume(state: &State, id: VolumeId) -> Option<(Nqn, &Volume)> {
 
 /// Returns a volume's allowed hosts and its portals on nodes other than `local`.
 fn remote_export(state: &State, id: VolumeId, volume: &Volume, local: MemberId) -> RemoteSubsystem {
-    let others = state.advertised_nodes(id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
+    let others =
+        failover::advertised_nodes(state, id, volume).into_iter().filter_map(|id| state.nodes.get(&id));
     // Hosts try each entry only once, so a node that returns must cause a change event.
     let portals = others.filter(|node| node.member != local && !node.is_down).flat_map(portals).collect();
-    let admission = state.admission(volume, None);
+    let admission = hosts::admission(state, volume, None);
     // The discovery log does not show permissions.
     let hosts = host_access(&admission.hosts, |_| Permission::ReadOnly);
     RemoteSubsystem { hosts, portals, tls: requirement(&admission, Mechanism::Tls) }

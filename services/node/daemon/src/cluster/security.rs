@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ashlar_agent::Export;
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy, TlsKey};
-use ashlar_control::hosts::{ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism};
+use ashlar_control::hosts::{self, ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism};
 use ashlar_control::recovery::Revision;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
@@ -147,7 +147,7 @@ impl DiscoveryKeys {
 fn pending_versions(state: &State) -> Vec<(String, KeyVersion)> {
     let named = state.adoptions.values().flat_map(|adoption| adoption.newest.volume.grants.keyed_hosts());
     let missing = named.filter(|(nqn, version)| {
-        state.host(nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms)
+        hosts::find_host(state, nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms)
     });
     missing.map(|(nqn, version)| (nqn.clone(), version)).collect()
 }
@@ -161,7 +161,7 @@ fn discovery_policy(
 ) -> Result<SecurityPolicy, KeyError> {
     let mut hosts = BTreeMap::new();
     let mut unusable = Vec::new();
-    for (nqn, host) in state.hosts() {
+    for (nqn, host) in hosts::all_hosts(state) {
         match policy_entry(nqn, host) {
             Some((nqn, keys)) => {
                 hosts.insert(nqn, keys);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId};
-use ashlar_control::nodes::{Pool, SchedulingState};
+use ashlar_control::nodes::{self, Pool, SchedulingState};
 use ashlar_control::rebalance::{Localities, LocalityStatus};
 use ashlar_control::snapshots::{AbortCause, SnapshotState};
 use ashlar_control::state::{EventKind, PrimaryChangeCause, SnapshotEvent, State};
 use ashlar_control::volumes::VolumeHealth;
+use ashlar_control::{projects, trash};
 use ashlar_proto::{VolumeClaim, volume_claim};
 use uuid::Uuid;
 
@@ -133,7 +134,7 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         EventKind::Snapshot { change: SnapshotEvent::Aborted(cause), .. } => cause != AbortCause::Deleted,
         _ => false,
     });
-    let pools = state.nonempty_pools(local);
+    let pools = nodes::nonempty_pools(state, local);
     let credentials =
         state.credentials.iter().map(|(name, credential)| (name.clone(), credential.expires_at_ms / 1000));
     ClusterStatus {
@@ -172,8 +173,8 @@ fn locality(observation: &Observation) -> LocalityCount {
 }
 
 fn projects(state: &State) -> BTreeMap<String, ProjectSummary> {
-    let usages = state.usage_by_project();
-    let summaries = state.all_projects().into_iter().map(|(name, project)| {
+    let usages = projects::usage_by_project(state);
+    let summaries = projects::all_projects(state).into_iter().map(|(name, project)| {
         let provisioned_bytes = usages.get(name).map_or(0, |usage| usage.bytes);
         (name.to_owned(), ProjectSummary { provisioned_bytes, quota_bytes: project.quota_bytes })
     });
@@ -182,7 +183,7 @@ fn projects(state: &State) -> BTreeMap<String, ProjectSummary> {
 
 fn trash_bytes(state: &State) -> BTreeMap<PoolId, u64> {
     let mut sums = BTreeMap::<PoolId, u64>::new();
-    for (pool, bytes) in state.trashed().iter().flat_map(|trashed| trashed.volume.space_by_pool()) {
+    for (pool, bytes) in trash::trashed(state).iter().flat_map(|trashed| trashed.volume.space_by_pool()) {
         *sums.entry(pool).or_default() += bytes;
     }
     sums

@@ -22,12 +22,23 @@ pub(crate) use apply::population::{
 };
 pub(crate) use apply::recovery::grant_recovered;
 pub(crate) use apply::restore_in_place::check_deletable;
+pub use apply::restore_in_place::check_restore_in_place;
 pub(crate) use apply::series::{check_writable, on_volume_deleted, release_snapshot, restart_uploads};
 pub use command::{AdoptedSeries, BackupCommand, DeletionCause, SeriesChange};
 pub(crate) use health::{check_health, describe_age};
-pub use protection::{Authority, CopyDestination, Protection, Weakening};
+pub use protection::{Authority, CopyDestination, Protection, Weakening, check_backup_protection};
+#[cfg(test)]
+pub(crate) use queries::lost_backup_targets;
+pub use queries::{check_backup_count, is_backup_deleted, is_snapshot_altered, releasable_snapshots};
+pub(crate) use queries::{is_backup_base, is_snapshot_in_use, user_of_backup};
+pub(crate) use space::backup_releases;
+pub use space::check_backup_space;
 pub use state::damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
-pub use state::description::{HostProtection, RecordedDescription, SavedGrant, VolumeDescription};
+pub(crate) use state::description::permanent_grants;
+pub use state::description::{
+    HostProtection, RecordedDescription, SavedGrant, VolumeDescription, changed_description, check_adoption,
+    check_recovered_grant, describe_volume,
+};
 pub use state::job::{JobFailure, RunLink};
 pub use state::restore::{Restore, RestoreGoal};
 pub use state::series::{

@@ -112,27 +112,25 @@ impl Protection {
     }
 }
 
-impl State {
-    /// Checks that a volume may be backed up to a target, if that exists. This cannot be waived (ENCRYPTION E14).
-    ///
-    /// # Errors
-    /// Fails if only the volume is encrypted, or the target is for other projects.
-    pub fn check_backup_protection(&self, volume: &Volume, target: &str) -> Result<(), Rejection> {
-        let Some(found) = self.backups.targets.get(target) else { return Ok(()) };
-        let checked = Protection::of(volume).check_copy(CopyDestination::Target(found), Authority::None);
-        checked.map_err(|weakening| {
-            Rejection::Invalid(match weakening {
-                Weakening::Project(project) => format!(
-                    "project {project} may not use backup target {target}; choose another, or change that with \
-                     `ashlar backup target set --projects`"
-                ),
-                _ => format!(
-                    "volume {} is encrypted, but backup target {target} is not; add a target with --key-file",
-                    volume.name
-                ),
-            })
+/// Checks that a volume may be backed up to a target, if that exists. This cannot be waived (ENCRYPTION E14).
+///
+/// # Errors
+/// Fails if only the volume is encrypted, or the target is for other projects.
+pub fn check_backup_protection(state: &State, volume: &Volume, target: &str) -> Result<(), Rejection> {
+    let Some(found) = state.backups.targets.get(target) else { return Ok(()) };
+    let checked = Protection::of(volume).check_copy(CopyDestination::Target(found), Authority::None);
+    checked.map_err(|weakening| {
+        Rejection::Invalid(match weakening {
+            Weakening::Project(project) => format!(
+                "project {project} may not use backup target {target}; choose another, or change that with \
+                 `ashlar backup target set --projects`"
+            ),
+            _ => format!(
+                "volume {} is encrypted, but backup target {target} is not; add a target with --key-file",
+                volume.name
+            ),
         })
-    }
+    })
 }
 
 #[cfg(test)]

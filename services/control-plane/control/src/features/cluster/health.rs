@@ -6,7 +6,7 @@ use super::voter_spread::{Domain, VoterSpread};
 use crate::credentials::Credential;
 use crate::health::{Condition, Kind, Object, Observation};
 use crate::ids::MemberId;
-use crate::{ClusterView, FeatureLevel};
+use crate::{ClusterView, FeatureLevel, recovery};
 
 /// Maximum Raft log lag. Some lag is normal while entries are being proposed.
 pub(crate) const LAG_ENTRIES_MAX: u64 = 100;
@@ -32,7 +32,7 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
             "synchronize the clocks with NTP; the leader then corrects the date",
         ));
     }
-    let pending = Vec::from_iter(view.state.pending_nodes()).join(", ");
+    let pending = Vec::from_iter(recovery::pending_nodes(view.state)).join(", ");
     if !pending.is_empty() {
         found.push(Kind::RecoveryPending.on(
             Object::Cluster,

@@ -5,7 +5,7 @@ use crate::ids::{DiskId, MemberId, NodeId};
 use crate::raft::{Member, Role, Storage};
 use crate::state::State;
 use crate::volumes::Volume;
-use crate::{ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection, failover, integrity, pki};
 
 /// A node's request to become a member.
 #[derive(Debug, Clone)]
@@ -121,7 +121,7 @@ pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<
         Some((other, key)) if *other != disk || key.fingerprint != fingerprint => {
             Err(MembershipError::InvalidToken)
         }
-        Some(_) if state.member_of_disk(disk).is_none() => Err(MembershipError::Removed),
+        Some(_) if pki::member_of_disk(state, disk).is_none() => Err(MembershipError::Removed),
         _ => Ok(()),
     }
 }
@@ -134,7 +134,8 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
     let state = view.state;
     let is_on_node = |volume: &Volume| {
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-        let mut sources = volume.integrity.lost.iter().flat_map(|range| state.repair_sources(volume, *range));
+        let mut sources =
+            volume.integrity.lost.iter().flat_map(|range| integrity::repair_sources(state, volume, *range));
         replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
             || sources.any(|pool| state.node_of(pool) == Some(node))
     };
@@ -151,7 +152,7 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
     if let Some((id, volume)) = state.volumes.iter().find(|(_, volume)| is_served(volume)) {
         return Err(MembershipError::ServesVolume { name, volume: volume.display_name(*id) });
     }
-    if let Some(path) = view.replacement_paths(node).pop() {
+    if let Some(path) = failover::replacement_paths(view, node).pop() {
         return Err(MembershipError::ServesVolume { name, volume: path.volume });
     }
     Ok(())
@@ -193,7 +194,7 @@ pub fn next_removal_step<S: Storage>(
 mod tests {
 
     use super::*;
-    use crate::apply;
+
     use crate::cluster::{ClusterCommand, ControlMember};
     use crate::fixture::{apply_ok, id};
     use crate::nodes::NodeCommand;
@@ -236,7 +237,7 @@ mod tests {
             let topology = Default::default();
             let command =
                 Command::Node(NodeCommand::Register { node, name, instance, member, addresses, topology });
-            apply::execute(&mut state, &command).is_ok()
+            crate::apply::execute(&mut state, &command).is_ok()
         };
         assert!(register(4));
         assert!(!register(2), "the original must not take the node back");

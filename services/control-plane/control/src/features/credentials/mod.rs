@@ -6,4 +6,4 @@ mod state;
 
 pub(crate) use apply::apply;
 pub use command::CredentialCommand;
-pub use state::{Credential, CredentialRole, HostScope, Secret};
+pub use state::{Credential, CredentialRole, HostScope, Secret, authenticate};

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::State;
 use crate::ids::VolumeId;
 use crate::projects::KUBERNETES_PROJECT;
 
@@ -90,4 +91,10 @@ pub struct HostScope {
     pub volumes: BTreeSet<VolumeId>,
     /// The cluster time at which the host has its full allowance of new attachments again.
     pub allowance_full_ms: u64,
+}
+
+/// Returns the name and role of the unexpired credential with the given certificate fingerprint.
+pub fn authenticate(state: &State, certificate: &str, now_ms: u64) -> Option<(String, CredentialRole)> {
+    let mut valid = state.credentials.iter().filter(|(_, item)| item.expires_at_ms > now_ms);
+    valid.find(|(_, item)| item.certificate == certificate).map(|(name, item)| (name.clone(), item.role))
 }

@@ -1,12 +1,13 @@
 //! Missing master keys and locked volumes (ENCRYPTION E10).
 
+use super::queries;
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::VolumeId;
 use crate::volumes::Volume;
 
 pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    let in_use = view.state.master_keys_in_use();
+    let in_use = queries::master_keys_in_use(view.state);
     for &node in view.state.nodes.keys() {
         let Some(keyring) = view.report(node).map(|report| &report.summary.keyring) else { continue };
         let Some((key, problem)) = in_use.keys().find_map(|key| Some((*key, keyring.problem(*key)?))) else {

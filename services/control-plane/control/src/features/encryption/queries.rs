@@ -7,17 +7,15 @@ use ashlar_cipher::KeyId;
 use super::KeyUsage;
 use crate::state::State;
 
-impl State {
-    /// Returns the current master key, and every other one that wraps a secret.
-    pub fn master_keys_in_use(&self) -> BTreeMap<KeyId, KeyUsage> {
-        let Some(settings) = self.encryption else { return BTreeMap::new() };
-        let mut usage = BTreeMap::from([(settings.current, KeyUsage::default())]);
-        for encryption in self.known_volumes().filter_map(|(_, volume)| volume.encryption.as_ref()) {
-            usage.entry(encryption.data_key.master_key).or_default().volumes += 1;
-        }
-        for wrapped in self.backups.targets.values().filter_map(|target| target.wrapped_secrets.as_ref()) {
-            usage.entry(wrapped.master_key).or_default().targets += 1;
-        }
-        usage
+/// Returns the current master key, and every other one that wraps a secret.
+pub fn master_keys_in_use(state: &State) -> BTreeMap<KeyId, KeyUsage> {
+    let Some(settings) = state.encryption else { return BTreeMap::new() };
+    let mut usage = BTreeMap::from([(settings.current, KeyUsage::default())]);
+    for encryption in state.known_volumes().filter_map(|(_, volume)| volume.encryption.as_ref()) {
+        usage.entry(encryption.data_key.master_key).or_default().volumes += 1;
     }
+    for wrapped in state.backups.targets.values().filter_map(|target| target.wrapped_secrets.as_ref()) {
+        usage.entry(wrapped.master_key).or_default().targets += 1;
+    }
+    usage
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use ashlar_io::Bug;
 use ashlar_nvme::{connect_command, redact_host_nqn};
 
-use super::{HostPath, PathState, VolumePaths};
+use super::{HostPath, PathState, VolumePaths, queries};
 use crate::ClusterView;
 use crate::hosts::HostAttachment;
 use crate::ids::{NodeId, VolumeId};
@@ -128,7 +128,7 @@ pub(crate) struct Connectivity<'a> {
 
 impl<'a> Connectivity<'a> {
     pub(crate) fn new(view: ClusterView<'a>, id: VolumeId, volume: &'a Volume) -> Self {
-        Self::through(view, id, volume, |node| view.has_usable_paths(node))
+        Self::through(view, id, volume, |node| has_usable_paths(view, node))
     }
 
     fn through(
@@ -138,11 +138,11 @@ impl<'a> Connectivity<'a> {
         is_included: impl Fn(NodeId) -> bool,
     ) -> Self {
         let state = view.state;
-        let hosts = state.host_paths(id, volume).map(|(nqn, paths)| {
+        let hosts = queries::host_paths(state, id, volume).map(|(nqn, paths)| {
             let mut paths = paths.clone();
             paths.retain(|node, _| is_included(*node) && !state.has_bug(Bug::IgnoreHostPaths));
             let mut host = Host { nqn, paths, now_ms: view.now_ms };
-            host.avoid(|node| view.black_hole(id, nqn, node).is_some());
+            host.avoid(|node| black_hole(view, id, nqn, node).is_some());
             host
         });
         Self { view, id, volume, record: state.paths.get(&id), hosts: hosts.collect() }
@@ -195,7 +195,9 @@ impl<'a> Connectivity<'a> {
     }
 
     fn stranded(&self, primary: NodeId) -> impl Iterator<Item = &Host<'a>> {
-        self.hosts.iter().filter(move |host| self.view.has_usable_paths(primary) && host.is_stranded(primary))
+        self.hosts
+            .iter()
+            .filter(move |host| has_usable_paths(self.view, primary) && host.is_stranded(primary))
     }
 
     /// Returns whether a switchover would resume the I/O of a host, other than one that an operator has cut off.
@@ -227,7 +229,7 @@ impl<'a> Connectivity<'a> {
             return Vec::new();
         }
         let stays = |other: NodeId| other != node && self.view.is_live(other) && !state.is_leaving(other);
-        let others = state.advertised_nodes(self.id, self.volume).into_iter().chain(self.nodes());
+        let others = queries::advertised_nodes(state, self.id, self.volume).into_iter().chain(self.nodes());
         let best = others.filter(|other| *other != node).min_by_key(|other| {
             (!stays(*other), Some(*other) != primary, self.dependents(node, *other).count())
         });
@@ -263,13 +265,13 @@ impl<'a> Connectivity<'a> {
         let in_sync = replicas.filter(|replica| replica.in_sync.is_some());
         let mut standbys =
             BTreeSet::from_iter(in_sync.filter_map(|replica| self.view.state.node_of(replica.pool)));
-        standbys.retain(|node| *node != primary && self.view.has_usable_paths(*node));
+        standbys.retain(|node| *node != primary && has_usable_paths(self.view, *node));
         let required = standbys.len().min((self.volume.spec.replica_count as usize).saturating_sub(1));
         // A path that drops large packets has a condition of its own.
         let has_path = |host: &Host<'_>, node: NodeId| {
             node != primary
                 && (host.reached_within(node, STANDBY_DELAY_MS)
-                    || self.view.black_hole(self.id, host.nqn, node).is_some())
+                    || black_hole(self.view, self.id, host.nqn, node).is_some())
         };
         let nodes = BTreeSet::from_iter(served.iter().flat_map(|host| host.paths.keys().copied()));
         let has_common_node = nodes.iter().any(|node| served.iter().all(|host| has_path(host, *node)));
@@ -301,34 +303,36 @@ impl<'a> Connectivity<'a> {
     }
 }
 
-impl ClusterView<'_> {
-    fn has_usable_paths(&self, id: NodeId) -> bool {
-        let Some(node) = self.state.nodes.get(&id) else { return false };
-        self.is_live(id) && !node.is_stopping && node.scheduling != SchedulingState::ForceDraining
-    }
+fn has_usable_paths(view: ClusterView<'_>, id: NodeId) -> bool {
+    let Some(node) = view.state.nodes.get(&id) else { return false };
+    view.is_live(id) && !node.is_stopping && node.scheduling != SchedulingState::ForceDraining
+}
 
-    /// Returns the direction in which `node` reports that a host's path to a volume drops data.
-    pub(crate) fn black_hole(&self, id: VolumeId, host: &str, node: NodeId) -> Option<BlackHole> {
-        self.report(node)?.volumes.get(&id)?.black_holes.get(host).copied()
-    }
+/// Returns the direction in which `node` reports that a host's path to a volume drops data.
+pub(crate) fn black_hole(view: ClusterView<'_>, id: VolumeId, host: &str, node: NodeId) -> Option<BlackHole> {
+    view.report(node)?.volumes.get(&id)?.black_holes.get(host).copied()
+}
 
-    /// Returns the missing path of each host that is connected to a volume, but not to its primary.
-    pub fn stranded_hosts(&self, id: VolumeId) -> Vec<MissingPath> {
-        self.map_stranded_hosts(id, |_, path| path)
-    }
+/// Returns the missing path of each host that is connected to a volume, but not to its primary.
+pub fn stranded_hosts(view: ClusterView<'_>, id: VolumeId) -> Vec<MissingPath> {
+    map_stranded_hosts(view, id, |_, path| path)
+}
 
-    /// Like [`Self::stranded_hosts`], but passes each host's unredacted NQN and missing path to `map`.
-    pub(crate) fn map_stranded_hosts<T>(&self, id: VolumeId, map: impl Fn(&str, MissingPath) -> T) -> Vec<T> {
-        let Some(volume) = self.state.volumes.get(&id) else { return Vec::new() };
-        let Some(primary) = volume.primary else { return Vec::new() };
-        // Include the hosts that a forced drain has cut off.
-        let hosts = Connectivity::through(*self, id, volume, |node| self.is_live(node));
-        hosts.stranded(primary.node).map(|host| map(host.nqn, hosts.describe(host, primary.node))).collect()
-    }
+/// Like [`stranded_hosts`], but passes each host's unredacted NQN and missing path to `map`.
+pub(crate) fn map_stranded_hosts<T>(
+    view: ClusterView<'_>,
+    id: VolumeId,
+    map: impl Fn(&str, MissingPath) -> T,
+) -> Vec<T> {
+    let Some(volume) = view.state.volumes.get(&id) else { return Vec::new() };
+    let Some(primary) = volume.primary else { return Vec::new() };
+    // Include the hosts that a forced drain has cut off.
+    let hosts = Connectivity::through(view, id, volume, |node| view.is_live(node));
+    hosts.stranded(primary.node).map(|host| map(host.nqn, hosts.describe(host, primary.node))).collect()
+}
 
-    /// Returns the paths that hosts must connect before `node` can be taken out of service.
-    pub(crate) fn replacement_paths(&self, node: NodeId) -> Vec<MissingPath> {
-        let volumes = self.state.paths.keys().filter_map(|id| Some((*id, self.state.volumes.get(id)?)));
-        volumes.flat_map(|(id, volume)| Connectivity::new(*self, id, volume).replacements(node)).collect()
-    }
+/// Returns the paths that hosts must connect before `node` can be taken out of service.
+pub(crate) fn replacement_paths(view: ClusterView<'_>, node: NodeId) -> Vec<MissingPath> {
+    let volumes = view.state.paths.keys().filter_map(|id| Some((*id, view.state.volumes.get(id)?)));
+    volumes.flat_map(|(id, volume)| Connectivity::new(view, id, volume).replacements(node)).collect()
 }

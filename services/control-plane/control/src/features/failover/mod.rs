@@ -16,8 +16,12 @@ pub(crate) use apply::paths::{
     update_homes,
 };
 pub use command::{FailoverCommand, PathChange};
-pub use connectivity::MissingPath;
-pub(crate) use connectivity::{Connectivity, MissingStandby, STANDBY_DELAY_MS};
+pub(crate) use connectivity::{
+    Connectivity, MissingStandby, STANDBY_DELAY_MS, black_hole, map_stranded_hosts, replacement_paths,
+};
+pub use connectivity::{MissingPath, stranded_hosts};
+pub(crate) use queries::host_paths;
+pub use queries::{advertised_nodes, exporting_nodes};
 pub(crate) use reconcile::candidates::Candidates;
 pub(crate) use reconcile::link_quality::Links;
 pub use reconcile::plan_shutdown;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Impairment;
+use super::{Impairment, queries};
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::NodeId;
@@ -66,7 +66,7 @@ fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
     let state = view.state;
     let is_explained_by = |node: NodeId, peer: NodeId| {
         !view.is_live(node)
-            || state.impairment(node).is_some_and(|impairment| match impairment {
+            || queries::impairment_of(state, node).is_some_and(|impairment| match impairment {
                 Impairment::CpuStarved | Impairment::Network => true,
                 Impairment::Link(other) => other == peer,
                 Impairment::StateDisk => false,

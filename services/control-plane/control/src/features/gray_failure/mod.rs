@@ -17,6 +17,8 @@ pub use command::{GrayFailureCommand, PastDropouts};
 pub use comparison::{BUSY_DEVICE_RATE, BUSY_NODE_RATE, Measurements, Probe, ROUND_INTERVAL};
 pub(crate) use health::check_health;
 pub use link_history::LinkHistory;
+pub(crate) use queries::is_impaired;
+pub use queries::{avoidance_reason, impairment_of, is_flapping, is_slow, measured_slow_pools, slow_pools};
 pub(crate) use reconcile::flapping::Flapping;
 pub(crate) use reconcile::impairments::{Impairments, relieve_leader};
 pub use state::dropouts::{Dropouts, LostBy};

@@ -6,57 +6,55 @@ use super::Impairment;
 use crate::ids::{NodeId, PoolId};
 use crate::state::State;
 
-impl State {
-    /// Returns a node's impairment, if it has one.
-    pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
-        self.nodes.get(&node)?.impairment
-    }
+/// Returns a node's impairment, if it has one.
+pub fn impairment_of(state: &State, node: NodeId) -> Option<Impairment> {
+    state.nodes.get(&node)?.impairment
+}
 
-    /// Returns whether a node should be neither a primary nor the leader.
-    pub fn is_impaired(&self, node: NodeId) -> bool {
-        self.impairment(node).is_some() || self.is_flapping(node)
-    }
+/// Returns whether a node should be neither a primary nor the leader.
+pub(crate) fn is_impaired(state: &State, node: NodeId) -> bool {
+    impairment_of(state, node).is_some() || is_flapping(state, node)
+}
 
-    /// Returns whether all I/O through a node is slow, because of its CPU or of all its links.
-    pub fn is_slow(&self, node: NodeId) -> bool {
-        matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network))
-    }
+/// Returns whether all I/O through a node is slow, because of its CPU or of all its links.
+pub fn is_slow(state: &State, node: NodeId) -> bool {
+    matches!(impairment_of(state, node), Some(Impairment::CpuStarved | Impairment::Network))
+}
 
-    /// Returns whether a node is held out because it keeps dropping out.
-    pub fn is_flapping(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
-    }
+/// Returns whether a node is held out because it keeps dropping out.
+pub fn is_flapping(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
+}
 
-    /// Returns the pools that were measured to be slow for every primary. One slow device is enough, because the shards
-    /// of a replica are spread over the devices of its pool.
-    pub fn measured_slow_pools(&self) -> BTreeSet<PoolId> {
-        let on_slow_nodes = self.pools.iter().filter(|(_, pool)| self.is_slow(pool.node)).map(|(id, _)| *id);
-        let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
-        on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
-    }
+/// Returns the pools that were measured to be slow for every primary. One slow device is enough, because the shards
+/// of a replica are spread over the devices of its pool.
+pub fn measured_slow_pools(state: &State) -> BTreeSet<PoolId> {
+    let on_slow_nodes = state.pools.iter().filter(|(_, pool)| is_slow(state, pool.node)).map(|(id, _)| *id);
+    let devices = state.devices.values().filter(|device| device.is_slow && !device.is_missing);
+    on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
+}
 
-    /// Also includes the pools of flapping nodes, because each dropout pauses the writes.
-    pub fn slow_pools(&self) -> BTreeSet<PoolId> {
-        let mut slow = self.measured_slow_pools();
-        slow.extend(self.pools.iter().filter(|(_, pool)| self.is_flapping(pool.node)).map(|(id, _)| *id));
-        slow
-    }
+/// Also includes the pools of flapping nodes, because each dropout pauses the writes.
+pub fn slow_pools(state: &State) -> BTreeSet<PoolId> {
+    let mut slow = measured_slow_pools(state);
+    slow.extend(state.pools.iter().filter(|(_, pool)| is_flapping(state, pool.node)).map(|(id, _)| *id));
+    slow
+}
 
-    /// Explains why a primary leaves out a replica in `pool` that has not failed. The text is in the past tense,
-    /// because it is shown until the replica is resynced.
-    pub fn avoidance_reason(&self, pool: PoolId) -> &'static str {
-        let Some(id) = self.node_of(pool) else { return "its pool was removed" };
-        if self.nodes.get(&id).is_some_and(|node| node.is_stopping) {
-            "its node was shutting down"
-        } else if self.is_flapping(id) {
-            "its node was held out for flapping"
-        } else if self.impairment(id) == Some(Impairment::CpuStarved) {
-            "its node was starved of CPU time"
-        } else if self.devices.values().any(|device| device.pool == pool && device.is_slow) {
-            "its device was slow"
-        } else {
-            "its link was slow or lossy"
-        }
+/// Explains why a primary leaves out a replica in `pool` that has not failed. The text is in the past tense,
+/// because it is shown until the replica is resynced.
+pub fn avoidance_reason(state: &State, pool: PoolId) -> &'static str {
+    let Some(id) = state.node_of(pool) else { return "its pool was removed" };
+    if state.nodes.get(&id).is_some_and(|node| node.is_stopping) {
+        "its node was shutting down"
+    } else if is_flapping(state, id) {
+        "its node was held out for flapping"
+    } else if impairment_of(state, id) == Some(Impairment::CpuStarved) {
+        "its node was starved of CPU time"
+    } else if state.devices.values().any(|device| device.pool == pool && device.is_slow) {
+        "its device was slow"
+    } else {
+        "its link was slow or lossy"
     }
 }
 
@@ -65,6 +63,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{cluster, id};
+    use crate::gray_failure::queries;
     use crate::nodes::Node;
 
     #[test]
@@ -72,7 +71,7 @@ mod tests {
         let reason = |change: fn(&mut Node)| {
             let mut state = cluster(0);
             change(state.nodes.get_mut(&NodeId(id(1))).expect("node exists"));
-            state.avoidance_reason(PoolId(id(1)))
+            queries::avoidance_reason(&state, PoolId(id(1)))
         };
         assert!(reason(|node| node.is_stopping = true).contains("shutting down"));
         assert!(reason(|node| node.dropouts.is_held = true).contains("flapping"));

@@ -3,7 +3,8 @@
 use ashlar_nvme::redact_host_nqn;
 
 use super::Keys;
-use crate::failover::{Connectivity, MissingStandby, PathState};
+use super::queries::admission;
+use crate::failover::{self, Connectivity, MissingStandby, PathState};
 use crate::health::{Condition, Kind, Object};
 use crate::ids::VolumeId;
 use crate::report::BlackHole;
@@ -15,7 +16,7 @@ pub(crate) fn check_health(view: ClusterView<'_>, id: VolumeId, volume: &Volume,
     check_black_holes(view, id, volume, found);
     check_keys(view, id, volume, found);
     check_standbys(view, id, volume, found);
-    let stranded = view.stranded_hosts(id);
+    let stranded = failover::stranded_hosts(view, id);
     let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
     let cause = format!("host {host}{more} is connected, but has no path to the primary on node {node}");
@@ -51,7 +52,7 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
     const MISSING: &str = "has no key for a mechanism that the volume requires";
     const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
     let required = &volume.spec.required_security;
-    let problem = |nqn: &String| match view.state.host(nqn) {
+    let problem = |nqn: &String| match admission::find_host(view.state, nqn) {
         Some(host) if host.keys == Keys::Lost && host.version.is_ephemeral => Some((LOST, REATTACH)),
         Some(host) if host.keys == Keys::Lost => {
             Some((LOST, "import the host's keys, or generate new ones, with `ashlar host rotate`"))
@@ -75,12 +76,12 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
 }
 
 fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
-    for (nqn, paths) in view.state.host_paths(id, volume) {
+    for (nqn, paths) in failover::host_paths(view.state, id, volume) {
         if !paths.values().any(|path| path.state == PathState::Connected) {
             continue;
         }
         for &node in paths.keys() {
-            let Some(direction) = view.black_hole(id, nqn, node) else { continue };
+            let Some(direction) = failover::black_hole(view, id, nqn, node) else { continue };
             let host = redact_host_nqn(nqn);
             let name = view.state.node_name(node);
             let path = match direction {

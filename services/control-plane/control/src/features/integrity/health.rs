@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::LostData;
+use super::{LostData, queries};
 use crate::State;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::{PoolId, VolumeId};
@@ -20,7 +20,7 @@ pub(crate) fn check_health(
     symptoms: Option<&VolumeSymptoms>,
     damaged_pools: impl FnOnce() -> BTreeSet<PoolId>,
 ) -> Option<Condition> {
-    let lost = state.lost_data(id, volume);
+    let lost = queries::lost_data(state, id, volume);
     if lost.is_empty() {
         if !symptoms?.has_lost_blocks {
             return None;
@@ -70,11 +70,12 @@ fn remedy(
     lost: &[LostData<'_>],
     damaged: &BTreeSet<PoolId>,
 ) -> String {
-    let sources =
-        |lost: &LostData<'_>| Some(state.repair_sources(state.volumes.get(&lost.owner)?, lost.range));
+    let sources = |lost: &LostData<'_>| {
+        Some(queries::repair_sources(state, state.volumes.get(&lost.owner)?, lost.range))
+    };
     let awaited = BTreeSet::from_iter(lost.iter().filter_map(sources).flatten());
     if !awaited.is_empty() {
-        let wait = state.describe_wait(&awaited, |node| !state.is_down(node));
+        let wait = queries::describe_wait(state, &awaited, |node| !state.is_down(node));
         return format!("a replica that is out of sync may still repair the blocks: {wait}");
     }
     let owners = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner));

@@ -11,7 +11,7 @@ use crate::snapshots::Snapshot;
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
 
-/// The result of [`State::stranded_volumes`].
+/// The result of `integrity::stranded_volumes`.
 pub(crate) struct StrandedVolumes {
     /// Names the first volume. "It" stands for the node.
     pub(crate) cause: String,
@@ -30,136 +30,138 @@ pub struct LostData<'a> {
     pub range: LostRange,
 }
 
-impl State {
-    /// Returns the lost ranges of a volume's head and snapshots, and then those of the snapshots that it inherits from.
-    /// The control plane does not know whether a later layer has overwritten them.
-    pub fn lost_data<'a>(&'a self, id: VolumeId, volume: &'a Volume) -> Vec<LostData<'a>> {
-        let inherited = volume.ancestors().into_iter().filter_map(|ancestor| {
-            Some((ancestor.volume, self.volumes.get(&ancestor.volume)?, ancestor.layer))
+/// Returns the lost ranges of a volume's head and snapshots, and then those of the snapshots that it inherits from.
+/// The control plane does not know whether a later layer has overwritten them.
+pub fn lost_data<'a>(state: &'a State, id: VolumeId, volume: &'a Volume) -> Vec<LostData<'a>> {
+    let inherited = volume
+        .ancestors()
+        .into_iter()
+        .filter_map(|ancestor| Some((ancestor.volume, state.volumes.get(&ancestor.volume)?, ancestor.layer)));
+    let mut found = Vec::new();
+    for (owner, holder, newest) in [(id, volume, Layer(u32::MAX))].into_iter().chain(inherited) {
+        for &range in holder.integrity.lost.iter().filter(|range| range.layer <= newest) {
+            let snapshot = holder.history.snapshots.range(range.layer..).next().map(|(_, item)| item);
+            found.push(LostData { owner, snapshot, range });
+        }
+    }
+    found
+}
+
+/// Returns the pools of the replicas that may yet repair the lost blocks of `volume` in `range`. The blocks must
+/// not be accepted while there are any. Even a blank replica counts, because it may have kept or copied them.
+pub fn repair_sources(state: &State, volume: &Volume, range: LostRange) -> BTreeSet<PoolId> {
+    if state.has_bug(Bug::AcceptBeforeResync) {
+        return BTreeSet::new();
+    }
+    let replicas = volume.segments_in(range).flat_map(|segment| segment.replicas.values());
+    replicas.filter(|replica| may_return(state, replica)).map(|replica| replica.pool).collect()
+}
+
+/// Returns whether a replica is out of sync, and no operator has declared its node or all its devices lost.
+pub(crate) fn may_return(state: &State, replica: &Replica) -> bool {
+    if replica.in_sync.is_some() {
+        return false;
+    }
+    let mut devices = devices_in(state, replica.pool).peekable();
+    let are_devices_lost = devices.peek().is_some() && devices.all(|(_, device)| device.is_lost);
+    !are_devices_lost && state.node_of(replica.pool).is_some_and(|node| !is_marked_lost(state, node))
+}
+
+/// See [`crate::nodes::Node::is_lost`].
+pub(crate) fn is_marked_lost(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.is_lost)
+}
+
+pub(crate) fn devices_in(state: &State, pool: PoolId) -> impl Iterator<Item = (&DeviceId, &Device)> {
+    state.devices.iter().filter(move |(_, device)| device.pool == pool)
+}
+
+/// Says how to get the replicas in `pools` back, or else how to declare them lost.
+pub(crate) fn describe_wait(
+    state: &State,
+    pools: &BTreeSet<PoolId>,
+    is_up: impl Fn(NodeId) -> bool,
+) -> String {
+    let mut steps = BTreeSet::new();
+    for &pool in pools {
+        let name = state.pool_name(pool);
+        let missing = devices_in(state, pool).filter(|(_, device)| device.is_missing);
+        let down_node = state.node_of(pool).filter(|node| !is_up(*node)).map(|node| state.node_name(node));
+        steps.insert(match (down_node, missing.min_by_key(|(_, device)| device.is_lost)) {
+            (Some(node), _) => format!(
+                "bring back node {node}, move its devices with `ashlar device import` or, if they are permanently \
+                 lost, run `ashlar node mark-lost {node}`"
+            ),
+            (None, Some((_, device))) if device.is_lost => {
+                format!("add a device to pool {name}, so that its replica can be rebuilt")
+            }
+            (None, Some((id, device))) => format!(
+                "reattach device {} of pool {name} or, if it is permanently lost, run `ashlar device remove {id}`",
+                device.path
+            ),
+            (None, None) => format!("wait for the resync in pool {name}, which `ashlar operation list` shows; if a device there can \
+                 never finish it, disconnect that device and run `ashlar device remove`"),
         });
-        let mut found = Vec::new();
-        for (owner, holder, newest) in [(id, volume, Layer(u32::MAX))].into_iter().chain(inherited) {
-            for &range in holder.integrity.lost.iter().filter(|range| range.layer <= newest) {
-                let snapshot = holder.history.snapshots.range(range.layer..).next().map(|(_, item)| item);
-                found.push(LostData { owner, snapshot, range });
-            }
+    }
+    Vec::from_iter(steps).join("; ")
+}
+
+/// Describes the volumes that keep a node from being removed after it has left the control plane, because no
+/// remaining node has their latest data.
+pub(crate) fn stranded_volumes(state: &State, node: NodeId) -> Option<StrandedVolumes> {
+    let is_local = |replica: &Replica| state.node_of(replica.pool) == Some(node);
+    let is_on_member = |replica: &Replica| {
+        let owner = state.node_of(replica.pool).and_then(|owner| state.nodes.get(&owner));
+        owner.is_some_and(|owner| state.members.contains_key(&owner.member))
+    };
+    let is_stranded = |segment: &Segment| {
+        let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+        in_sync.clone().any(is_local) && !in_sync.any(is_on_member)
+    };
+    let mut stranded = state.volumes.iter().filter(|(_, volume)| volume.segments.iter().any(is_stranded));
+    let (&id, volume) = stranded.next()?;
+    let name = volume.display_name(id);
+    let cause = match stranded.count() {
+        0 => format!("volume {name} is unavailable without it"),
+        others => format!("volume {name} and {others} more are unavailable without it"),
+    };
+    let has_other_replica = |segment: &Segment| {
+        let mut others = segment.replicas.values().filter(|replica| !is_local(replica));
+        others.any(|replica| replica.in_sync.is_some() || !replica.is_blank)
+    };
+    let is_recoverable = volume.segments.iter().filter(|segment| is_stranded(segment)).all(has_other_replica);
+    let step = if is_recoverable && !volume.is_trashed() {
+        format!("follow the remedy in `ashlar volume show {name}`")
+    } else {
+        describe_deletion(state, id)
+    };
+    let node = state.node_name(node);
+    let remedy = format!(
+        "move its devices with `ashlar device import` or, if they are permanently lost, {step}; then run \
+         `ashlar node remove {node}`"
+    );
+    Some(StrandedVolumes { cause, remedy })
+}
+
+/// Says how to get rid of a volume's replicas at once. A deleted volume keeps them in the trash, and for its
+/// snapshots.
+pub fn describe_deletion(state: &State, id: VolumeId) -> String {
+    let name = state.volume_name(id);
+    match state.known_volume(id) {
+        Some(volume) if volume.is_trashed() => {
+            format!("purge the deleted volume from the trash with `ashlar trash purge {name} --yes`")
         }
-        found
-    }
-
-    /// Returns the pools of the replicas that may yet repair the lost blocks of `volume` in `range`. The blocks must
-    /// not be accepted while there are any. Even a blank replica counts, because it may have kept or copied them.
-    pub fn repair_sources(&self, volume: &Volume, range: LostRange) -> BTreeSet<PoolId> {
-        if self.has_bug(Bug::AcceptBeforeResync) {
-            return BTreeSet::new();
+        Some(volume) if volume.is_hidden() => {
+            format!("delete the snapshots and clones that remain of the deleted volume {name}")
         }
-        let replicas = volume.segments_in(range).flat_map(|segment| segment.replicas.values());
-        replicas.filter(|replica| self.may_return(replica)).map(|replica| replica.pool).collect()
+        _ => format!("delete the volume with `ashlar volume delete {name} --yes --purge`"),
     }
+}
 
-    /// Returns whether a replica is out of sync, and no operator has declared its node or all its devices lost.
-    pub fn may_return(&self, replica: &Replica) -> bool {
-        if replica.in_sync.is_some() {
-            return false;
-        }
-        let mut devices = self.devices_in(replica.pool).peekable();
-        let are_devices_lost = devices.peek().is_some() && devices.all(|(_, device)| device.is_lost);
-        !are_devices_lost && self.node_of(replica.pool).is_some_and(|node| !self.is_marked_lost(node))
-    }
-
-    /// See [`crate::nodes::Node::is_lost`].
-    pub(crate) fn is_marked_lost(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.is_lost)
-    }
-
-    pub(crate) fn devices_in(&self, pool: PoolId) -> impl Iterator<Item = (&DeviceId, &Device)> {
-        self.devices.iter().filter(move |(_, device)| device.pool == pool)
-    }
-
-    /// Says how to get the replicas in `pools` back, or else how to declare them lost.
-    pub(crate) fn describe_wait(&self, pools: &BTreeSet<PoolId>, is_up: impl Fn(NodeId) -> bool) -> String {
-        let mut steps = BTreeSet::new();
-        for &pool in pools {
-            let name = self.pool_name(pool);
-            let missing = self.devices_in(pool).filter(|(_, device)| device.is_missing);
-            let down_node = self.node_of(pool).filter(|node| !is_up(*node)).map(|node| self.node_name(node));
-            steps.insert(match (down_node, missing.min_by_key(|(_, device)| device.is_lost)) {
-                (Some(node), _) => format!(
-                    "bring back node {node}, move its devices with `ashlar device import` or, if they are permanently \
-                     lost, run `ashlar node mark-lost {node}`"
-                ),
-                (None, Some((_, device))) if device.is_lost => {
-                    format!("add a device to pool {name}, so that its replica can be rebuilt")
-                }
-                (None, Some((id, device))) => format!(
-                    "reattach device {} of pool {name} or, if it is permanently lost, run `ashlar device remove {id}`",
-                    device.path
-                ),
-                (None, None) => format!("wait for the resync in pool {name}, which `ashlar operation list` shows; if a device there can \
-                     never finish it, disconnect that device and run `ashlar device remove`"),
-            });
-        }
-        Vec::from_iter(steps).join("; ")
-    }
-
-    /// Describes the volumes that keep a node from being removed after it has left the control plane, because no
-    /// remaining node has their latest data.
-    pub(crate) fn stranded_volumes(&self, node: NodeId) -> Option<StrandedVolumes> {
-        let is_local = |replica: &Replica| self.node_of(replica.pool) == Some(node);
-        let is_on_member = |replica: &Replica| {
-            let owner = self.node_of(replica.pool).and_then(|owner| self.nodes.get(&owner));
-            owner.is_some_and(|owner| self.members.contains_key(&owner.member))
-        };
-        let is_stranded = |segment: &Segment| {
-            let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-            in_sync.clone().any(is_local) && !in_sync.any(is_on_member)
-        };
-        let mut stranded = self.volumes.iter().filter(|(_, volume)| volume.segments.iter().any(is_stranded));
-        let (&id, volume) = stranded.next()?;
-        let name = volume.display_name(id);
-        let cause = match stranded.count() {
-            0 => format!("volume {name} is unavailable without it"),
-            others => format!("volume {name} and {others} more are unavailable without it"),
-        };
-        let has_other_replica = |segment: &Segment| {
-            let mut others = segment.replicas.values().filter(|replica| !is_local(replica));
-            others.any(|replica| replica.in_sync.is_some() || !replica.is_blank)
-        };
-        let is_recoverable =
-            volume.segments.iter().filter(|segment| is_stranded(segment)).all(has_other_replica);
-        let step = if is_recoverable && !volume.is_trashed() {
-            format!("follow the remedy in `ashlar volume show {name}`")
-        } else {
-            self.describe_deletion(id)
-        };
-        let node = self.node_name(node);
-        let remedy = format!(
-            "move its devices with `ashlar device import` or, if they are permanently lost, {step}; then run \
-             `ashlar node remove {node}`"
-        );
-        Some(StrandedVolumes { cause, remedy })
-    }
-
-    /// Says how to get rid of a volume's replicas at once. A deleted volume keeps them in the trash, and for its
-    /// snapshots.
-    pub fn describe_deletion(&self, id: VolumeId) -> String {
-        let name = self.volume_name(id);
-        match self.known_volume(id) {
-            Some(volume) if volume.is_trashed() => {
-                format!("purge the deleted volume from the trash with `ashlar trash purge {name} --yes`")
-            }
-            Some(volume) if volume.is_hidden() => {
-                format!("delete the snapshots and clones that remain of the deleted volume {name}")
-            }
-            _ => format!("delete the volume with `ashlar volume delete {name} --yes --purge`"),
-        }
-    }
-
-    /// Returns the volumes that hold the data of a volume and of its snapshots: itself and its ancestors.
-    pub fn data_holders(&self, id: VolumeId) -> BTreeSet<VolumeId> {
-        let Some(volume) = self.volumes.get(&id) else { return BTreeSet::new() };
-        volume.ancestors().into_iter().map(|ancestor| ancestor.volume).chain([id]).collect()
-    }
+/// Returns the volumes that hold the data of a volume and of its snapshots: itself and its ancestors.
+pub fn data_holders(state: &State, id: VolumeId) -> BTreeSet<VolumeId> {
+    let Some(volume) = state.volumes.get(&id) else { return BTreeSet::new() };
+    volume.ancestors().into_iter().map(|ancestor| ancestor.volume).chain([id]).collect()
 }
 
 impl Volume {

@@ -6,7 +6,7 @@ use super::PinnedVolumes;
 use crate::ids::{NodeId, PoolId, SegmentId};
 use crate::rebuild::{Classifier, DrainBacklog, DrainSet, PlacementError, parents_first};
 use crate::volumes::Volume;
-use crate::{ClusterView, MissingPath};
+use crate::{ClusterView, MissingPath, failover, replicas, trash};
 
 /// The reason that the replicas of a node cannot move.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,7 @@ pub(crate) fn check_drain(view: ClusterView<'_>, node: NodeId) -> Result<(), Dra
     let state = view.state;
     let name = state.node_name(node);
     let pinned = state.volumes.values().filter(|volume| {
-        volume.pinned_node() == Some(name.as_str()) && state.replica_nodes(volume).contains(&node)
+        volume.pinned_node() == Some(name.as_str()) && replicas::replica_nodes(state, volume).contains(&node)
     });
     if let Some(volumes) = PinnedVolumes::new(pinned) {
         return Err(DrainBlocker::Pinned(volumes));
@@ -65,7 +65,9 @@ pub(crate) fn check_drain(view: ClusterView<'_>, node: NodeId) -> Result<(), Dra
 /// Names the first volume whose replica cannot be placed.
 pub fn check_drain_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
     match check_placement(view, new) {
-        Err(_) if view.state.has_deleted_data() => check_placement(view.without_trash().view(), new),
+        Err(_) if trash::has_deleted_data(view.state) => {
+            check_placement(trash::without_trash(view).view(), new)
+        }
         result => result,
     }
 }
@@ -105,7 +107,7 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let is_free =
         !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
     let is_key_bound = |volume: &Volume| {
-        let nodes = state.replica_nodes(volume).into_iter();
+        let nodes = replicas::replica_nodes(state, volume).into_iter();
         let mut others = nodes.filter(|other| *other != node).peekable();
         others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
     };
@@ -114,7 +116,7 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let missing_key = served
         .find(|volume| is_key_bound(volume))
         .map(|volume| format!("the other nodes of volume {} lack its master key", volume.name));
-    let missing_paths = view.replacement_paths(node);
+    let missing_paths = failover::replacement_paths(view, node);
     DrainProgress {
         primary_volumes,
         replicas,

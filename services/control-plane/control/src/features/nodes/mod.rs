@@ -5,6 +5,7 @@ mod command;
 mod drain;
 mod health;
 mod pinned_volumes;
+mod queries;
 mod state;
 mod stop_check;
 
@@ -19,4 +20,8 @@ pub(crate) use health::storage::{
     FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT, awaits_resources, read_only_remedy,
 };
 pub use pinned_volumes::PinnedVolumes;
+pub(crate) use queries::{
+    draining_replicas, is_given_up, is_undersized, offline_pools, provisioned, recompute_provisioned,
+};
+pub use queries::{nodes_in_maintenance, nonempty_pools, undersized_pools};
 pub use state::{Device, NODES_MAX, Node, Pool, SchedulingState};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{MaintenanceStart, Node, NodeCommand};
+use super::{MaintenanceStart, Node, NodeCommand, queries};
 use crate::cluster::LAG_ENTRIES_MAX;
-use crate::failover::Connectivity;
+use crate::failover::{self, Connectivity};
 use crate::health::Observation;
 use crate::ids::{NodeId, ReplicaId, VolumeId};
 use crate::volumes::{Replica, Segment, Volume};
@@ -56,7 +56,7 @@ impl Observation {
         if !blockers.is_empty() {
             return Err(blockers);
         }
-        let in_maintenance = self.state.nodes_in_maintenance();
+        let in_maintenance = queries::nodes_in_maintenance(&self.state);
         if !in_maintenance.contains(&node) {
             return Ok(Some(Command::Node(NodeCommand::SetMaintenance {
                 node,
@@ -215,7 +215,7 @@ impl StopCheck<'_> {
             let mut live_nodes = self.remaining.clone();
             live_nodes.insert(*node);
             live_nodes.retain(|other| self.view.live_nodes.contains(other));
-            ClusterView { live_nodes: &live_nodes, ..self.view }.replacement_paths(*node)
+            failover::replacement_paths(ClusterView { live_nodes: &live_nodes, ..self.view }, *node)
         });
         paths.take(NAMED_MAX).map(|path| path.to_string()).collect()
     }

@@ -1,6 +1,6 @@
 //! Commands for the cluster's CAs and the members' keys (CONTROL C26).
 
-use super::{CaGeneration, CertificateAuthority, Holdings, MemberKey, PkiCommand, TRUSTED_CAS_MAX};
+use super::{CaGeneration, CertificateAuthority, Holdings, MemberKey, PkiCommand, TRUSTED_CAS_MAX, queries};
 use crate::ids::DiskId;
 use crate::state::{ClusterChange, EventKind, Rejection, State};
 
@@ -10,7 +10,8 @@ pub(crate) fn apply(state: &mut State, change: &PkiCommand) -> Result<(), Reject
         PkiCommand::ReportHoldings { disk, holdings } => member_key(state, *disk)?.holdings = *holdings,
         PkiCommand::GrantCaKey { disk } => {
             member_key(state, *disk)?;
-            let (newest, _) = state.ca().ok_or_else(|| Rejection::NotFound("the cluster CA".to_owned()))?;
+            let (newest, _) =
+                queries::current_ca(state).ok_or_else(|| Rejection::NotFound("the cluster CA".to_owned()))?;
             ca(state, newest)?.holders.insert(*disk);
         }
         PkiCommand::RequestRotation { generation } => {
@@ -40,7 +41,8 @@ fn ca(state: &mut State, generation: CaGeneration) -> Result<&mut CertificateAut
 }
 
 fn check_member(state: &State, disk: DiskId) -> Result<(), Rejection> {
-    state.member_of_disk(disk).ok_or_else(|| Rejection::NotFound(format!("member with disk {disk}")))?;
+    queries::member_of_disk(state, disk)
+        .ok_or_else(|| Rejection::NotFound(format!("member with disk {disk}")))?;
     Ok(())
 }
 
@@ -70,7 +72,7 @@ fn add_ca(
     certificate: &str,
     creator: DiskId,
 ) -> Result<(), Rejection> {
-    let newest = state.ca().map_or(CaGeneration::NONE, |(newest, _)| newest);
+    let newest = queries::current_ca(state).map_or(CaGeneration::NONE, |(newest, _)| newest);
     if previous != newest || generation <= newest {
         return Err(Rejection::StaleEpoch { epoch: newest.0.into() });
     }

@@ -1,7 +1,7 @@
 //! Conditions of the cluster CA (CONTROL C26).
 
 use super::plan::describe;
-use super::{CaGeneration, PkiView};
+use super::{CaGeneration, PkiView, queries};
 use crate::health::{Condition, Kind, Object};
 
 /// The age at which a rotation is reported. It normally takes about a second.
@@ -17,7 +17,7 @@ pub(crate) fn check_health(view: PkiView<'_>, now_ms: u64, found: &mut Vec<Condi
              refresh` for all clients",
         ));
     }
-    let started_ms = view.state.ca().map(|(_, ca)| ca.created_ms);
+    let started_ms = queries::current_ca(view.state).map(|(_, ca)| ca.created_ms);
     if view.is_reissuing()
         && started_ms.is_some_and(|started_ms| now_ms.saturating_sub(started_ms) >= STALLED_AFTER_MS)
     {

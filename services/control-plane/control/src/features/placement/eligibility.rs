@@ -13,14 +13,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::scheduler::OVERCOMMIT_USAGE_PERCENT_MAX;
-use crate::ClusterView;
+use super::scheduler::{self, OVERCOMMIT_USAGE_PERCENT_MAX};
 use crate::ids::{NodeId, PoolId};
 use crate::nodes::{Node, Pool, SchedulingState};
 use crate::size::Size;
-use crate::snapshots::{DeviceLimits, FamilySize};
+use crate::snapshots::{self, DeviceLimits, FamilySize};
 use crate::state::State;
 use crate::volumes::{FailureDomain, Replica, Volume, WriteCache};
+use crate::{ClusterView, gray_failure};
 
 /// Maximum number of pools or nodes that a message names for one reason.
 const NAMED_MAX: usize = 3;
@@ -258,7 +258,7 @@ impl Survey<'_> {
         let is_draining = state.is_draining(pool.node) || self.planned_drains.contains(&pool.node);
         let is_cordoned = node.scheduling == SchedulingState::Cordoned;
         let is_slow = self.slow_pools.contains(&id);
-        let is_impaired = !is_slow && state.is_impaired(pool.node);
+        let is_impaired = !is_slow && gray_failure::is_impaired(state, pool.node);
         let is_losing_device = self.pools_losing_devices.contains(&id);
         #[rustfmt::skip]
         let rules = [
@@ -313,17 +313,24 @@ impl<'a> Eligibility<'a> {
             view,
             purpose,
             planned_drains,
-            slow_pools: state.slow_pools(),
+            slow_pools: gray_failure::slow_pools(state),
             pools_losing_devices: leaving.map(|device| device.pool).collect(),
         };
         let mut locations = Vec::with_capacity(state.pools.len());
         for (&id, pool) in &state.pools {
             let Some(node) = state.nodes.get(&pool.node) else { continue };
             let standing = survey.standing(id, pool, node);
-            let is_overcommit_suspended = pool.overcommit_percent.is_some() && view.usage_headroom(id) == 0;
+            let is_overcommit_suspended =
+                pool.overcommit_percent.is_some() && scheduler::usage_headroom(view, id) == 0;
             locations.push(Location { id, pool, node, standing, is_overcommit_suspended });
         }
-        Self { view, purpose, locations, device_limits: state.device_limits(), slow_pools: survey.slow_pools }
+        Self {
+            view,
+            purpose,
+            locations,
+            device_limits: snapshots::device_limits(state),
+            slow_pools: survey.slow_pools,
+        }
     }
 
     /// Returns all pools, including the closed ones, sorted by ID.

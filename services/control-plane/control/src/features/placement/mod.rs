@@ -12,8 +12,8 @@ pub(crate) use eligibility::{
     Eligibility, Location, Purpose, ReplicaRequest, Requirements, Role, Verdict, is_misplaced, is_separate,
 };
 pub use eligibility::{Reason, Refusals};
-pub use scheduler::{Capacity, InsufficientCapacity, PlacementRequest, pending_segments};
-pub(crate) use scheduler::{capacity, place};
+pub use scheduler::{Capacity, InsufficientCapacity, PlacementRequest, available_bytes, pending_segments};
+pub(crate) use scheduler::{capacity, place, usage_headroom};
 pub use spread::SPREAD_GROUP_LABEL;
 pub(crate) use spread::{SpreadGroups, group_counts};
 pub(crate) use tracker::CapacityTracker;

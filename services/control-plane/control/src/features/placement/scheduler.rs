@@ -10,36 +10,33 @@ use std::fmt;
 
 use super::eligibility::{DomainId, is_misplaced, is_separate};
 use super::{Eligibility, Location, Purpose, Reason, Refusals, ReplicaRequest, Requirements, Verdict};
-use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{EXTENT_BYTES, State};
 use crate::volumes::{FailureDomain, Segment, Volume, WriteCache};
+use crate::{ClusterView, snapshots};
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
 pub(super) const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
 
-impl ClusterView<'_> {
-    /// Returns how many more bytes the scheduler provisions in a pool (CONTROL C11).
-    pub fn available_bytes(&self, id: PoolId) -> u64 {
-        match self.state.pools.get(&id) {
-            Some(pool) if pool.overcommit_percent.is_some() && self.usage_headroom(id) > 0 => {
-                pool.free_bytes()
-            }
-            Some(pool) => {
-                let unprovisioned_bytes = self.shared_space(id).map_or(0, |space| space.unprovisioned_bytes);
-                pool.capacity_bytes.saturating_sub(pool.provisioned_bytes).saturating_sub(unprovisioned_bytes)
-            }
-            None => 0,
+/// Returns how many more bytes the scheduler provisions in a pool (CONTROL C11).
+pub fn available_bytes(view: ClusterView<'_>, id: PoolId) -> u64 {
+    match view.state.pools.get(&id) {
+        Some(pool) if pool.overcommit_percent.is_some() && usage_headroom(view, id) > 0 => pool.free_bytes(),
+        Some(pool) => {
+            let unprovisioned_bytes =
+                snapshots::shared_space(view, id).map_or(0, |space| space.unprovisioned_bytes);
+            pool.capacity_bytes.saturating_sub(pool.provisioned_bytes).saturating_sub(unprovisioned_bytes)
         }
+        None => 0,
     }
+}
 
-    /// Returns how many bytes can be written to a pool before overcommit is suspended, or 0 if its usage is unknown.
-    pub(crate) fn usage_headroom(&self, id: PoolId) -> u64 {
-        let Some(pool) = self.state.pools.get(&id) else { return 0 };
-        let Some(usage) = self.pool_usage(id) else { return 0 };
-        (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
-    }
+/// Returns how many bytes can be written to a pool before overcommit is suspended, or 0 if its usage is unknown.
+pub(crate) fn usage_headroom(view: ClusterView<'_>, id: PoolId) -> u64 {
+    let Some(pool) = view.state.pools.get(&id) else { return 0 };
+    let Some(usage) = view.pool_usage(id) else { return 0 };
+    (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
 }
 
 /// Placement requirements for new segments.
@@ -274,7 +271,7 @@ fn candidates_for<'a>(
 pub(super) fn candidates<'a>(view: ClusterView<'_>, eligibility: &Eligibility<'a>) -> Vec<Candidate<'a>> {
     let candidates = eligibility.locations().iter().map(|&location| Candidate {
         location,
-        free_bytes: view.available_bytes(location.id),
+        free_bytes: available_bytes(view, location.id),
         allowed_bytes: u64::MAX,
         provisioned_bytes: location.pool.provisioned_bytes,
         has_segment: false,

@@ -7,6 +7,7 @@ use crate::ids::{NodeId, VolumeId};
 use crate::projects::QualifiedName;
 use crate::state::State;
 use crate::volumes::Volume;
+use crate::{rebalance, replicas};
 
 /// The label whose value names a volume's spread group within its project.
 pub const SPREAD_GROUP_LABEL: &str = "spread-group";
@@ -55,11 +56,11 @@ impl<'a> SpreadGroups<'a> {
         let mut groups = BTreeMap::<Group<'a>, Vec<Member>>::new();
         for (&id, volume) in &state.volumes {
             if let Some(group) = Group::of(volume) {
-                let nodes = state.replica_nodes(volume);
+                let nodes = replicas::replica_nodes(state, volume);
                 groups.entry(group).or_default().push(Member {
                     id,
                     nodes,
-                    followed: state.followed_node(id, volume),
+                    followed: rebalance::followed_node(state, id, volume),
                 });
             }
         }
@@ -104,7 +105,7 @@ pub(crate) fn group_counts(
     let mut counts = BTreeMap::new();
     for other in state.volumes.values().filter(|other| other.name != name && Group::of(other) == Some(group))
     {
-        for node in state.replica_nodes(other) {
+        for node in replicas::replica_nodes(state, other) {
             *counts.entry(node).or_default() += 1;
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Assignment, OPT_OUT_LABEL, Policy, PolicyCommand, PolicyRef, PolicyScope, Timing};
 use crate::backups;
 use crate::ids::VolumeId;
-use crate::projects::QualifiedName;
+use crate::projects::{self, QualifiedName};
 use crate::snapshots::{self, SNAPSHOTS_MAX};
 use crate::state::{Rejection, State, invalid};
 use crate::volumes::{self, Volume};
@@ -39,7 +39,7 @@ pub(crate) fn apply(state: &mut State, change: &PolicyCommand) -> Result<(), Rej
         PolicyCommand::Set { policy, volume: Some(id) } => {
             if let Some(target) = &policy.target {
                 backups::check_writable(state, target)?;
-                state.check_backup_protection(volumes::find_writable(state, *id)?, target)?;
+                backups::check_backup_protection(state, volumes::find_writable(state, *id)?, target)?;
             }
             set_own(state, *id, policy)
         }
@@ -88,7 +88,7 @@ fn set_shared(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
         backups::check_writable(state, target)?;
     }
     let (owner, max) = match &policy.project {
-        Some(project) if state.project(project).is_none() => {
+        Some(project) if projects::find_project(state, project).is_none() => {
             return Err(Rejection::NotFound(format!("project {project}")));
         }
         Some(_) => ("project", PROJECT_POLICIES_MAX),

@@ -1,6 +1,6 @@
 //! Volumes whose policies are behind or cannot run (BACKUP B19).
 
-use super::{Assignment, Calendar, Policies, PolicyScope};
+use super::{Assignment, Calendar, Policies, PolicyScope, queries};
 use crate::ClusterView;
 use crate::backups::describe_age;
 use crate::health::{Condition, Kind, Object};
@@ -26,7 +26,9 @@ pub fn policy_condition<'a>(
     let policy = assignment.policy.as_ref();
     let name = policy.full_name(&volume.name);
     let object = Object::Volume(id);
-    if let Some(obstacle) = policy.target.as_ref().and_then(|target| state.backup_obstacle(volume, target)) {
+    if let Some(obstacle) =
+        policy.target.as_ref().and_then(|target| queries::backup_obstacle(state, volume, target))
+    {
         let cause = format!("policy {name} cannot back it up: {obstacle}");
         let is_lost =
             policy.target.as_ref().is_some_and(|target| !state.backups.targets.contains_key(target));
@@ -48,7 +50,7 @@ pub fn policy_condition<'a>(
             ));
         }
     };
-    let protected_ms = state.protected_ms(id, assignment, now_ms);
+    let protected_ms = queries::protected_ms(state, id, assignment, now_ms);
     let failure = state.failures.get(&Policies::failure_key(Some(id)));
     let failure = failure.filter(|text| text.starts_with(&format!("policy {name} ")));
     if protected_ms.unwrap_or(0).max(assignment.since_ms) >= runs.expected_ms(now_ms) {

@@ -16,5 +16,6 @@ pub use calendar::{Calendar, CalendarError, Runs, check_timing};
 pub use command::{PolicyCommand, PolicyRef};
 pub(crate) use health::check_health;
 pub use health::policy_condition;
+pub use queries::protected_ms;
 pub(crate) use reconcile::Policies;
 pub use state::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};

@@ -3,9 +3,11 @@
 use super::state::is_project_name;
 use super::{
     DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectChange, QualifiedName, SharedTable,
+    queries, shares,
 };
-use crate::hosts::is_attachment;
+use crate::hosts::{self, is_attachment};
 use crate::ids::VolumeId;
+use crate::recovery;
 use crate::state::{Rejection, State, invalid};
 use crate::volumes::Volume;
 
@@ -36,10 +38,10 @@ fn create(state: &mut State, name: &str, project: Project) -> Result<(), Rejecti
              ending with a letter or digit"
         ));
     }
-    if state.project(name).is_some() {
+    if queries::find_project(state, name).is_some() {
         return Err(Rejection::AlreadyExists(format!("project {name}")));
     }
-    if state.all_projects().len() > PROJECTS_MAX {
+    if queries::all_projects(state).len() > PROJECTS_MAX {
         return invalid(format!("a cluster can have at most {PROJECTS_MAX} projects; delete one"));
     }
     state.projects.insert(name.to_owned(), project);
@@ -51,19 +53,19 @@ pub(crate) fn require(state: &mut State, name: &str) -> Result<(), Rejection> {
     if name == KUBERNETES_PROJECT {
         restore(state, name);
     }
-    state.project(name).map(drop).ok_or_else(|| not_found(name))
+    queries::find_project(state, name).map(drop).ok_or_else(|| not_found(name))
 }
 
 /// Creates a project that an existing record refers to, without a quota, unless the state has it.
 pub(crate) fn restore(state: &mut State, name: &str) {
-    if state.project(name).is_none() {
+    if queries::find_project(state, name).is_none() {
         state.projects.insert(name.to_owned(), Project::default());
     }
 }
 
 /// Checks that a project may add a row to a table.
 pub(crate) fn check_room(state: &State, table: SharedTable, project: &str) -> Result<(), Rejection> {
-    let share = state.shares(table).of(project);
+    let share = shares::table_shares(state, table).of(project);
     if share.is_full() { Err(share.rejection(project, table.noun())) } else { Ok(()) }
 }
 
@@ -71,7 +73,7 @@ fn delete(state: &mut State, name: &str) -> Result<(), Rejection> {
     if name == DEFAULT_PROJECT {
         return invalid("cannot delete the default project".to_owned());
     }
-    state.project(name).ok_or_else(|| not_found(name))?;
+    queries::find_project(state, name).ok_or_else(|| not_found(name))?;
     if let Some(obstacle) = obstacle_to_deletion(state, name) {
         return Err(Rejection::ProjectInUse(format!("cannot delete project {name}: {obstacle}")));
     }
@@ -83,7 +85,9 @@ fn delete(state: &mut State, name: &str) -> Result<(), Rejection> {
 /// Whatever remained would pass to the next project of that name.
 fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     let is_own = |name: &str| QualifiedName::parse(name).project == project;
-    if let Some((id, volume)) = state.volumes_in(project).min_by_key(|(_, volume)| volume.is_hidden()) {
+    if let Some((id, volume)) =
+        queries::volumes_in(state, project).min_by_key(|(_, volume)| volume.is_hidden())
+    {
         let name = volume.display_name(id);
         return Some(if volume.is_trashed() {
             format!("volume {name} is in the trash; purge it")
@@ -99,7 +103,7 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     if let Some((name, _)) = credentials.find(|(_, item)| item.project.as_deref() == Some(project)) {
         return Some(format!("credential {name} is limited to it; delete its credentials"));
     }
-    if state.hosts().any(|(_, host)| host.project == project) {
+    if hosts::all_hosts(state).any(|(_, host)| host.project == project) {
         return Some("it has hosts with keys; delete them".to_owned());
     }
     if let Some(name) = state.policies.keys().find(|name| is_own(name)) {
@@ -117,7 +121,7 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     if let Some(series) = all_series.find(|series| is_own(series.display_name()) && has_backups(*series)) {
         return Some(format!("it has backups of volume {}; delete them", series.display_name()));
     }
-    if !state.unreported_nodes().is_empty() {
+    if !recovery::unreported_nodes(state).is_empty() {
         return Some(
             "nodes have yet to report their volumes after a recovery; see `ashlar cluster check`".to_owned(),
         );

@@ -1,6 +1,6 @@
 //! Projects that are close to their quota, or to their share of a table (CONTROL C66, C67).
 
-use super::{Share, SharedTable};
+use super::{Share, SharedTable, queries, shares};
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::size::Size;
@@ -14,9 +14,9 @@ fn is_near(used: u64, limit: u64) -> bool {
 
 pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
-    let usages = state.usage_by_project();
-    let tables = SharedTable::ALL.map(|table| (table, state.shares(table)));
-    for (name, project) in state.all_projects() {
+    let usages = queries::usage_by_project(state);
+    let tables = SharedTable::ALL.map(|table| (table, shares::table_shares(state, table)));
+    for (name, project) in queries::all_projects(state) {
         let used_bytes = usages.get(name).map_or(0, |usage| usage.bytes);
         if let Some(quota_bytes) = project.quota_bytes
             && is_near(used_bytes, quota_bytes)

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{SharedTable, apply};
+use super::{SharedTable, apply, queries, shares};
 use crate::backups::BACKUP_PREFIX;
 use crate::command::Command;
 use crate::hosts::{self, HostCommand, is_attachment};
@@ -89,8 +89,8 @@ pub(crate) fn check_limits(before: &State, state: &mut State, command: &Command)
         apply::require(state, project)?;
         check_quota(before, state, project, demand)?;
         for table in VOLUME_TABLES {
-            let share = state.shares(table).of(project);
-            if share.used > share.limit && share.used > before.shares(table).of(project).used {
+            let share = shares::table_shares(state, table).of(project);
+            if share.used > share.limit && share.used > shares::table_shares(before, table).of(project).used {
                 return Err(share.rejection(project, table.noun()));
             }
         }
@@ -103,10 +103,10 @@ fn check_hosts(state: &State, old: Option<&Volume>, volume: &Volume) -> Result<(
     let project = volume.project();
     let is_new = |nqn: &&String| old.is_none_or(|old| old.project() != project || !old.grants.lists(nqn));
     for nqn in volume.grants.hosts().filter(is_new) {
-        let holder = match state.host(nqn) {
+        let holder = match hosts::find_host(state, nqn) {
             Some(host) if !host.serves(project) => Some(host.project.as_str()),
             // The grant would keep the attachment from getting keys later.
-            None if is_attachment(nqn) => state.other_project_listing(nqn, project),
+            None if is_attachment(nqn) => hosts::other_project_listing(state, nqn, project),
             Some(_) | None => None,
         };
         if let Some(holder) = holder {
@@ -134,8 +134,8 @@ fn check_pending_backups(
     });
     let Some((key, _)) = waiting else { return Ok(()) };
     let project = volume.project();
-    let quota_bytes = after.project(project).and_then(|project| project.quota_bytes);
-    if quota_bytes.is_none_or(|quota_bytes| after.project_usage(project).bytes <= quota_bytes) {
+    let quota_bytes = queries::find_project(after, project).and_then(|project| project.quota_bytes);
+    if quota_bytes.is_none_or(|quota_bytes| queries::project_usage(after, project).bytes <= quota_bytes) {
         return Ok(());
     }
     Err(Rejection::QuotaExceeded(format!(
@@ -146,11 +146,12 @@ fn check_pending_backups(
 }
 
 fn check_quota(before: &State, after: &State, project: &str, demand: Demand) -> Result<(), Rejection> {
-    let Some(quota_bytes) = after.project(project).and_then(|project| project.quota_bytes) else {
+    let Some(quota_bytes) = queries::find_project(after, project).and_then(|project| project.quota_bytes)
+    else {
         return Ok(());
     };
-    let old_bytes = before.project_usage(project).bytes;
-    let new_bytes = after.project_usage(project).bytes;
+    let old_bytes = queries::project_usage(before, project).bytes;
+    let new_bytes = queries::project_usage(after, project).bytes;
     if new_bytes <= quota_bytes {
         return Ok(());
     }

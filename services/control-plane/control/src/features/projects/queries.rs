@@ -40,48 +40,46 @@ impl Volume {
     }
 }
 
-impl State {
-    /// Looks up a project.
-    pub fn project(&self, name: &str) -> Option<Project> {
-        match self.projects.get(name) {
-            Some(project) => Some(*project),
-            None => (name == DEFAULT_PROJECT).then(Project::default),
-        }
+/// Looks up a project.
+pub fn find_project(state: &State, name: &str) -> Option<Project> {
+    match state.projects.get(name) {
+        Some(project) => Some(*project),
+        None => (name == DEFAULT_PROJECT).then(Project::default),
     }
+}
 
-    /// Returns all projects by name, including the default one.
-    pub fn all_projects(&self) -> BTreeMap<&str, Project> {
-        let mut all = BTreeMap::from([(DEFAULT_PROJECT, Project::default())]);
-        all.extend(self.projects.iter().map(|(name, project)| (name.as_str(), *project)));
-        all
-    }
+/// Returns all projects by name, including the default one.
+pub fn all_projects(state: &State) -> BTreeMap<&str, Project> {
+    let mut all = BTreeMap::from([(DEFAULT_PROJECT, Project::default())]);
+    all.extend(state.projects.iter().map(|(name, project)| (name.as_str(), *project)));
+    all
+}
 
-    /// Returns the projects that have volumes, even if only deleted ones. It uses the index, not a scan.
-    pub fn projects_with_volumes(&self) -> BTreeSet<&str> {
-        let mut projects = self.volume_index.projects(&self.volumes);
-        projects.extend(self.adoptions.values().map(|adoption| adoption.newest.volume.project()));
-        projects
-    }
+/// Returns the projects that have volumes, even if only deleted ones. It uses the index, not a scan.
+pub fn projects_with_volumes(state: &State) -> BTreeSet<&str> {
+    let mut projects = state.volume_index.projects(&state.volumes);
+    projects.extend(state.adoptions.values().map(|adoption| adoption.newest.volume.project()));
+    projects
+}
 
-    /// Returns a project's volumes, including hidden ones and those that await adoption.
-    pub fn volumes_in(&self, project: &str) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        self.known_volumes().filter(move |(_, volume)| volume.project() == project)
-    }
+/// Returns a project's volumes, including hidden ones and those that await adoption.
+pub fn volumes_in<'a>(state: &'a State, project: &str) -> impl Iterator<Item = (VolumeId, &'a Volume)> {
+    state.known_volumes().filter(move |(_, volume)| volume.project() == project)
+}
 
-    /// Returns the usage of each project that has any. The cost does not depend on the number of volumes.
-    pub fn usage_by_project(&self) -> BTreeMap<String, ProjectUsage> {
-        let pending = self.adoptions.values().map(|adoption| &adoption.newest.volume);
-        self.volume_index.usage_by_project(&self.volumes, pending)
-    }
+/// Returns the usage of each project that has any. The cost does not depend on the number of volumes.
+pub fn usage_by_project(state: &State) -> BTreeMap<String, ProjectUsage> {
+    let pending = state.adoptions.values().map(|adoption| &adoption.newest.volume);
+    state.volume_index.usage_by_project(&state.volumes, pending)
+}
 
-    /// Returns what a project uses.
-    pub fn project_usage(&self, project: &str) -> ProjectUsage {
-        self.usage_by_project().get(project).copied().unwrap_or_default()
-    }
+/// Returns what a project uses.
+pub fn project_usage(state: &State, project: &str) -> ProjectUsage {
+    usage_by_project(state).get(project).copied().unwrap_or_default()
+}
 
-    /// Returns the bytes that are left of a project's quota, or `None` if it has none.
-    pub fn quota_left_bytes(&self, project: &str) -> Option<u64> {
-        let quota_bytes = self.projects.get(project)?.quota_bytes?;
-        Some(quota_bytes.saturating_sub(self.project_usage(project).bytes))
-    }
+/// Returns the bytes that are left of a project's quota, or `None` if it has none.
+pub fn quota_left_bytes(state: &State, project: &str) -> Option<u64> {
+    let quota_bytes = state.projects.get(project)?.quota_bytes?;
+    Some(quota_bytes.saturating_sub(project_usage(state, project).bytes))
 }

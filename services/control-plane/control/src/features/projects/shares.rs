@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{DEFAULT_PROJECT, ProjectUsage};
+use super::{DEFAULT_PROJECT, ProjectUsage, queries};
+use crate::hosts;
 use crate::state::{Rejection, State};
 
 /// A table whose rows a credential that is limited to a project can create.
@@ -115,43 +116,41 @@ impl Shares {
     }
 }
 
-impl State {
-    /// Counts the rows of a table. Only the tables of hosts and credentials have to be scanned.
-    pub fn shares(&self, table: SharedTable) -> Shares {
-        let mut shares = Shares { rows_max: table.rows_max(), total: 0, used: BTreeMap::new() };
-        let mut add_usages = |rows: fn(ProjectUsage) -> u64| {
-            for (project, usage) in self.usage_by_project() {
-                shares.add(&project, rows(usage));
+/// Counts the rows of a table. Only the tables of hosts and credentials have to be scanned.
+pub(crate) fn table_shares(state: &State, table: SharedTable) -> Shares {
+    let mut shares = Shares { rows_max: table.rows_max(), total: 0, used: BTreeMap::new() };
+    let mut add_usages = |rows: fn(ProjectUsage) -> u64| {
+        for (project, usage) in queries::usage_by_project(state) {
+            shares.add(&project, rows(usage));
+        }
+    };
+    match table {
+        SharedTable::Volumes => add_usages(|usage| usage.volumes),
+        SharedTable::Segments => add_usages(|usage| usage.segments),
+        SharedTable::Snapshots => add_usages(|usage| usage.snapshots),
+        SharedTable::Grants => add_usages(|usage| usage.grants),
+        SharedTable::Hosts => {
+            for (_, host) in hosts::all_hosts(state) {
+                shares.add(&host.project, 1);
             }
-        };
-        match table {
-            SharedTable::Volumes => add_usages(|usage| usage.volumes),
-            SharedTable::Segments => add_usages(|usage| usage.segments),
-            SharedTable::Snapshots => add_usages(|usage| usage.snapshots),
-            SharedTable::Grants => add_usages(|usage| usage.grants),
-            SharedTable::Hosts => {
-                for (_, host) in self.hosts() {
-                    shares.add(&host.project, 1);
-                }
+        }
+        SharedTable::CsiNodes => {
+            // Counting by range parses no name, which matters while a worker floods the registry.
+            for project in state.projects.keys() {
+                let names = format!("{project}/")..format!("{project}/{}", char::MAX);
+                shares.add(project, state.registered_hosts.range(names).count() as u64);
             }
-            SharedTable::CsiNodes => {
-                // Counting by range parses no name, which matters while a worker floods the registry.
-                for project in self.projects.keys() {
-                    let names = format!("{project}/")..format!("{project}/{}", char::MAX);
-                    shares.add(project, self.registered_hosts.range(names).count() as u64);
-                }
-                let csi_nodes = (self.registered_hosts.len() - self.hosts().count()) as u64;
-                shares.add(DEFAULT_PROJECT, csi_nodes.saturating_sub(shares.total));
-            }
-            SharedTable::Credentials => {
-                for credential in self.credentials.values() {
-                    match &credential.project {
-                        Some(project) => shares.add(project, 1),
-                        None => shares.total += 1,
-                    }
+            let csi_nodes = (state.registered_hosts.len() - hosts::all_hosts(state).count()) as u64;
+            shares.add(DEFAULT_PROJECT, csi_nodes.saturating_sub(shares.total));
+        }
+        SharedTable::Credentials => {
+            for credential in state.credentials.values() {
+                match &credential.project {
+                    Some(project) => shares.add(project, 1),
+                    None => shares.total += 1,
                 }
             }
         }
-        shares
     }
+    shares
 }

@@ -25,7 +25,7 @@ use crate::replicas::{InSyncChange, ReplicaCommand};
 use crate::report::Reports;
 use crate::state::EXTENT_BYTES;
 use crate::volumes::{FailureDomain, NewVolume, SpecPatch, VolumeCommand};
-use crate::{ClusterView, Command, State, apply};
+use crate::{ClusterView, Command, State};
 
 /// Nodes with one pool each, numbered from 1.
 struct Model {
@@ -403,7 +403,7 @@ fn moves_beyond_the_capacity_require_physical_space() {
         assert_eq!(model.segments(), expected);
     }
     let lower = Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 199 });
-    assert!(apply::execute(&mut model.state, &lower).is_err());
+    assert!(crate::apply::execute(&mut model.state, &lower).is_err());
 }
 
 #[test]

@@ -7,17 +7,17 @@ use uuid::Uuid;
 
 use super::Dependents;
 use super::dependents::{Dependent, Destination, Target};
-use crate::ClusterView;
 use crate::failover::Links;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::placement::{
     CapacityTracker, Eligibility, InsufficientCapacity, Purpose, ReplicaRequest, Requirements, Role,
     is_misplaced, is_separate,
 };
-use crate::rebalance::MoveStage;
+use crate::rebalance::{self, MoveStage};
 use crate::snapshots::{self, FamilySize};
 use crate::state::{BLOCK_BYTES, State};
 use crate::volumes::{Replica, Segment, Volume, WriteCache};
+use crate::{ClusterView, gray_failure, integrity, nodes, replicas};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -268,8 +268,10 @@ impl ClassifiedSegment<'_> {
         let kept = || self.keep.iter().map(|(_, replica)| replica);
         let has_enough = kept().filter(|replica| replica.in_sync.is_some()).count() >= self.desired();
         // A move can be canceled until its copy is complete. After that, its destination can become the primary.
-        let is_copying =
-            |id| state.move_status(id).is_some_and(|status| matches!(status.stage, MoveStage::Copying(_)));
+        let is_copying = |id| {
+            rebalance::move_status(state, id)
+                .is_some_and(|status| matches!(status.stage, MoveStage::Copying(_)))
+        };
         self.all.replicas.iter().any(|(id, replica)| is_local(replica) && !is_copying(*id))
             && !kept().any(|replica| is_local(replica) && (replica.in_sync.is_some() || !has_enough))
     }
@@ -295,10 +297,10 @@ impl<'a> Classifier<'a> {
         Self {
             view,
             expired: ExpiredOutages::default(),
-            slow_pools: state.slow_pools(),
+            slow_pools: gray_failure::slow_pools(state),
             links: Links::new(view),
             dependents: Dependents::new(state),
-            draining: DrainSet { nodes, replicas: state.draining_replicas() },
+            draining: DrainSet { nodes, replicas: nodes::draining_replicas(state) },
             on_missing_devices: missing
                 .filter_map(|device| device.draining.as_ref())
                 .flatten()
@@ -355,7 +357,9 @@ impl<'a> Classifier<'a> {
         let index = u64::from(segment.id.index);
         let blocks = volume.segment_bytes / BLOCK_BYTES;
         let is_absent = |replica: &Replica| {
-            !replica.is_blank && self.view.state.may_return(replica) && !self.on_missing_devices.contains(&id)
+            !replica.is_blank
+                && integrity::may_return(self.view.state, replica)
+                && !self.on_missing_devices.contains(&id)
         };
         let segment_blocks = index * blocks..(index + 1) * blocks;
         let has_lost_blocks = volume.integrity.lost.iter().any(|range| range.clip(&segment_blocks).is_some());
@@ -373,7 +377,7 @@ impl<'a> Classifier<'a> {
         let state = self.view.state;
         let others = segment.all.replicas.values().filter(|other| !self.slow_pools.contains(&other.pool));
         let is_needed = others.count() < 2;
-        let is_harmful = state.node_of(pool).is_some_and(|node| state.is_flapping(node))
+        let is_harmful = state.node_of(pool).is_some_and(|node| gray_failure::is_flapping(state, node))
             || self.view.is_delayed_by(segment.id.volume, pool);
         self.expired.pools.contains(&pool) || (self.expired.allows_early && is_needed && is_harmful)
     }
@@ -389,7 +393,8 @@ impl<'a> Classifier<'a> {
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
         let state = self.view.state;
         let mut replicas: Vec<_> = all.replicas.iter().map(|(id, replica)| (*id, *replica)).collect();
-        let is_moving = |id| state.move_status(id).is_some_and(|status| status.stage != MoveStage::Planned);
+        let is_moving =
+            |id| rebalance::move_status(state, id).is_some_and(|status| status.stage != MoveStage::Planned);
         // Of two replicas in one failure domain, the first in this order stays. A replica that is being rebalanced
         // or is slow stays only if the segment needs it after all.
         // Clones outrank the primary, which can change faster than they follow.
@@ -403,7 +408,7 @@ impl<'a> Classifier<'a> {
                 is_slow(replica),
                 replica.in_sync.is_none(),
                 Reverse(users(replica.pool)),
-                !state.is_on_primary(volume, replica),
+                !replicas::is_on_primary(state, volume, replica),
             )
         });
         let parent = all.parent().and_then(|volume| {

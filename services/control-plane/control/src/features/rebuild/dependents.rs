@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{PoolId, SegmentId};
-use crate::snapshots::FamilySize;
+use crate::snapshots::{self, FamilySize};
 use crate::state::State;
 use crate::volumes::{Segment, Volume};
 
@@ -16,7 +16,7 @@ pub(crate) struct Dependents<'a>(BTreeMap<SegmentId, Vec<Dependent<'a>>>);
 impl<'a> Dependents<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for (_, clone) in state.clones() {
+        for (_, clone) in snapshots::all_clones(state) {
             for (index, segment) in (0..).zip(&clone.segments) {
                 for ancestor in &segment.history.ancestors {
                     all.entry(SegmentId { volume: ancestor.volume, index })

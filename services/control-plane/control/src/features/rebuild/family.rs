@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 
 use super::ClassifiedSegment;
 use super::dependents::{Destination, Target};
-use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId};
 use crate::volumes::{Replica, Volume};
+use crate::{ClusterView, placement};
 
 impl ClassifiedSegment<'_> {
     fn is_displaced(&self, replica: &Replica) -> bool {
@@ -90,7 +90,7 @@ impl ClassifiedSegment<'_> {
         // family could not move at all without one.
         let fits = |pool: &PoolId| {
             view.is_pool_live(*pool)
-                && view.available_bytes(*pool) >= bytes
+                && placement::available_bytes(view, *pool) >= bytes
                 && self.all.replica_in(*pool).is_none()
         };
         if kept.is_empty()

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use super::outlook::MASS_FAILURE_FILL_PERCENT_MAX;
 use super::{RebuildOutlook, RebuildStart};
-use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::PoolId;
-use crate::placement::{Eligibility, Purpose, ReplicaRequest, Requirements};
+use crate::placement::{self, Eligibility, Purpose, ReplicaRequest, Requirements};
 use crate::rebalance::BackgroundPriority;
 use crate::report::ResyncReport;
 use crate::size::Size;
 use crate::volumes::{Replica, Volume};
+use crate::{ClusterView, gray_failure};
 
 const HOUR_S: u64 = 3600;
 
@@ -89,7 +89,7 @@ fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         return;
     }
     let mut down = view.down_nodes();
-    down.extend(view.state.nodes.keys().filter(|node| view.state.is_flapping(**node)));
+    down.extend(view.state.nodes.keys().filter(|node| gray_failure::is_flapping(view.state, **node)));
     let cause = format!(
         "{} nodes are down or flapping, and rebuilding another {} of their replicas would fill pools beyond \
          {MASS_FAILURE_FILL_PERCENT_MAX}%",
@@ -139,7 +139,7 @@ impl<'a> PendingRebuilds<'a> {
         let others = segment.replicas.values().filter(|other| other.pool != lost);
         let others = Vec::from_iter(others.filter_map(|other| self.eligibility.location(other.pool)));
         self.eligibility.locations().iter().filter(|to| to.id != lost && !to.is_closed()).any(|to| {
-            let free_bytes = self.view.available_bytes(to.id);
+            let free_bytes = placement::available_bytes(self.view, to.id);
             !self.eligibility.verdict(&request, to, free_bytes, others.iter().copied()).is_refused()
         })
     }

@@ -10,15 +10,15 @@ use ashlar_io::Bug;
 
 use super::ClassifiedSegment;
 use super::outlook::MASS_FAILURE_FILL_PERCENT_MAX;
-use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
-use crate::placement::CapacityTracker;
+use crate::placement::{self, CapacityTracker};
+use crate::{ClusterView, gray_failure, nodes};
 
 /// The number of nodes that make a mass failure. A cluster is expected to have the space for the loss of one.
 const DOWN_NODES_MIN: usize = 2;
 
 fn has_failed(view: ClusterView<'_>, node: NodeId) -> bool {
-    !view.is_live(node) || view.state.is_flapping(node)
+    !view.is_live(node) || gray_failure::is_flapping(view.state, node)
 }
 
 /// Sets the limit of each pool if several nodes with replicas are down or flapping.
@@ -35,9 +35,9 @@ pub(super) fn set_limits(view: ClusterView<'_>, capacity: &mut CapacityTracker<'
 /// Returns whether a pool's node is down or flapping, and no operator has drained it or given it up.
 pub(super) fn is_awaited(view: ClusterView<'_>, pool: PoolId) -> bool {
     let state = view.state;
-    state
-        .node_of(pool)
-        .is_some_and(|node| has_failed(view, node) && !state.is_draining(node) && !state.is_given_up(node))
+    state.node_of(pool).is_some_and(|node| {
+        has_failed(view, node) && !state.is_draining(node) && !nodes::is_given_up(state, node)
+    })
 }
 
 /// Returns whether the limits apply to a segment, because it would need no new replica if the awaited nodes returned.
@@ -69,6 +69,6 @@ fn limit_bytes(view: ClusterView<'_>, id: PoolId, incoming_bytes: u64) -> u64 {
     let room_in = |bytes: u64| {
         (bytes.div_ceil(100) * MASS_FAILURE_FILL_PERCENT_MAX).saturating_sub(pool.provisioned_bytes)
     };
-    let writable_bytes = view.usage_headroom(id).saturating_sub(incoming_bytes);
+    let writable_bytes = placement::usage_headroom(view, id).saturating_sub(incoming_bytes);
     room_in(pool.capacity_bytes).max(room_in(pool.limit_bytes()).min(writable_bytes))
 }

@@ -14,11 +14,11 @@ use super::{ClassifiedSegment, Classifier, PlacementError, RebuildOutlook, Rebui
 use crate::failover::Candidates;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::reconcile::{Plan, Reconciler, Timers};
-use crate::replicas::ReplicaCommand;
+use crate::replicas::{self, ReplicaCommand};
 use crate::state::State;
-use crate::trash::{PurgeCause, Relief, TRASH_VOLUMES_MAX};
+use crate::trash::{self, PurgeCause, Relief, TRASH_VOLUMES_MAX};
 use crate::volumes::{Placement, Replica, Segment, Volume};
-use crate::{ClusterView, Command, snapshots};
+use crate::{ClusterView, Command, gray_failure, nodes, snapshots};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
 const ACTIVE_REPLICAS_MAX: usize = 4;
@@ -92,14 +92,15 @@ impl Reconciler for Rebuild {
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
         let down = view.down_nodes();
-        let undersized = view.state.undersized_pools();
-        let unusable = &(&undersized | &view.state.slow_pools()) | &view.read_only_pools();
+        let undersized = nodes::undersized_pools(view.state);
+        let unusable = &(&undersized | &gray_failure::slow_pools(view.state)) | &view.read_only_pools();
         let has_outage = !down.is_empty() || !unusable.is_empty();
         // A pool without devices has nothing that could return, so the delay does not apply.
         let mut empty = undersized;
         empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
         let delay = self.delay.unwrap_or(Duration::MAX);
-        let given_up = BTreeSet::from_iter(down.iter().copied().filter(|node| view.state.is_given_up(*node)));
+        let given_up =
+            BTreeSet::from_iter(down.iter().copied().filter(|node| nodes::is_given_up(view.state, *node)));
         let expired = ExpiredOutages {
             nodes: &self.down_nodes.update(down, elapsed, delay) | &given_up,
             pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
@@ -121,17 +122,19 @@ impl Reconciler for Rebuild {
 
 /// Adds the purge that lets as many volumes be rebuilt as an empty trash would (CONTROL C64).
 fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) {
-    let undersized = view.state.undersized_pools();
+    let undersized = nodes::undersized_pools(view.state);
     let shortage = |view: ClusterView<'_>| -> u64 {
         // A pool that has lost a device rebuilds its replicas by itself if the other devices suffice.
-        let relieved = &(&undersized - &view.state.undersized_pools()) - &view.state.slow_pools();
+        let relieved =
+            &(&undersized - &nodes::undersized_pools(view.state)) - &gray_failure::slow_pools(view.state);
         let expired = ExpiredOutages { pools: &expired.pools - &relieved, ..expired.clone() };
         let starved = plan_replicas(view, expired, &mut IdGenerator::new(0)).starved;
-        let in_use = starved.iter().filter(|id| view.state.trashed_volume(**id).is_none()).count() as u64;
+        let in_use =
+            starved.iter().filter(|id| trash::trashed_volume(view.state, **id).is_none()).count() as u64;
         // To purge a volume for the sake of a drain is of no use while others are stuck too.
         if in_use > 0 { in_use + u64::from(TRASH_VOLUMES_MAX) } else { starved.len() as u64 }
     };
-    let relief = view.relief(PurgeCause::BlockedRebuild, shortage);
+    let relief = trash::relief(view, PurgeCause::BlockedRebuild, shortage);
     if relief == Relief::Impossible {
         return;
     }
@@ -244,7 +247,7 @@ fn plan_removals<'a>(
     let state = view.state;
     let mut incomplete = Vec::new();
     let mut switchovers = BTreeMap::new();
-    let slow = state.slow_pools();
+    let slow = gray_failure::slow_pools(state);
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -264,7 +267,7 @@ fn plan_removals<'a>(
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
         let must_wait = |id| {
-            (can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id))
+            (can_switch_over && replicas::is_needed_by_primary(state, segment.volume, segment.all, id))
                 || classifier.may_have_lost_blocks(&segment, id)
         };
         let removable = match surplus {
@@ -294,7 +297,7 @@ fn plan_placements(
 ) -> Unplaced {
     let view = classifier.view;
     let state = view.state;
-    let slow = state.slow_pools();
+    let slow = gray_failure::slow_pools(state);
     incomplete.sort_by_cached_key(|segment| {
         (
             segment.volume.is_trashed(),
@@ -411,7 +414,7 @@ pub(crate) fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
 /// Returns the pool of each rebuild that has a source and a destination. Stalled ones must not hold up the others.
 fn active_rebuilds(classifier: &Classifier<'_>) -> Vec<PoolId> {
     let view = classifier.view;
-    let undersized = view.state.undersized_pools();
+    let undersized = nodes::undersized_pools(view.state);
     let volumes = view.state.volumes.values().filter(|volume| volume.primary.is_some());
     let segments = volumes.flat_map(|volume| &volume.segments).filter(|segment| has_source(view, segment));
     segments

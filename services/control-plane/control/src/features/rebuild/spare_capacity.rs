@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::nodes::Pool;
-use crate::placement::{Eligibility, Purpose, ReplicaRequest, Requirements};
+use crate::placement::{self, Eligibility, Purpose, ReplicaRequest, Requirements};
 use crate::revision::StateRevision;
 use crate::volumes::FailureDomain;
 
@@ -136,8 +136,11 @@ fn spaces(view: ClusterView<'_>) -> BTreeMap<PoolId, Space> {
         if !view.is_live(pool.node) || pool.capacity_bytes == 0 {
             continue;
         }
-        let mut space =
-            Space { available_bytes: view.available_bytes(id), writable_bytes: u64::MAX, written_percent: 0 };
+        let mut space = Space {
+            available_bytes: placement::available_bytes(view, id),
+            writable_bytes: u64::MAX,
+            written_percent: 0,
+        };
         if has_overcommit && let Some(usage) = view.pool_usage(id) {
             space.written_percent =
                 (usage.used_bytes.saturating_mul(100) / pool.provisioned_bytes.max(1)).min(100);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::cluster::UnsupportedFeatureLevel;
+use crate::hosts;
 use crate::revision::StateRevision;
 use crate::state::{Row, RowError, State};
 
@@ -71,7 +72,7 @@ impl Backup {
     /// Propagates JSON serialization errors; none is expected.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         let mut state = self.state.clone();
-        state.omit_host_keys();
+        hosts::omit_host_keys(&mut state);
         state.backups.omit_secrets();
         let rows = state.rows()?;
         let mut lines = Vec::new();

@@ -10,4 +10,8 @@ pub(crate) use apply::adoption::{adopt_ready, delete_pending};
 pub(crate) use apply::apply;
 pub use backup_file::{Backup, BackupError};
 pub use command::{RecoveryCommand, VolumeReport};
+pub(crate) use queries::awaited_nodes;
+pub use queries::{
+    awaits_report, may_be_stale, pending_nodes, pending_nodes_for, reset_for_recovery, unreported_nodes,
+};
 pub use state::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};

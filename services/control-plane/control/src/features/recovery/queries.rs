@@ -11,131 +11,128 @@ use crate::ids::{Instance, MemberId, NodeId, PoolId, VolumeId};
 use crate::nodes::Node;
 use crate::state::{ClusterChange, EventKind, State};
 
-impl State {
-    /// Turns a restored or salvaged state into that of a single-member cluster. All other nodes must rejoin.
-    pub fn reset_for_recovery(
-        &mut self,
-        incarnation: u64,
-        id: MemberId,
-        member: ControlMember,
-        change: ClusterChange,
-    ) {
-        let as_of = Revision { incarnation, revision: self.revision };
-        // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C26).
-        self.member_keys.retain(|disk, _| self.members.values().all(|member| member.disk != *disk));
-        self.members.retain(|_, _| false);
-        self.backups.disown();
-        self.members.insert(id, member);
-        self.last_member = self.last_member.max(id);
-        self.replica_moves.retain(|_, _| false);
-        self.tokens.retain(|_, _| false);
-        self.failures.retain(|_, _| false);
-        // A volume may have been undeleted and deleted again since, so every retention starts over.
-        self.trash_ages_s.retain(|_, _| false);
-        let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
-        for node in nodes {
-            if let Some(node) = self.nodes.get_mut(&node) {
-                // The node must register again.
-                node.instance = Instance(Uuid::nil());
-                node.member = MemberId::default();
+/// Turns a restored or salvaged state into that of a single-member cluster. All other nodes must rejoin.
+pub fn reset_for_recovery(
+    state: &mut State,
+    incarnation: u64,
+    id: MemberId,
+    member: ControlMember,
+    change: ClusterChange,
+) {
+    let as_of = Revision { incarnation, revision: state.revision };
+    // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C26).
+    state.member_keys.retain(|disk, _| state.members.values().all(|member| member.disk != *disk));
+    state.members.retain(|_, _| false);
+    state.backups.disown();
+    state.members.insert(id, member);
+    state.last_member = state.last_member.max(id);
+    state.replica_moves.retain(|_, _| false);
+    state.tokens.retain(|_, _| false);
+    state.failures.retain(|_, _| false);
+    // A volume may have been undeleted and deleted again since, so every retention starts over.
+    state.trash_ages_s.retain(|_, _| false);
+    let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
+    for node in nodes {
+        if let Some(node) = state.nodes.get_mut(&node) {
+            // The node must register again.
+            node.instance = Instance(Uuid::nil());
+            node.member = MemberId::default();
+        }
+    }
+    let volumes: Vec<_> = state.volumes.iter().map(|(id, volume)| (*id, volume.clone())).collect();
+    for (id, volume) in volumes {
+        state.volumes.remove(&id);
+        let epoch = volume.primary_epoch;
+        let newest = VolumeRecord { as_of, volume };
+        state.adoptions.insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeMap::new() });
+    }
+    state.node_reports = Some(BTreeMap::new());
+    state.record_event(EventKind::Cluster { change });
+    state.revision.advance();
+}
+
+/// Returns the node expected to report for a pool. A node that joined after the backup is identified by the pool's
+/// ID.
+pub(super) fn reporter_of(state: &State, pool: PoolId) -> NodeId {
+    state.node_of(pool).unwrap_or(NodeId(pool.0))
+}
+
+/// Returns whether a node's volume report is still outstanding.
+pub fn awaits_report(state: &State, node: NodeId) -> bool {
+    state.node_reports.as_ref().is_some_and(|node_reports| !node_reports.contains_key(&node))
+}
+
+/// Returns the names of the nodes that have not reported yet. They may hold volumes that are missing from the
+/// state.
+pub fn unreported_nodes(state: &State) -> BTreeSet<String> {
+    let has_pools = |id: &NodeId| state.pools.values().any(|pool| pool.node == *id);
+    // A node that has registered again and has no pools has nothing to report.
+    let may_know = |(id, node): &(&NodeId, &Node)| node.instance.0.is_nil() || has_pools(id);
+    let nodes = state.nodes.iter().filter(|(id, _)| awaits_report(state, **id)).filter(may_know);
+    nodes.map(|(id, _)| state.node_name(*id)).collect()
+}
+
+/// Returns whether `node` may have newer information about `volume` than this state, and so must not act on the
+/// state.
+pub fn may_be_stale(state: &State, volume: VolumeId, node: NodeId) -> bool {
+    state.adoptions.contains_key(&volume) || awaits_report(state, node)
+}
+
+/// Returns the names of the nodes whose missing reports block the adoption of any volume.
+pub fn pending_nodes(state: &State) -> BTreeSet<String> {
+    state.adoptions.values().flat_map(|adoption| pending_nodes_for(state, adoption)).collect()
+}
+
+/// Returns the names of the nodes whose missing reports block the adoption of one volume.
+pub fn pending_nodes_for(state: &State, adoption: &Adoption) -> BTreeSet<String> {
+    let nodes = adoption.newest.volume.pools().into_iter().map(|pool| reporter_of(state, pool));
+    let mut pending_nodes: BTreeSet<String> =
+        nodes.filter(|node| awaits_report(state, *node)).map(|node| state.node_name(node)).collect();
+    pending_nodes.extend(extra_pending_nodes_for(state, adoption));
+    pending_nodes
+}
+
+/// Returns the names of the nodes that must report before a volume is adopted or can be given up. A clone waits
+/// for its ancestors, and any node may have a stale replica that would revive a deleted volume.
+pub(crate) fn awaited_nodes(state: &State, adoption: &Adoption) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut visited = BTreeSet::new();
+    let mut queue = vec![adoption];
+    while let Some(next) = queue.pop() {
+        names.extend(pending_nodes_for(state, next));
+        for ancestor in next.newest.volume.ancestors() {
+            if let Some(adoption) = state.adoptions.get(&ancestor.volume)
+                && visited.insert(ancestor.volume)
+            {
+                queue.push(adoption);
             }
         }
-        let volumes: Vec<_> = self.volumes.iter().map(|(id, volume)| (*id, volume.clone())).collect();
-        for (id, volume) in volumes {
-            self.volumes.remove(&id);
-            let epoch = volume.primary_epoch;
-            let newest = VolumeRecord { as_of, volume };
-            self.adoptions
-                .insert(id, Adoption { newest, epoch, fence: None, stored_replicas: BTreeMap::new() });
-        }
-        self.node_reports = Some(BTreeMap::new());
-        self.record_event(EventKind::Cluster { change });
-        self.revision.advance();
     }
+    if names.is_empty() {
+        return unreported_nodes(state);
+    }
+    names
+}
 
-    /// Returns the node expected to report for a pool. A node that joined after the backup is identified by the pool's
-    /// ID.
-    pub fn reporter_of(&self, pool: PoolId) -> NodeId {
-        self.node_of(pool).unwrap_or(NodeId(pool.0))
+/// Returns the unreported nodes that matter even without a replica. The primary may be the only node that knows of
+/// a change to an in-sync set. If one of the volume's nodes is lost, the replicas may have moved to any node.
+pub(super) fn extra_pending_nodes_for(state: &State, adoption: &Adoption) -> BTreeSet<String> {
+    let pools = adoption.newest.volume.pools();
+    // A node that joined after the backup and has a replica is already awaited under the ID of its pool.
+    let has_unknown_pool = pools.iter().any(|pool| !state.pools.contains_key(pool));
+    let primary = adoption.primary().filter(|node| state.nodes.contains_key(node) || !has_unknown_pool);
+    let primary = if state.has_bug(Bug::AdoptWithoutPrimary) { None } else { primary };
+    let status = |node| state.node_reports.as_ref()?.get(&node);
+    let mut nodes = pools.into_iter().map(|pool| reporter_of(state, pool)).chain(primary);
+    let mut pending = if nodes.any(|node| status(node) == Some(&ReportStatus::Lost)) {
+        unreported_nodes(state)
+    } else {
+        BTreeSet::new()
+    };
+    if let Some(primary) = primary
+        && awaits_report(state, primary)
+    {
+        pending.insert(state.node_name(primary));
     }
-
-    /// Returns whether a node's volume report is still outstanding.
-    pub fn awaits_report(&self, node: NodeId) -> bool {
-        self.node_reports.as_ref().is_some_and(|node_reports| !node_reports.contains_key(&node))
-    }
-
-    /// Returns the names of the nodes that have not reported yet. They may hold volumes that are missing from the
-    /// state.
-    pub fn unreported_nodes(&self) -> BTreeSet<String> {
-        let has_pools = |id: &NodeId| self.pools.values().any(|pool| pool.node == *id);
-        // A node that has registered again and has no pools has nothing to report.
-        let may_know = |(id, node): &(&NodeId, &Node)| node.instance.0.is_nil() || has_pools(id);
-        let nodes = self.nodes.iter().filter(|(id, _)| self.awaits_report(**id)).filter(may_know);
-        nodes.map(|(id, _)| self.node_name(*id)).collect()
-    }
-
-    /// Returns whether `node` may have newer information about `volume` than this state, and so must not act on the
-    /// state.
-    pub fn may_be_stale(&self, volume: VolumeId, node: NodeId) -> bool {
-        self.adoptions.contains_key(&volume) || self.awaits_report(node)
-    }
-
-    /// Returns the names of the nodes whose missing reports block the adoption of any volume.
-    pub fn pending_nodes(&self) -> BTreeSet<String> {
-        self.adoptions.values().flat_map(|adoption| self.pending_nodes_for(adoption)).collect()
-    }
-
-    /// Returns the names of the nodes whose missing reports block the adoption of one volume.
-    pub fn pending_nodes_for(&self, adoption: &Adoption) -> BTreeSet<String> {
-        let nodes = adoption.newest.volume.pools().into_iter().map(|pool| self.reporter_of(pool));
-        let mut pending_nodes: BTreeSet<String> =
-            nodes.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)).collect();
-        pending_nodes.extend(self.extra_pending_nodes_for(adoption));
-        pending_nodes
-    }
-
-    /// Returns the names of the nodes that must report before a volume is adopted or can be given up. A clone waits
-    /// for its ancestors, and any node may have a stale replica that would revive a deleted volume.
-    pub(crate) fn awaited_nodes(&self, adoption: &Adoption) -> BTreeSet<String> {
-        let mut names = BTreeSet::new();
-        let mut visited = BTreeSet::new();
-        let mut queue = vec![adoption];
-        while let Some(next) = queue.pop() {
-            names.extend(self.pending_nodes_for(next));
-            for ancestor in next.newest.volume.ancestors() {
-                if let Some(adoption) = self.adoptions.get(&ancestor.volume)
-                    && visited.insert(ancestor.volume)
-                {
-                    queue.push(adoption);
-                }
-            }
-        }
-        if names.is_empty() {
-            return self.unreported_nodes();
-        }
-        names
-    }
-
-    /// Returns the unreported nodes that matter even without a replica. The primary may be the only node that knows of
-    /// a change to an in-sync set. If one of the volume's nodes is lost, the replicas may have moved to any node.
-    pub(crate) fn extra_pending_nodes_for(&self, adoption: &Adoption) -> BTreeSet<String> {
-        let pools = adoption.newest.volume.pools();
-        // A node that joined after the backup and has a replica is already awaited under the ID of its pool.
-        let has_unknown_pool = pools.iter().any(|pool| !self.pools.contains_key(pool));
-        let primary = adoption.primary().filter(|node| self.nodes.contains_key(node) || !has_unknown_pool);
-        let primary = if self.has_bug(Bug::AdoptWithoutPrimary) { None } else { primary };
-        let status = |node| self.node_reports.as_ref()?.get(&node);
-        let mut nodes = pools.into_iter().map(|pool| self.reporter_of(pool)).chain(primary);
-        let mut pending = if nodes.any(|node| status(node) == Some(&ReportStatus::Lost)) {
-            self.unreported_nodes()
-        } else {
-            BTreeSet::new()
-        };
-        if let Some(primary) = primary
-            && self.awaits_report(primary)
-        {
-            pending.insert(self.node_name(primary));
-        }
-        pending
-    }
+    pending
 }

@@ -6,6 +6,7 @@
 mod apply;
 mod command;
 mod plan;
+mod queries;
 mod state;
 mod takeover;
 
@@ -16,7 +17,10 @@ pub(crate) use apply::membership::{change_primary, check_instance};
 pub use command::unflushed::UnflushedChange;
 pub use command::{InSyncChange, PrimaryChange, ReplicaCommand, UnwrittenSet};
 pub(crate) use plan::{Assessment, Source, assess_recovery, plan_recovery};
+pub use queries::{is_blocked_by_missing_device, replica_nodes};
+pub(crate) use queries::{is_needed_by_primary, is_on_primary, primary_counts, unblock_volumes};
 pub use state::cache::{CacheRecord, CacheReport, CacheUse, WaitStage};
-pub use state::latest_data::{LatestData, Retained, Standing};
+pub use state::latest_data::{LatestData, Retained, Standing, latest_data};
+pub(crate) use state::latest_data::{describe_required_nodes, standing_of};
 pub use state::unflushed::{LOSS_HOSTS_MAX, LeftInCache, Unflushed, WriteLoss};
 pub use takeover::{ReachedReplicas, TakeoverBlocked, begin_takeover, confirm_takeover, retained_writes};

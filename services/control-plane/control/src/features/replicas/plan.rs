@@ -11,7 +11,7 @@ use super::ReplicaCommand;
 use super::apply::data_loss::{Recovery, select_recovery};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::volumes::{Replica, Segment, Volume};
-use crate::{ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection, integrity};
 
 /// What a recovery could do for a volume.
 pub(crate) enum Assessment {
@@ -57,7 +57,7 @@ pub(crate) fn assess_recovery(
     let mut awaited = BTreeSet::from_iter(given_up.map(|replica| replica.pool));
     awaited.retain(|pool| !is_declared_lost(view, *pool));
     if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
-        return Assessment::Premature(state.describe_wait(&awaited, |node| view.is_live(node)));
+        return Assessment::Premature(integrity::describe_wait(state, &awaited, |node| view.is_live(node)));
     }
     let is_complete = |replica: &Replica| replica.in_sync.is_some() || !replica.is_blank;
     let has_replica = |node: NodeId, segment: &Segment| {
@@ -88,8 +88,8 @@ pub(crate) fn assess_recovery(
 /// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
 fn is_declared_lost(view: ClusterView<'_>, pool: PoolId) -> bool {
     match view.state.node_of(pool) {
-        Some(node) if !view.is_live(node) => view.state.is_marked_lost(node),
-        _ => view.state.devices_in(pool).all(|(_, device)| device.is_lost || !device.is_missing),
+        Some(node) if !view.is_live(node) => integrity::is_marked_lost(view.state, node),
+        _ => integrity::devices_in(view.state, pool).all(|(_, device)| device.is_lost || !device.is_missing),
     }
 }
 
@@ -136,8 +136,10 @@ fn failed_pools(
     }
     let mut failed = volume.pools();
     let is_chosen = |pool: &PoolId| from.is_some() && state.node_of(*pool) == from;
-    let is_degraded = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| device.is_missing);
-    let has_device = |pool: &PoolId| state.devices_in(*pool).any(|(_, device)| !device.is_missing);
+    let is_degraded =
+        |pool: &PoolId| integrity::devices_in(state, *pool).any(|(_, device)| device.is_missing);
+    let has_device =
+        |pool: &PoolId| integrity::devices_in(state, *pool).any(|(_, device)| !device.is_missing);
     // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
     // that node has found shards to be missing and has another replica.
     let is_vouched_for = from.is_none_or(|from| !volume.blocked_nodes.contains(&from))

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use ashlar_io::MembershipEpoch;
 
+use super::state::latest_data;
 use super::{InSyncChange, Retained, Standing};
 use crate::ids::{Instance, ReplicaId, SegmentId, VolumeId};
 use crate::state::State;
@@ -62,7 +63,7 @@ fn best_standing(
     reached: &ReachedReplicas,
 ) -> Option<Standing> {
     let standing = |(id, replica): (&ReplicaId, _)| {
-        state.standing_under(volume, segment, replica, *reached.get(&(index, *id))?)
+        latest_data::standing_under(state, volume, segment, replica, *reached.get(&(index, *id))?)
     };
     segment.replicas.iter().filter_map(standing).max()
 }
@@ -71,12 +72,14 @@ fn best_standing(
 /// R36).
 pub fn retained_writes(state: &State, volume: &Volume, reached: &ReachedReplicas) -> Retained {
     let best_of = |(index, segment): (u32, &Segment)| {
-        let retained =
-            |(id, replica): (&ReplicaId, _)| state.retained_under(replica, *reached.get(&(index, *id))?);
+        let retained = |(id, replica): (&ReplicaId, _)| {
+            latest_data::retained_under(state, replica, *reached.get(&(index, *id))?)
+        };
         segment.replicas.iter().filter_map(retained).max()
     };
-    let at_risk =
-        (0..).zip(&volume.segments).filter(|(_, segment)| state.may_have_cached_writes(volume, segment));
+    let at_risk = (0..)
+        .zip(&volume.segments)
+        .filter(|(_, segment)| latest_data::may_have_cached_writes(state, volume, segment));
     at_risk.filter_map(best_of).min().unwrap_or(Retained::All)
 }
 
@@ -105,7 +108,7 @@ pub fn begin_takeover(
         }
         if let Some(&replica) = leaving.first()
             && best_standing(state, volume, index, segment, reached) == Some(Standing::Waiting)
-            && state.may_diverge_on_restart(volume, segment)
+            && latest_data::may_diverge_on_restart(state, volume, segment)
         {
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
         }

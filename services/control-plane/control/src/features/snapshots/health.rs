@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::FamilySize;
+use super::queries::{family_size, shared_space};
 use super::state::snapshot::clone_shards_max;
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
@@ -33,7 +34,9 @@ fn uses_thick_snapshots(volume: &Volume) -> bool {
 /// Reports the pools whose volumes with thin snapshots are running out of space.
 fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for &id in view.state.pools.keys() {
-        let Some(SharedSpace { limit_bytes, used_bytes, .. }) = view.shared_space(id) else { continue };
+        let Some(SharedSpace { limit_bytes, used_bytes, .. }) = shared_space::shared_space(view, id) else {
+            continue;
+        };
         let free_bytes = limit_bytes.saturating_sub(used_bytes);
         let is_below = |percent: u64| free_bytes < (limit_bytes / 100 * percent).max(EXTENT_BYTES);
         if is_below(NEAR_FULL_FREE_PERCENT) {
@@ -53,7 +56,7 @@ fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
 
 /// Returns for each pool a volume whose family is close to outgrowing the devices with its next snapshot, if any.
 fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
-    let limits = state.device_limits();
+    let limits = family_size::device_limits(state);
     let mut sizes = BTreeMap::<_, FamilySize>::new();
     let mut growing = Vec::new();
     for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.is_plain()) {
@@ -143,7 +146,7 @@ fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
 
 /// Reports the pools that are about to refuse clones.
 fn check_clone_count(state: &State, found: &mut Vec<Condition>) {
-    for (id, shards) in state.clone_shards() {
+    for (id, shards) in family_size::clone_shards(state) {
         let Some(pool) = state.pools.get(&id).filter(|pool| pool.capacity_bytes > 0) else { continue };
         let max = clone_shards_max(pool.capacity_bytes);
         if shards.saturating_mul(100) / max >= WARNING_PERCENT {

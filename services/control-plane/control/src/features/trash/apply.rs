@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
-use super::{PurgeCause, TRASH_VOLUMES_MAX, TrashCommand, TrashEntry, TrashRef};
+use super::{PurgeCause, TRASH_VOLUMES_MAX, TrashCommand, TrashEntry, TrashRef, queries};
 use crate::backups::{self, HostProtection, SavedGrant};
 use crate::cluster::TrashUpdate;
 use crate::hosts::{self, ANY_HOST};
@@ -40,7 +40,7 @@ pub(crate) fn apply(state: &mut State, change: &TrashCommand) -> Result<(), Reje
 }
 
 fn is_current(state: &State, reference: TrashRef) -> bool {
-    state.trashed_volume(reference.volume).is_some_and(|trashed| trashed.reference() == reference)
+    queries::trashed_volume(state, reference.volume).is_some_and(|trashed| trashed.reference() == reference)
 }
 
 fn not_in_trash(state: &State, id: VolumeId) -> Rejection {
@@ -50,13 +50,13 @@ fn not_in_trash(state: &State, id: VolumeId) -> Rejection {
 /// Moves a visible volume to the trash.
 pub(crate) fn add(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let volume = volumes::find_visible(state, id)?;
-    let mut grants = state.permanent_grants(volume);
+    let mut grants = backups::permanent_grants(state, volume);
     if state.has_bug(Bug::UndeleteAttachments) {
         let grant = SavedGrant { is_read_only: false, keys: HostProtection::None };
         grants.extend(volume.grants.hosts().map(|nqn| (nqn.clone(), grant)));
     }
     let entry = TrashEntry {
-        position: state.trashed().last().map_or(0, |newest| newest.entry.position + 1),
+        position: queries::trashed(state).last().map_or(0, |newest| newest.entry.position + 1),
         epoch: volume.primary_epoch.next(),
         deleted_ms: state.now_ms,
         grants,
@@ -77,14 +77,14 @@ pub(crate) fn add(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
 }
 
 fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection> {
-    let entry = state.trashed_volume(id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
+    let entry = queries::trashed_volume(state, id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
     volumes::check_name(state, name)?;
     // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
     let mut grants: BTreeMap<String, SavedGrant> = entry.grants;
-    grants.retain(|nqn, grant| HostProtection::of(state.host(nqn)) >= grant.keys);
+    grants.retain(|nqn, grant| HostProtection::of(hosts::find_host(state, nqn)) >= grant.keys);
     // Another project may have registered the NQN since.
     let project = QualifiedName::parse(name).project;
-    grants.retain(|nqn, _| state.host(nqn).is_none_or(|host| host.serves(project)));
+    grants.retain(|nqn, _| hosts::find_host(state, nqn).is_none_or(|host| host.serves(project)));
     if state.volumes.get(&id).is_some_and(|volume| volume.project() != project) {
         projects::on_move(state, id, name);
     }
@@ -116,7 +116,7 @@ pub(super) fn purge(state: &mut State, id: VolumeId, cause: PurgeCause) {
 }
 
 fn enforce_limit(state: &mut State) {
-    let trashed = Vec::from_iter(state.purge_order(|_| 1).iter().map(|trashed| trashed.id));
+    let trashed = Vec::from_iter(queries::purge_order(state, |_| 1).iter().map(|trashed| trashed.id));
     let excess = trashed.len().saturating_sub(state.trash.volumes_max as usize);
     for id in trashed.into_iter().take(excess) {
         purge(state, id, PurgeCause::TrashFull);

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
-use super::{PurgeCause, TrashCommand, TrashRef, apply};
+use super::{PurgeCause, TrashCommand, TrashRef, apply, queries};
 use crate::apply::execute;
 use crate::ids::{PoolId, VolumeId};
 use crate::report::Reports;
 use crate::snapshots::{self, SnapshotUsage};
 use crate::state::{EXTENT_BYTES, State};
 use crate::volumes::{Volume, VolumeCommand};
-use crate::{ClusterView, Command};
+use crate::{ClusterView, Command, recovery, replicas};
 
 /// What the trash can do about a shortage.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,12 +67,12 @@ impl<'a> Forecast<'a> {
         let present = self.present;
         let mut next = self.clone();
         for (id, volume) in &present.state.volumes {
-            if volume.is_reclaiming_head() && present.can_reclaim(volume) {
+            if volume.is_reclaiming_head() && can_reclaim(present, volume) {
                 next.set_usage(*id, |_| SnapshotUsage::default());
             }
         }
         for &pool in present.state.pools.keys() {
-            let allocated_bytes = present.purged_allocations(pool).sum();
+            let allocated_bytes = purged_allocations(present, pool).sum();
             next.free(pool, Freed { allocated_bytes, ..Freed::default() });
         }
         next
@@ -85,13 +85,13 @@ impl<'a> Forecast<'a> {
         for id in volumes.iter().map(|reference| reference.volume) {
             let Some(before) = self.state.volumes.get(&id) else { continue };
             apply::purge(&mut next.state, id, PurgeCause::Requested);
-            if self.present.can_reclaim(before) {
+            if can_reclaim(self.present, before) {
                 next.set_usage(id, |index| usage_without_head(before, index));
             }
             next.state.update_index();
             let kept = next.state.volumes.get(&id).map(Volume::space_by_pool).unwrap_or_default();
             for (pool, provisioned_bytes) in before.space_by_pool() {
-                let Some(allocated_bytes) = self.present.trashed_allocation(id, pool) else { continue };
+                let Some(allocated_bytes) = trashed_allocation(self.present, id, pool) else { continue };
                 let kept_bytes = kept.get(&pool).copied().unwrap_or(0);
                 let freed = freed.entry(pool).or_default();
                 freed.allocated_bytes += allocated_bytes.saturating_sub(kept_bytes);
@@ -122,7 +122,7 @@ impl<'a> Forecast<'a> {
 
     fn clear_tombstones(&mut self) {
         let present = self.present;
-        let freeing = self.state.tombstones.iter().filter(|(pool, _)| present.can_free(**pool));
+        let freeing = self.state.tombstones.iter().filter(|(pool, _)| can_free(present, **pool));
         let commands = Vec::from_iter(freeing.map(|(pool, tombstones)| {
             Command::Volume(VolumeCommand::ClearTombstones {
                 pool: *pool,
@@ -136,7 +136,7 @@ impl<'a> Forecast<'a> {
 
     /// Anticipates the report of a pool's node.
     fn free(&mut self, pool: PoolId, freed: Freed) {
-        if freed.allocated_bytes + freed.guaranteed_bytes == 0 || !self.present.can_free(pool) {
+        if freed.allocated_bytes + freed.guaranteed_bytes == 0 || !can_free(self.present, pool) {
             return;
         }
         let Some(node) = self.state.node_of(pool) else { return };
@@ -185,102 +185,108 @@ fn usage_without_head(volume: &Volume, index: usize) -> SnapshotUsage {
     SnapshotUsage { held_bytes, cells: usage.cells, allocated_bytes: 0 }
 }
 
-impl<'a> ClusterView<'a> {
-    /// Returns whether a pool's node can free replicas now.
-    fn can_free(&self, pool: PoolId) -> bool {
-        let state = self.state;
-        state.node_of(pool).is_some_and(|node| self.is_live(node) && !state.is_down(node))
-            && state.devices.values().all(|device| device.pool != pool || !device.is_missing)
-    }
+/// Returns whether a pool's node can free replicas now.
+fn can_free(view: ClusterView<'_>, pool: PoolId) -> bool {
+    let state = view.state;
+    state.node_of(pool).is_some_and(|node| view.is_live(node) && !state.is_down(node))
+        && state.devices.values().all(|device| device.pool != pool || !device.is_missing)
+}
 
-    /// Returns whether a primary can open a volume, and so reclaim its head.
-    fn can_reclaim(&self, volume: &Volume) -> bool {
-        let is_reachable =
-            |segment| self.state.latest_data(volume, segment).is_available(|node| self.is_live(node));
-        volume.segments.iter().all(is_reachable)
-    }
+/// Returns whether a primary can open a volume, and so reclaim its head.
+fn can_reclaim(view: ClusterView<'_>, volume: &Volume) -> bool {
+    let is_reachable =
+        |segment| replicas::latest_data(view.state, volume, segment).is_available(|node| view.is_live(node));
+    volume.segments.iter().all(is_reachable)
+}
 
-    /// Returns the bytes that a trashed volume has allocated in a pool, once its node has reported them.
-    fn trashed_allocation(&self, id: VolumeId, pool: PoolId) -> Option<u64> {
-        self.report(self.state.node_of(pool)?)?.volumes.get(&id)?.trashed_bytes.get(&pool).copied()
-    }
+/// Returns the bytes that a trashed volume has allocated in a pool, once its node has reported them.
+fn trashed_allocation(view: ClusterView<'_>, id: VolumeId, pool: PoolId) -> Option<u64> {
+    view.report(view.state.node_of(pool)?)?.volumes.get(&id)?.trashed_bytes.get(&pool).copied()
+}
 
-    /// Returns the bytes of each purged volume that a pool's reported usage may still include.
-    pub(crate) fn purged_allocations(&self, pool: PoolId) -> impl Iterator<Item = u64> + use<'a> {
-        let state = self.state;
-        let report = state.node_of(pool).and_then(|node| self.report(node));
-        report.into_iter().flat_map(|report| &report.volumes).filter_map(move |(id, volume)| {
-            let bytes = *volume.trashed_bytes.get(&pool)?;
-            state.volumes.get(id).is_none_or(|record| !record.has_head()).then_some(bytes)
-        })
-    }
+/// Returns the bytes of each purged volume that a pool's reported usage may still include.
+pub(super) fn purged_allocations<'a>(
+    view: ClusterView<'a>,
+    pool: PoolId,
+) -> impl Iterator<Item = u64> + use<'a> {
+    let state = view.state;
+    let report = state.node_of(pool).and_then(|node| view.report(node));
+    report.into_iter().flat_map(|report| &report.volumes).filter_map(move |(id, volume)| {
+        let bytes = *volume.trashed_bytes.get(&pool)?;
+        state.volumes.get(id).is_none_or(|record| !record.has_head()).then_some(bytes)
+    })
+}
 
-    /// Returns the volumes that may be purged early, in order of preference. Those of the `requester` come first.
-    fn purgeable(&self, requester: Option<&str>) -> Vec<TrashRef> {
-        let mut all =
-            self.state.purge_order(|volume| volume.bytes.saturating_mul(volume.spec.replica_count.into()));
-        all.sort_by_key(|trashed| Some(trashed.volume.project()) != requester);
-        all.iter().map(|trashed| trashed.reference()).collect()
-    }
+/// Returns the volumes that may be purged early, in order of preference. Those of the `requester` come first.
+fn purgeable(view: ClusterView<'_>, requester: Option<&str>) -> Vec<TrashRef> {
+    let mut all = queries::purge_order(view.state, |volume| {
+        volume.bytes.saturating_mul(volume.spec.replica_count.into())
+    });
+    all.sort_by_key(|trashed| Some(trashed.volume.project()) != requester);
+    all.iter().map(|trashed| trashed.reference()).collect()
+}
 
-    /// Returns whether nodes have yet to report after a recovery. They free no deleted volume until then.
-    pub(crate) fn is_recovering(&self) -> bool {
-        !self.state.unreported_nodes().is_empty()
-    }
+/// Returns whether nodes have yet to report after a recovery. They free no deleted volume until then.
+pub(super) fn is_recovering(view: ClusterView<'_>) -> bool {
+    !recovery::unreported_nodes(view.state).is_empty()
+}
 
-    /// Returns the cluster as it would be if the whole trash had been purged and freed.
-    pub fn without_trash(self) -> Forecast<'a> {
-        if self.is_recovering() {
-            return Forecast { present: self, state: self.state.clone(), reports: self.reports.clone() };
-        }
-        Forecast::new(self).without(&self.purgeable(None))
+/// Returns the cluster as it would be if the whole trash had been purged and freed.
+pub fn without_trash<'a>(view: ClusterView<'a>) -> Forecast<'a> {
+    if is_recovering(view) {
+        return Forecast { present: view, state: view.state.clone(), reports: view.reports.clone() };
     }
+    Forecast::new(view).without(&purgeable(view, None))
+}
 
-    /// Finds out how to get a `shortage` as low as an empty trash would. It measures what is blocked, in any unit.
-    pub fn relief(self, cause: PurgeCause, shortage: impl Fn(ClusterView<'_>) -> u64) -> Relief {
-        self.find_relief(cause, None, shortage)
-    }
+/// Finds out how to get a `shortage` as low as an empty trash would. It measures what is blocked, in any unit.
+pub(crate) fn relief(
+    view: ClusterView<'_>,
+    cause: PurgeCause,
+    shortage: impl Fn(ClusterView<'_>) -> u64,
+) -> Relief {
+    find_relief(view, cause, None, shortage)
+}
 
-    fn find_relief(
-        self,
-        cause: PurgeCause,
-        requester: Option<&str>,
-        shortage: impl Fn(ClusterView<'_>) -> u64,
-    ) -> Relief {
-        if self.is_recovering() || !self.state.has_deleted_data() {
-            return Relief::Impossible;
-        }
-        let candidates = self.purgeable(requester);
-        let certain = Forecast::new(self);
-        let hopeful = certain.with_pending_frees();
-        let lowest = shortage(certain.without(&candidates).view());
-        let expected = shortage(hopeful.view());
-        let volumes = if expected > lowest {
-            hopeful.select(&candidates, &|view: ClusterView<'_>| shortage(view) <= lowest)
-        } else if expected < shortage(self) {
-            return Relief::Pending;
-        } else if self.state.has_bug(Bug::PurgeInVain) {
-            candidates
-        } else {
-            Vec::new()
-        };
-        if volumes.is_empty() {
-            return Relief::Impossible;
-        }
-        Relief::Purge(Box::new(Command::Trash(TrashCommand::Purge { volumes, cause })))
+fn find_relief(
+    view: ClusterView<'_>,
+    cause: PurgeCause,
+    requester: Option<&str>,
+    shortage: impl Fn(ClusterView<'_>) -> u64,
+) -> Relief {
+    if is_recovering(view) || !queries::has_deleted_data(view.state) {
+        return Relief::Impossible;
     }
+    let candidates = purgeable(view, requester);
+    let certain = Forecast::new(view);
+    let hopeful = certain.with_pending_frees();
+    let lowest = shortage(certain.without(&candidates).view());
+    let expected = shortage(hopeful.view());
+    let volumes = if expected > lowest {
+        hopeful.select(&candidates, &|view: ClusterView<'_>| shortage(view) <= lowest)
+    } else if expected < shortage(view) {
+        return Relief::Pending;
+    } else if view.state.has_bug(Bug::PurgeInVain) {
+        candidates
+    } else {
+        Vec::new()
+    };
+    if volumes.is_empty() {
+        return Relief::Impossible;
+    }
+    Relief::Purge(Box::new(Command::Trash(TrashCommand::Purge { volumes, cause })))
+}
 
-    /// Like [`Self::relief`], for a request that either succeeds or is refused.
-    pub fn relief_for_request(self, succeeds: impl Fn(ClusterView<'_>) -> bool) -> Relief {
-        self.relief_for_project(None, succeeds)
-    }
+/// Like [`relief`], for a request that either succeeds or is refused.
+pub fn relief_for_request(view: ClusterView<'_>, succeeds: impl Fn(ClusterView<'_>) -> bool) -> Relief {
+    relief_for_project(view, None, succeeds)
+}
 
-    /// Like [`Self::relief_for_request`], but purges other projects' volumes only if those of `project` are not enough.
-    pub fn relief_for_project(
-        self,
-        project: Option<&str>,
-        succeeds: impl Fn(ClusterView<'_>) -> bool,
-    ) -> Relief {
-        self.find_relief(PurgeCause::BlockedRequest, project, |view| u64::from(!succeeds(view)))
-    }
+/// Like [`relief_for_request`], but purges other projects' volumes only if those of `project` are not enough.
+pub fn relief_for_project(
+    view: ClusterView<'_>,
+    project: Option<&str>,
+    succeeds: impl Fn(ClusterView<'_>) -> bool,
+) -> Relief {
+    find_relief(view, PurgeCause::BlockedRequest, project, |view| u64::from(!succeeds(view)))
 }

@@ -9,7 +9,9 @@ mod state;
 
 pub(crate) use apply::{add, apply, configure};
 pub use command::TrashCommand;
-pub use forecast::{Forecast, Relief};
-pub use queries::TrashedVolume;
+pub(crate) use forecast::relief;
+pub use forecast::{Forecast, Relief, relief_for_project, relief_for_request, without_trash};
+pub(crate) use queries::monitored_volumes;
+pub use queries::{TrashedVolume, has_deleted_data, trashed, trashed_volume};
 pub(crate) use reconcile::Trash;
 pub use state::{PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashEntry, TrashRef, TrashSettings};

@@ -31,47 +31,45 @@ impl Volume {
     }
 }
 
-impl State {
-    /// Returns the volumes in the trash, oldest first. Those that await adoption are left out.
-    pub fn trashed(&self) -> Vec<TrashedVolume<'_>> {
-        let candidates = self.volumes_with([VolumeKey::Trashed]);
-        let mut all = Vec::from_iter(candidates.filter_map(|(id, _)| self.trashed_volume(id)));
-        all.sort_by_key(|trashed| (trashed.entry.position, trashed.id));
-        all
-    }
+/// Returns the volumes in the trash, oldest first. Those that await adoption are left out.
+pub fn trashed(state: &State) -> Vec<TrashedVolume<'_>> {
+    let candidates = state.volumes_with([VolumeKey::Trashed]);
+    let mut all = Vec::from_iter(candidates.filter_map(|(id, _)| trashed_volume(state, id)));
+    all.sort_by_key(|trashed| (trashed.entry.position, trashed.id));
+    all
+}
 
-    /// Returns the volumes in the trash in the order in which they are purged early. The next is always the oldest of
-    /// the project whose volumes have the most `weight`, so a project that fills the trash displaces its own volumes
-    /// (CONTROL C67).
-    pub(crate) fn purge_order(&self, weight: impl Fn(&Volume) -> u64) -> Vec<TrashedVolume<'_>> {
-        // The weight of a volume's project at the time when the volume is its oldest.
-        let mut sums = BTreeMap::<&str, u64>::new();
-        let mut weighted = Vec::new();
-        for trashed in self.trashed().into_iter().rev() {
-            let sum = sums.entry(trashed.volume.project()).or_default();
-            *sum = sum.saturating_add(weight(trashed.volume));
-            weighted.push((*sum, trashed));
-        }
-        weighted.sort_by_key(|(sum, trashed)| (Reverse(*sum), trashed.entry.position, trashed.id));
-        weighted.into_iter().map(|(_, trashed)| trashed).collect()
+/// Returns the volumes in the trash in the order in which they are purged early. The next is always the oldest of
+/// the project whose volumes have the most `weight`, so a project that fills the trash displaces its own volumes
+/// (CONTROL C67).
+pub(super) fn purge_order<'a>(state: &'a State, weight: impl Fn(&Volume) -> u64) -> Vec<TrashedVolume<'a>> {
+    // The weight of a volume's project at the time when the volume is its oldest.
+    let mut sums = BTreeMap::<&str, u64>::new();
+    let mut weighted = Vec::new();
+    for trashed in trashed(state).into_iter().rev() {
+        let sum = sums.entry(trashed.volume.project()).or_default();
+        *sum = sum.saturating_add(weight(trashed.volume));
+        weighted.push((*sum, trashed));
     }
+    weighted.sort_by_key(|(sum, trashed)| (Reverse(*sum), trashed.entry.position, trashed.id));
+    weighted.into_iter().map(|(_, trashed)| trashed).collect()
+}
 
-    /// Looks up a volume in the trash.
-    pub fn trashed_volume(&self, id: VolumeId) -> Option<TrashedVolume<'_>> {
-        let volume = self.volumes.get(&id)?;
-        let Presence::Trashed(entry) = &volume.presence else { return None };
-        Some(TrashedVolume { id, volume, entry })
-    }
+/// Looks up a volume in the trash.
+pub fn trashed_volume(state: &State, id: VolumeId) -> Option<TrashedVolume<'_>> {
+    let volume = state.volumes.get(&id)?;
+    let Presence::Trashed(entry) = &volume.presence else { return None };
+    Some(TrashedVolume { id, volume, entry })
+}
 
-    /// Returns the volumes whose conditions are those of the cluster. No host depends on the ones in the trash.
-    pub(crate) fn monitored_volumes(&self) -> impl Iterator<Item = VolumeId> {
-        let adopted = self.volumes.iter().filter(|(_, volume)| !volume.is_trashed()).map(|(id, _)| id);
-        adopted.chain(self.adoptions.keys()).copied()
-    }
+/// Returns the volumes whose conditions are those of the cluster. No host depends on the ones in the trash.
+pub(crate) fn monitored_volumes(state: &State) -> impl Iterator<Item = VolumeId> {
+    let adopted = state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()).map(|(id, _)| id);
+    adopted.chain(state.adoptions.keys()).copied()
+}
 
-    /// Returns whether deleted volumes have space that they could give back, or are giving back.
-    pub fn has_deleted_data(&self) -> bool {
-        !self.tombstones.is_empty()
-            || self.volumes.values().any(|volume| volume.is_trashed() || volume.is_reclaiming_head())
-    }
+/// Returns whether deleted volumes have space that they could give back, or are giving back.
+pub fn has_deleted_data(state: &State) -> bool {
+    !state.tombstones.is_empty()
+        || state.volumes.values().any(|volume| volume.is_trashed() || volume.is_reclaiming_head())
 }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use ashlar_io::Bug;
 
-use super::{PurgeCause, Relief, TRASH_AGE_STEP_S, TrashCommand, TrashRef};
+use super::{PurgeCause, Relief, TRASH_AGE_STEP_S, TrashCommand, TrashRef, forecast, queries};
 use crate::ids::{IdGenerator, PoolId};
 use crate::nodes::NEAR_FULL_FREE_PERCENT;
 use crate::reconcile::{Plan, Reconciler};
 use crate::state::EXTENT_BYTES;
-use crate::{ClusterView, Command};
+use crate::{ClusterView, Command, snapshots};
 
 /// Maximum number of volumes that expire per pass, so that other proposals are not delayed.
 const EXPIRIES_MAX: usize = 64;
@@ -54,7 +54,7 @@ impl Trash {
         let known = std::mem::take(&mut self.first_seen);
         let mut ages_s = Vec::new();
         let mut is_record_due = false;
-        for trashed in state.trashed() {
+        for trashed in queries::trashed(state) {
             let reference = trashed.reference();
             let recorded_s = state.trash_ages_s.get(&trashed.id).copied().unwrap_or(0);
             let first_seen =
@@ -71,7 +71,7 @@ impl Trash {
         }
         let expired = ages_s.iter().filter(|(_, age_s)| *age_s >= state.trash.retention_s);
         let volumes = Vec::from_iter(expired.map(|(reference, _)| *reference).take(EXPIRIES_MAX));
-        let change = if !volumes.is_empty() && !view.is_recovering() {
+        let change = if !volumes.is_empty() && !forecast::is_recovering(view) {
             TrashCommand::Purge { volumes, cause: PurgeCause::Expired }
         } else if is_record_due {
             TrashCommand::RecordAges { ages_s }
@@ -89,7 +89,7 @@ fn excess_bytes(view: ClusterView<'_>, pool: PoolId) -> u64 {
     let physical = view.pool_usage(pool).map_or(0, |usage| {
         margin(usage.used_bytes.saturating_add(usage.free_bytes)).saturating_sub(usage.free_bytes)
     });
-    let shared = view.shared_space(pool).map_or(0, |space| {
+    let shared = snapshots::shared_space(view, pool).map_or(0, |space| {
         let needed_bytes = space.used_bytes.saturating_add(margin(space.limit_bytes).max(EXTENT_BYTES));
         needed_bytes.saturating_sub(space.limit_bytes)
     });
@@ -100,14 +100,16 @@ fn excess_bytes(view: ClusterView<'_>, pool: PoolId) -> u64 {
 fn plan_relief(view: ClusterView<'_>) -> Option<Command> {
     let mut pools = Vec::from_iter(view.state.pools.keys().copied());
     // The usage of a pool says nothing while it may include a volume that has been purged.
-    pools.retain(|pool| excess_bytes(view, *pool) > 0 && view.purged_allocations(*pool).next().is_none());
+    pools.retain(|pool| {
+        excess_bytes(view, *pool) > 0 && forecast::purged_allocations(view, *pool).next().is_none()
+    });
     if pools.is_empty() {
         return None;
     }
     let shortage = |view: ClusterView<'_>| -> u64 {
         pools.iter().map(|pool| excess_bytes(view, *pool)).fold(0, u64::saturating_add)
     };
-    match view.relief(PurgeCause::PoolNearFull, shortage) {
+    match forecast::relief(view, PurgeCause::PoolNearFull, shortage) {
         Relief::Purge(command) => Some(*command),
         Relief::Pending | Relief::Impossible => None,
     }

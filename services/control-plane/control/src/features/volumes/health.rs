@@ -13,7 +13,7 @@ use crate::rebuild::PendingRebuilds;
 use crate::reconcile::Reconciler as _;
 use crate::replicas::{self, Assessment, Source, Standing};
 use crate::report::{STALE_AFTER, VolumeSymptoms};
-use crate::{ClusterView, State, encryption, integrity};
+use crate::{ClusterView, State, encryption, gray_failure, integrity, recovery};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,7 +53,7 @@ impl VolumeHealth {
 /// Explains why a volume is still pending after a control plane recovery or restore, if it is.
 pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
     let adoption = state.adoptions.get(&id)?;
-    let names = Vec::from_iter(state.awaited_nodes(adoption));
+    let names = Vec::from_iter(recovery::awaited_nodes(state, adoption));
     // Another volume may have taken the name, and a hidden one is not found by its ID.
     let key = if adoption.newest.volume.is_hidden() { state.volume_name(id) } else { id.to_string() };
     let (cause, remedy) = if names.is_empty() {
@@ -294,11 +294,14 @@ impl<'a> VolumeCheck<'a> {
         } else if let Some(wait) = self.replica_wait() {
             return Condition { cause: format!("{}; {wait}", condition.cause), ..condition };
         }
-        let is_reachable =
-            |segment| state.latest_data(self.volume, segment).is_available(|node| self.view.is_live(node));
+        let is_reachable = |segment| {
+            replicas::latest_data(state, self.volume, segment).is_available(|node| self.view.is_live(node))
+        };
         if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
-            condition.cause +=
-                &format!("; the latest data is on node {}", state.describe_required_nodes(self.volume));
+            condition.cause += &format!(
+                "; the latest data is on node {}",
+                replicas::describe_required_nodes(state, self.volume)
+            );
         }
         condition
     }
@@ -323,7 +326,7 @@ impl<'a> VolumeCheck<'a> {
             Assessment::Permitted(Source::Lost) => format!(
                 "no other replica is left; unless the lost node or device returns, {}, and restore a backup if there \
                  is one",
-                state.describe_deletion(self.id)
+                integrity::describe_deletion(state, self.id)
             ),
         }
     }
@@ -342,8 +345,10 @@ impl<'a> VolumeCheck<'a> {
             let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
             let (absent, present): (Vec<_>, Vec<_>) =
                 members.partition(|replica| faulty.contains(&replica.pool));
-            let best =
-                present.iter().filter_map(|replica| state.standing(self.volume, segment, replica)).max()?;
+            let best = present
+                .iter()
+                .filter_map(|replica| replicas::standing_of(state, self.volume, segment, replica))
+                .max()?;
             if best > Standing::Waiting || (absent.is_empty() && !is_failing) {
                 continue;
             }
@@ -426,7 +431,7 @@ impl<'a> VolumeCheck<'a> {
     }
 
     fn read_only_devices(&self, pools: impl Iterator<Item = PoolId>) -> BTreeSet<DeviceId> {
-        let devices = pools.flat_map(|pool| self.view.state.devices_in(pool));
+        let devices = pools.flat_map(|pool| integrity::devices_in(self.view.state, pool));
         devices.filter(|(_, device)| device.is_read_only).map(|(id, _)| *id).collect()
     }
 
@@ -449,7 +454,7 @@ impl<'a> VolumeCheck<'a> {
     fn slow_replicas(&self, slow: &BTreeSet<PoolId>) -> Option<Condition> {
         // A primary that is slow itself measures no delays.
         let has_slow_primary =
-            self.volume.primary.is_some_and(|primary| self.view.state.is_slow(primary.node));
+            self.volume.primary.is_some_and(|primary| gray_failure::is_slow(self.view.state, primary.node));
         let mut faults = Faults::new();
         for segment in &self.volume.segments {
             let is_unavoidable = has_slow_primary || in_sync_pools(segment).all(|pool| slow.contains(&pool));

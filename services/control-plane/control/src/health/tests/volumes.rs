@@ -1,7 +1,6 @@
 //! Tests of the conditions of volumes.
 
 use super::*;
-use crate::apply;
 use crate::nodes::NodeCommand;
 use crate::volumes::Presence;
 
@@ -226,7 +225,8 @@ fn each_step_in_removing_a_dead_node_names_the_next() {
     };
     let expect_step = |seen: &Observation, step: &str| {
         let removal = crate::Command::Node(NodeCommand::Remove { node: NodeId(id(1)) });
-        let refusal = apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
+        let refusal =
+            crate::apply::execute(&mut seen.state.clone(), &removal).expect_err("the node is needed");
         for text in [refusal.to_string(), find(seen, Kind::NodeDown).remedy] {
             assert!(text.contains(step) && text.ends_with("then run `ashlar node remove n1`"), "{text}");
         }

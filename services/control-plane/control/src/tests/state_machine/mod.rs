@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::hosts::{GrantHost, HostCommand};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::nodes::{NodeCommand, ReplicaLoss, SchedulingState};
+use crate::nodes::{self, NodeCommand, ReplicaLoss, SchedulingState};
 use crate::replicas::{self, InSyncChange, PrimaryChange, ReplicaCommand};
 use crate::state::{Outcome, PrimaryChangeCause, Rejection};
 use crate::volumes::{
@@ -766,7 +766,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
         ] {
             assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
         }
-        state.undersized_pools().contains(&pool)
+        nodes::undersized_pools(&state).contains(&pool)
     };
     assert!(!set(false, 0));
     assert!(!set(true, SEGMENT_BYTES));
@@ -778,7 +778,7 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
     );
     let remove = entry(Command::Node(NodeCommand::RemoveDevice { device: DeviceId(uuid(6, 0)) }));
     assert_eq!(apply(&mut state, &remove), Ok(Outcome::Done));
-    assert!(state.undersized_pools().contains(&pool), "the pool has no devices");
+    assert!(nodes::undersized_pools(&state).contains(&pool), "the pool has no devices");
 }
 
 /// Once its member is removed, a node can be removed as soon as none of its replicas is in sync.

@@ -8,7 +8,7 @@ use super::*;
 use crate::cluster::{ControlMember, FeatureLevel};
 use crate::ids::DiskId;
 use crate::nodes::{Node, NodeCommand, Pool};
-use crate::recovery::{Backup, BackupError, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
+use crate::recovery::{self, Backup, BackupError, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
 use crate::replicas::ReplicaCommand;
 use crate::revision::StateRevision;
 use crate::state::{ClusterChange, List};
@@ -97,7 +97,13 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
     let bytes = Backup { incarnation: 1, state: backup.clone() }.encode().expect("serialize value");
     let Backup { incarnation, mut state } = Backup::decode(&bytes).expect("decode backup");
     let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
-    state.reset_for_recovery(incarnation, MemberId(9), initial_member, ClusterChange::Restored);
+    recovery::reset_for_recovery(
+        &mut state,
+        incarnation,
+        MemberId(9),
+        initial_member,
+        ClusterChange::Restored,
+    );
     let mut apply_ok = |command| {
         let result = apply(&mut state, &entry(command));
         assert_eq!(result, Ok(Outcome::Done));
@@ -239,9 +245,9 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     let StaleBackup { backup, last, nodes, volume } = stale_backup();
     let mut state = backup;
     let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
-    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
+    recovery::reset_for_recovery(&mut state, 1, MemberId(9), initial_member, ClusterChange::Recovered);
     let [first, second] = [0, 1].map(|number| NodeId(uuid(1, number)));
-    assert_eq!(state.pending_nodes(), ["n0".to_owned(), "n1".to_owned()].into());
+    assert_eq!(recovery::pending_nodes(&state), ["n0".to_owned(), "n1".to_owned()].into());
     let report = |node| {
         Command::Recovery(RecoveryCommand::ReportVolumes {
             node,
@@ -281,7 +287,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     let (old, volume, [first, second], _) = fixture();
     let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
-    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
+    recovery::reset_for_recovery(&mut state, 1, MemberId(9), initial_member, ClusterChange::Restored);
     let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
     let register = |state: &mut State, node, number| {
         let name = format!("n{number}");
@@ -361,7 +367,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
         Ok(Outcome::Done)
     );
     assert_eq!(without.volumes.len(), 0);
-    assert_eq!(without.pending_nodes(), ["n2".to_owned()].into());
+    assert_eq!(recovery::pending_nodes(&without), ["n2".to_owned()].into());
 }
 
 #[test]
@@ -369,7 +375,7 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let StaleBackup { last, nodes, volume, .. } = stale_backup();
     let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
-    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
+    recovery::reset_for_recovery(&mut state, 1, MemberId(9), initial_member, ClusterChange::Restored);
     let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
     let pool_of = |node| last.pools.iter().find(|(_, pool)| pool.node == node).expect("node has a pool");
     let Node { name, instance, .. } = last.nodes[&survivor].clone();
@@ -401,7 +407,7 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     }
     let lost_pool = pool_of(lost).0.0;
     assert_eq!(state.volumes.len(), 0);
-    assert_eq!(state.pending_nodes(), [lost_pool.to_string()].into());
+    assert_eq!(recovery::pending_nodes(&state), [lost_pool.to_string()].into());
     let unknown = apply(&mut state, &entry(Command::Recovery(RecoveryCommand::MarkNodeLost { node: lost })));
     assert!(matches!(unknown, Err(Rejection::NotFound(_))), "{unknown:?}");
     let marked_lost = apply(
@@ -418,7 +424,7 @@ fn volume_without_replicas_is_not_recreated() {
     let StaleBackup { backup, last, volume, .. } = stale_backup();
     let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
     assert!(state.volumes.is_empty());
-    assert!(state.pending_nodes().is_empty());
+    assert!(recovery::pending_nodes(&state).is_empty());
     assert_eq!(
         apply(
             &mut state,

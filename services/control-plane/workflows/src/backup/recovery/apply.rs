@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
 use ashlar_control::Command;
 use ashlar_control::backups::{
-    AdoptedSeries, BackupCommand, Chain, Restore, SeriesKey, Upload, VolumeBackup,
+    self, AdoptedSeries, BackupCommand, Chain, Restore, SeriesKey, Upload, VolumeBackup,
 };
 use ashlar_control::ids::{SeriesId, SnapshotId, VolumeId};
 use ashlar_control::snapshots::SnapshotRef;
@@ -124,8 +124,7 @@ impl<B: Bucket> Application<'_, B> {
         if !entry.adopts_series || (is_own && own.is_some_and(|(own_key, _)| own_key == key)) {
             return Ok(None);
         }
-        state
-            .check_adoption(key, id, survey.backups.len())
+        backups::check_adoption(&state, key, id, survey.backups.len())
             .map_err(|rejection| rejection_status(&rejection))?;
         let term = repository.take_over(series, &survey, state.cluster).await.map_err(failed)?;
         let mut backups = read_backups(repository, series, key.volume).await.map_err(failed)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_backup::{BackupError, Bucket, LiveObjects, Repository, SeriesName, StoredSettings};
-use ashlar_control::backups::{RecordedDescription, Series, SeriesChange, SeriesKey};
+use ashlar_control::backups::{self, RecordedDescription, Series, SeriesChange, SeriesKey};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_io::PrimaryEpoch;
@@ -63,7 +63,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Returns a state in which a series has the description that its volume had at the time of the call.
     pub(in crate::backup) async fn update_description(&self, series: &SeriesRef) -> Result<State, Status> {
         let state = self.0.read().await?;
-        if state.changed_description(&series.key, series.find(&state)?).is_none() {
+        if backups::changed_description(&state, &series.key, series.find(&state)?).is_none() {
             return Ok(state);
         }
         self.change_series(series, SeriesChange::Describe).await?;

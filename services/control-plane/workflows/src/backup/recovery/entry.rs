@@ -10,7 +10,7 @@ use ashlar_control::backups::{
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::policies::PolicyCommand;
-use ashlar_control::projects::{ProjectChange, ProjectCommand, QualifiedName};
+use ashlar_control::projects::{self, ProjectChange, ProjectCommand, QualifiedName};
 use ashlar_control::state::State;
 use ashlar_control::volumes::{CopyKind, FailureDomain, NewVolume, Source};
 use ashlar_nvme::ids::Nqn;
@@ -104,8 +104,7 @@ pub(super) fn policy_command(policy: &v1::Policy, key: &SeriesKey, now_ms: u64) 
 pub(super) fn project_command(state: &State, volume_name: &str) -> Option<Command> {
     let project = QualifiedName::parse(volume_name).project;
     let change = ProjectChange::Create { quota_bytes: None };
-    state
-        .project(project)
+    projects::find_project(state, project)
         .is_none()
         .then(|| Command::Project(ProjectCommand { name: project.to_owned(), change }))
 }

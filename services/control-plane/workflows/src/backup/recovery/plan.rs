@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{BackupError, BackupName, Bucket, Repository, SeriesName};
-use ashlar_control::backups::{HostProtection, Restore, SeriesKey, VolumeDescription};
+use ashlar_control::backups::{self, HostProtection, Restore, SeriesKey, VolumeDescription};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::projects::{KUBERNETES_PROJECT, QualifiedName};
+use ashlar_control::projects::{self, KUBERNETES_PROJECT, QualifiedName};
 use ashlar_control::state::{EXTENT_BYTES, State};
+use ashlar_control::{hosts, recovery};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{
     CreateVolumeRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveredGrant, RecoveryAction,
@@ -184,7 +185,12 @@ impl<C: DataClient> Planner<'_, C> {
         }
         let mut grants = Vec::new();
         for (nqn, grant) in &description.grants {
-            match self.planned.check_recovered_grant(QualifiedName::parse(name).project, nqn, *grant) {
+            match backups::check_recovered_grant(
+                &self.planned,
+                QualifiedName::parse(name).project,
+                nqn,
+                *grant,
+            ) {
                 Ok(()) => grants.push(entry::grant_to_proto(nqn, *grant)),
                 Err(reason) => {
                     self.notes.problems.add(name, format!("host {nqn:?} gets no access: {reason}"))
@@ -206,7 +212,7 @@ impl<C: DataClient> Planner<'_, C> {
             self.notes.warnings.add(name, message);
         }
         for RecoveredGrant { host_nqn: nqn, .. } in grants {
-            let command = match self.planned.host(nqn) {
+            let command = match hosts::find_host(&self.planned, nqn) {
                 Some(host) if host.keys.current().is_none() => "rotate",
                 None if !description.spec.required_security.is_empty() => "create",
                 _ => continue,
@@ -251,7 +257,7 @@ impl<C: DataClient> Planner<'_, C> {
 
         self.report_placement(name, wanted.spec(), fitted.spec());
         let project = QualifiedName::parse(name).project;
-        if self.state.project(project).is_none() && project != KUBERNETES_PROJECT {
+        if projects::find_project(&self.state, project).is_none() && project != KUBERNETES_PROJECT {
             let message =
                 format!("project {project} is created without a quota or credentials; see `ashlar project`");
             self.notes.warnings.add(name, message);
@@ -302,9 +308,12 @@ impl<C: DataClient> Planner<'_, C> {
             self.notes.warnings.add(name, message);
         }
         let key = SeriesKey { volume, target: self.target.to_owned() };
-        if let Err(cause) =
-            self.planned.check_adoption(&key, SeriesId(source.series.id), source.survey.backups.len())
-        {
+        if let Err(cause) = backups::check_adoption(
+            &self.planned,
+            &key,
+            SeriesId(source.series.id),
+            source.survey.backups.len(),
+        ) {
             self.notes.warnings.add(name, format!("its backups stay foreign: {cause}"));
             return false;
         }
@@ -390,7 +399,7 @@ impl<C: DataClient> Planner<'_, C> {
         let is_awaited = self.state.adoptions.contains_key(&source.volume)
             || (action == RecoveryAction::Create
                 && source.origin(self.state.cluster) == self.state.cluster
-                && !self.state.unreported_nodes().is_empty());
+                && !recovery::unreported_nodes(&self.state).is_empty());
         if is_awaited {
             return Err(Reason::NotReady.status("nodes have yet to report it; see `ashlar cluster status`"));
         }

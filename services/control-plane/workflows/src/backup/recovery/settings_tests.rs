@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use ashlar_control::backups::{SeriesKey, VolumeDescription};
+use ashlar_control::backups::{self, SeriesKey, VolumeDescription};
 use ashlar_control::failover::PathPolicy;
 use ashlar_control::hosts::Mechanism;
 use ashlar_control::ids::{IdGenerator, Instance, Layer, MemberId, NodeId, PoolId, SnapshotId, VolumeId};
@@ -242,7 +242,7 @@ proptest! {
         let mut lost = Cluster::new();
         let volume = lost.create(request("db", &spec), Source::Empty);
         let key = SeriesKey { volume, target: "target".to_owned() };
-        let description = lost.state.describe_volume(&key, &lost.state.volumes[&volume]);
+        let description = backups::describe_volume(&lost.state, &key, &lost.state.volumes[&volume]);
         let mut stored = serde_json::to_value(description).expect("serialize description");
         stored["field_of_a_later_version"] = true.into();
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 use imbl::ordmap::DiffItem;
 
+use crate::backups::queries;
 use crate::ids::VolumeId;
 use crate::policies::{self, Policy, PolicyScope};
 use crate::state::{Rejection, State};
@@ -29,7 +30,9 @@ pub(crate) fn update_notes(before: &State, state: &mut State) {
         affected.extend(state.volumes.keys().copied());
     }
     for id in affected {
-        if before.lost_backup_targets(id).is_empty() || state.lost_backup_targets(id).is_empty() {
+        if queries::lost_backup_targets(before, id).is_empty()
+            || queries::lost_backup_targets(state, id).is_empty()
+        {
             refresh(state, id);
         }
     }
@@ -67,7 +70,7 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
             }
             policies::delete_own(state, id, &policy.name, policy.target.as_deref())?;
         }
-        if !state.lost_backup_targets(id).is_empty() {
+        if !queries::lost_backup_targets(state, id).is_empty() {
             refresh(state, id);
         }
     }

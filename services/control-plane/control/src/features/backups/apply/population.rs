@@ -3,7 +3,7 @@
 use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::series;
-use crate::backups::{Restore, RestoreGoal};
+use crate::backups::{Restore, RestoreGoal, queries};
 use crate::ids::{ReplicaId, SegmentId, VolumeId};
 use crate::snapshots::{self, AbortCause, SnapshotRef};
 use crate::state::{Rejection, State, VolumeChange, invalid};
@@ -11,7 +11,10 @@ use crate::volumes::{self, Contents, Format, Volume};
 
 /// Returns the goal of a restore if this cluster has deleted it.
 fn deleted_goal<'a>(state: &State, restore: &'a Restore) -> Option<&'a RestoreGoal> {
-    restore.goal.as_ref().filter(|goal| state.is_backup_deleted(&restore.target, restore.series, goal.number))
+    restore
+        .goal
+        .as_ref()
+        .filter(|goal| queries::is_backup_deleted(state, &restore.target, restore.series, goal.number))
 }
 
 /// Fails unless the target of a new restore exists, and its backup as far as this cluster knows.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::series;
+use crate::backups::state::description;
 use crate::backups::{
     AdoptedSeries, HostProtection, Parent, RecordedDescription, SavedGrant, Series, SeriesKey, VolumeBackup,
 };
@@ -20,7 +21,7 @@ pub(super) fn describe(state: &State, key: &SeriesKey, series: &mut Series) {
     if state.has_bug(Bug::KeepOldDescription) && series.description.is_some() {
         return;
     }
-    if let Some(description) = state.changed_description(key, series) {
+    if let Some(description) = description::changed_description(state, key, series) {
         series.garbage_revision.advance();
         series.description = Some(RecordedDescription { revision: series.garbage_revision, description });
     }
@@ -34,16 +35,16 @@ pub(crate) fn grant_recovered(
 ) -> Result<(), Rejection> {
     let project = volumes::find_visible(state, id)?.project().to_owned();
     for (nqn, grant) in grants {
-        if let Err(reason) = state.check_recovered_grant(&project, nqn, *grant) {
+        if let Err(reason) = description::check_recovered_grant(state, &project, nqn, *grant) {
             return invalid(format!("a grant of volume {} is refused: {reason}", state.volume_name(id)));
         }
-        let lacks_keys = grant.keys != HostProtection::None && state.host(nqn).is_none();
+        let lacks_keys = grant.keys != HostProtection::None && hosts::find_host(state, nqn).is_none();
         if lacks_keys && !state.has_bug(Bug::RecoverGrantWithoutKeys) {
             let uses_tls = grant.keys == HostProtection::Tls;
             let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral: false, uses_tls };
             hosts::add_host(state, nqn, Host { version, keys: Keys::Lost, project: project.clone() })?;
         }
-        if state.host(nqn).is_some_and(|host| host.keys == Keys::Lost) {
+        if hosts::find_host(state, nqn).is_some_and(|host| host.keys == Keys::Lost) {
             hosts::share_if_foreign(state, nqn, &project);
         }
         volumes::find_mut(state, id)?.grants.add(nqn).is_read_only = grant.is_read_only;
@@ -54,7 +55,7 @@ pub(crate) fn grant_recovered(
 pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries) -> Result<(), Rejection> {
     let AdoptedSeries { id, term, .. } = *adopted;
     let name = volumes::find_visible(state, key.volume)?.name.clone();
-    state.check_adoption(key, id, adopted.backups.len())?;
+    description::check_adoption(state, key, id, adopted.backups.len())?;
     let is_earlier = |attempt: u64| attempt < term;
     let attempts = adopted.backups.values().filter_map(|backup| Some(backup.head()?.attempt));
     if !attempts.chain(adopted.backups.keys().copied()).all(is_earlier) {

@@ -1,14 +1,14 @@
 //! Gives up the snapshots of backups, so that hosts can keep writing (BACKUP B16).
 
 use super::series;
-use crate::backups::{BACKUP_PREFIX, JobFailure, SeriesChange};
+use crate::backups::{BACKUP_PREFIX, JobFailure, SeriesChange, queries};
 use crate::ids::PoolId;
 use crate::snapshots::{self, SnapshotRef};
 use crate::state::{Rejection, SnapshotEvent, State, invalid};
 
 pub(super) fn release(state: &mut State, snapshot: SnapshotRef, pool: PoolId) -> Result<(), Rejection> {
     let (volume, layer, found) = snapshots::find_ready(state, snapshot)?;
-    if !found.name.starts_with(BACKUP_PREFIX) || state.is_standby_volume(snapshot.volume) {
+    if !found.name.starts_with(BACKUP_PREFIX) || queries::is_standby_volume(state, snapshot.volume) {
         return invalid(format!("snapshot {}@{} was not taken for a backup", volume.name, found.name));
     }
     snapshots::remove_ready(state, snapshot.volume, layer, SnapshotEvent::Released);

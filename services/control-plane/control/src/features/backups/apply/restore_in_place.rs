@@ -9,18 +9,16 @@ use crate::snapshots::{self, AbortCause, SnapshotRef};
 use crate::state::{Rejection, State, invalid};
 use crate::volumes::{self, Contents};
 
-impl State {
-    /// Checks that a backup could be restored into a volume now.
-    ///
-    /// # Errors
-    /// Fails if the volume could not be reverted, or is being reverted.
-    pub fn check_restore_in_place(&self, id: VolumeId) -> Result<(), Rejection> {
-        volumes::check_not_reverting(snapshots::find_revertible(self, id)?)
-    }
+/// Checks that a backup could be restored into a volume now.
+///
+/// # Errors
+/// Fails if the volume could not be reverted, or is being reverted.
+pub fn check_restore_in_place(state: &State, id: VolumeId) -> Result<(), Rejection> {
+    volumes::check_not_reverting(snapshots::find_revertible(state, id)?)
 }
 
 pub(super) fn start(state: &mut State, id: VolumeId, restore: &Restore) -> Result<(), Rejection> {
-    state.check_restore_in_place(id)?;
+    check_restore_in_place(state, id)?;
     population::check_source(state, restore)?;
     let (Some(snapshot), Some(goal), None) = (restore.previous, &restore.goal, restore.poll_s) else {
         return invalid("a restore in place needs a snapshot and one backup".to_owned());

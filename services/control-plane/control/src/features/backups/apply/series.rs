@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{damage, recovery};
 use crate::backups::{
     BACKUP_PREFIX, BackupTarget, DeletionCause, Parent, PendingBackup, RunLink, Series, SeriesChange,
-    SeriesJob, SeriesKey, Upload, VolumeBackup,
+    SeriesJob, SeriesKey, Upload, VolumeBackup, protection, queries,
 };
 use crate::ids::{SeriesId, VolumeId};
 use crate::snapshots::{self, SnapshotRef};
@@ -110,7 +110,7 @@ pub(super) fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) 
     check_writable(state, &key.target)?;
     let volume = state.volumes.get(&key.volume);
     if let Some(volume) = volume {
-        state.check_backup_protection(volume, &key.target)?;
+        protection::check_backup_protection(state, volume, &key.target)?;
     }
     if let Some(series) = state.backups.series.get(key) {
         return Ok(series.clone());
@@ -237,8 +237,8 @@ pub(super) fn held_snapshots(series: &Series) -> Vec<SnapshotRef> {
 pub(crate) fn release_snapshot(state: &mut State, snapshot: SnapshotRef) {
     if let Ok((_, layer, found)) = snapshots::find_ready(state, snapshot)
         && found.name.starts_with(BACKUP_PREFIX)
-        && !state.is_snapshot_in_use(snapshot)
-        && !state.is_backup_base(snapshot)
+        && !queries::is_snapshot_in_use(state, snapshot)
+        && !queries::is_backup_base(state, snapshot)
     {
         snapshots::delete_ready(state, snapshot.volume, layer);
     }
@@ -325,7 +325,7 @@ fn change_series(
             if *cause == DeletionCause::Expired {
                 check_successor(state, series, *number)?;
             }
-            if let Some(user) = state.user_of_backup(series.id, *number) {
+            if let Some(user) = queries::user_of_backup(state, series.id, *number) {
                 let user = if user.project() == series.project() {
                     format!("volume {}", user.name)
                 } else {

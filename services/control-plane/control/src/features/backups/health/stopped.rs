@@ -1,7 +1,7 @@
 //! Backups and restores whose targets were lost in a recovery of the control plane (BACKUP B5).
 
 use crate::ClusterView;
-use crate::backups::Restore;
+use crate::backups::{Restore, queries};
 use crate::health::{Condition, Kind, Object};
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
@@ -21,7 +21,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         if volume.backup_targets.is_empty() {
             continue;
         }
-        let lost = state.lost_backup_targets(id).join(", ");
+        let lost = queries::lost_backup_targets(state, id).join(", ");
         if !lost.is_empty() {
             found.push(Kind::BackupsStopped.on(
                 Object::Volume(id),

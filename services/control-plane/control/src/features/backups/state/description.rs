@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backups::apply::series::BACKUPS_MAX;
 use crate::backups::{Series, SeriesKey};
-use crate::hosts::{ANY_HOST, Host, Keys, is_attachment};
+use crate::hosts::{self, ANY_HOST, Host, Keys, is_attachment};
 use crate::ids::{SeriesId, VolumeId};
 use crate::policies::Policy;
 use crate::revision::GarbageRevision;
@@ -74,107 +74,105 @@ impl HostProtection {
     }
 }
 
-impl State {
-    /// Returns the grants of a volume by NQN, without its attachments.
-    pub(crate) fn permanent_grants(&self, volume: &Volume) -> BTreeMap<String, SavedGrant> {
-        let hosts = volume.grants.hosts().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
-        let grant = |nqn: &String| SavedGrant {
-            is_read_only: volume.grants.is_read_only(nqn),
-            keys: HostProtection::of(self.host(nqn)),
-        };
-        hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect()
-    }
+/// Returns the grants of a volume by NQN, without its attachments.
+pub(crate) fn permanent_grants(state: &State, volume: &Volume) -> BTreeMap<String, SavedGrant> {
+    let hosts = volume.grants.hosts().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
+    let grant = |nqn: &String| SavedGrant {
+        is_read_only: volume.grants.is_read_only(nqn),
+        keys: HostProtection::of(hosts::find_host(state, nqn)),
+    };
+    hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect()
+}
 
-    /// Returns the current description of the volume of the series `key`.
-    pub fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
-        VolumeDescription {
-            volume: Some(key.volume),
-            is_deleted: false,
-            spec: volume.requested_spec(),
-            allows_any_host: volume.grants.allows_any_host(),
-            grants: self.permanent_grants(volume),
-            policies: volume.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
-            target: key.target.clone(),
-        }
+/// Returns the current description of the volume of the series `key`.
+pub fn describe_volume(state: &State, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
+    VolumeDescription {
+        volume: Some(key.volume),
+        is_deleted: false,
+        spec: volume.requested_spec(),
+        allows_any_host: volume.grants.allows_any_host(),
+        grants: permanent_grants(state, volume),
+        policies: volume.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
+        target: key.target.clone(),
     }
+}
 
-    /// Returns the description of the volume of a series with backups, if it differs from the recorded one.
-    pub fn changed_description(&self, key: &SeriesKey, series: &Series) -> Option<VolumeDescription> {
-        self.backups.all_of(series).next()?;
-        let recorded = series.description.as_ref().map(|recorded| &recorded.description);
-        let current = match self.visible_volume(key.volume) {
-            Some(volume) => self.describe_volume(key, volume),
-            None => VolumeDescription { is_deleted: true, ..recorded.cloned().unwrap_or_default() },
-        };
-        if recorded == Some(&current) { None } else { Some(current) }
+/// Returns the description of the volume of a series with backups, if it differs from the recorded one.
+pub fn changed_description(state: &State, key: &SeriesKey, series: &Series) -> Option<VolumeDescription> {
+    state.backups.all_of(series).next()?;
+    let recorded = series.description.as_ref().map(|recorded| &recorded.description);
+    let current = match state.visible_volume(key.volume) {
+        Some(volume) => describe_volume(state, key, volume),
+        None => VolumeDescription { is_deleted: true, ..recorded.cloned().unwrap_or_default() },
+    };
+    if recorded == Some(&current) { None } else { Some(current) }
+}
+
+/// Checks that the series `id` of a target can become that of a volume, which need not exist yet.
+///
+/// # Errors
+/// Fails if the target is read-only, the series is too long or in use, or the volume has several backups in
+/// another one.
+pub fn check_adoption(
+    state: &State,
+    key: &SeriesKey,
+    id: SeriesId,
+    backup_count: usize,
+) -> Result<(), Rejection> {
+    if backup_count > BACKUPS_MAX {
+        return Err(Rejection::Invalid(format!("the series has more than {BACKUPS_MAX} backups")));
     }
-
-    /// Checks that the series `id` of a target can become that of a volume, which need not exist yet.
-    ///
-    /// # Errors
-    /// Fails if the target is read-only, the series is too long or in use, or the volume has several backups in
-    /// another one.
-    pub fn check_adoption(
-        &self,
-        key: &SeriesKey,
-        id: SeriesId,
-        backup_count: usize,
-    ) -> Result<(), Rejection> {
-        if backup_count > BACKUPS_MAX {
-            return Err(Rejection::Invalid(format!("the series has more than {BACKUPS_MAX} backups")));
+    let name = &key.target;
+    let target = state.backups.targets.get(name);
+    if target.ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))?.is_read_only {
+        return Err(Rejection::Invalid(format!("backup target {name} is read-only")));
+    }
+    if let Some((used, _)) = state.backups.find(id) {
+        if used.target != *name {
+            return Err(Rejection::InUse(format!(
+                "this cluster continues the series in target {0}; to move it, first run `ashlar backup target \
+                 remove {0} --force`",
+                used.target
+            )));
         }
-        let name = &key.target;
-        let target = self.backups.targets.get(name);
-        if target.ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))?.is_read_only {
-            return Err(Rejection::Invalid(format!("backup target {name} is read-only")));
-        }
-        if let Some((used, _)) = self.backups.find(id) {
-            if used.target != *name {
-                return Err(Rejection::InUse(format!(
-                    "this cluster continues the series in target {0}; to move it, first run `ashlar backup target \
-                     remove {0} --force`",
-                    used.target
-                )));
-            }
-            if used.volume != key.volume && self.visible_volume(used.volume).is_some() {
-                let volume = self.volume_name(used.volume);
-                return Err(Rejection::InUse(format!("volume {volume} continues the series")));
-            }
-        }
-        match self.backups.series.get(key) {
-            // A policy that is behind makes a backup as soon as its target is back, before an adoption.
-            Some(other) if other.id != id && self.backups.all_of(other).count() > 1 => {
-                Err(Rejection::InUse(format!("the volume has started another series in target {name}")))
-            }
-            _ => Ok(()),
+        if used.volume != key.volume && state.visible_volume(used.volume).is_some() {
+            let volume = state.volume_name(used.volume);
+            return Err(Rejection::InUse(format!("volume {volume} continues the series")));
         }
     }
+    match state.backups.series.get(key) {
+        // A policy that is behind makes a backup as soon as its target is back, before an adoption.
+        Some(other) if other.id != id && state.backups.all_of(other).count() > 1 => {
+            Err(Rejection::InUse(format!("the volume has started another series in target {name}")))
+        }
+        _ => Ok(()),
+    }
+}
 
-    /// Checks that a recovered grant would protect a volume no less than the original did, and close no other volume.
-    ///
-    /// # Errors
-    /// Returns the reason why it must be left out.
-    pub fn check_recovered_grant(
-        &self,
-        project: &str,
-        nqn: &str,
-        grant: SavedGrant,
-    ) -> Result<(), &'static str> {
-        if nqn == ANY_HOST || is_attachment(nqn) {
-            return Err("it does not name a permanent host");
+/// Checks that a recovered grant would protect a volume no less than the original did, and close no other volume.
+///
+/// # Errors
+/// Returns the reason why it must be left out.
+pub fn check_recovered_grant(
+    state: &State,
+    project: &str,
+    nqn: &str,
+    grant: SavedGrant,
+) -> Result<(), &'static str> {
+    if nqn == ANY_HOST || is_attachment(nqn) {
+        return Err("it does not name a permanent host");
+    }
+    match hosts::find_host(state, nqn) {
+        // One that has lost its keys is shared instead, because the recovery may have registered it.
+        Some(host) if host.keys != Keys::Lost && !host.serves(project) => {
+            Err("the host belongs to another project")
         }
-        match self.host(nqn) {
-            // One that has lost its keys is shared instead, because the recovery may have registered it.
-            Some(host) if host.keys != Keys::Lost && !host.serves(project) => {
-                Err("the host belongs to another project")
-            }
-            Some(host) if HostProtection::of(Some(host)) < grant.keys => {
-                Err("the host had a TLS key, and has none in this cluster")
-            }
-            None if grant.keys != HostProtection::None && self.volume_listing(nqn).is_some() => {
-                Err("the host had keys, and uses another volume of this cluster without any")
-            }
-            _ => Ok(()),
+        Some(host) if HostProtection::of(Some(host)) < grant.keys => {
+            Err("the host had a TLS key, and has none in this cluster")
         }
+        None if grant.keys != HostProtection::None && hosts::volume_listing(state, nqn).is_some() => {
+            Err("the host had keys, and uses another volume of this cluster without any")
+        }
+        _ => Ok(()),
     }
 }

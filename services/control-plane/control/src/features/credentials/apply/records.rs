@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::credentials::Credential;
 use crate::ids::VolumeId;
 use crate::projects::{self, SharedTable};
+use crate::recovery;
 use crate::state::{Rejection, State};
 
 /// Maximum number of credentials.
@@ -72,7 +73,7 @@ pub(super) fn update(
     }
     scope.volumes.extend(add);
     // A restored control plane learns of some volumes only when all nodes have reported.
-    let knows_all = state.unreported_nodes().is_empty();
+    let knows_all = recovery::unreported_nodes(state).is_empty();
     scope.volumes.retain(|id| !remove.contains(id) && (!knows_all || state.known_volume(*id).is_some()));
     check_volume_count(&scope.volumes)?;
     state.credentials.insert(name.to_owned(), credential);
@@ -93,7 +94,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::credentials::{CredentialCommand, CredentialRole};
+    use crate::credentials::{CredentialCommand, CredentialRole, state};
     use crate::{Command, Entry, apply};
 
     #[test]
@@ -119,10 +120,11 @@ mod tests {
         let remove = Command::Credential(CredentialCommand::Remove { name: "b".to_owned() });
         assert_eq!(submit(9, remove.clone()), None);
         assert_eq!(submit(9, remove), Some(Rejection::NotFound("credential b".to_owned())));
-        let role = |state: &State, now_ms| state.credential("hash of a", now_ms).map(|(_, role)| role);
+        let role =
+            |state: &State, now_ms| state::authenticate(state, "hash of a", now_ms).map(|(_, role)| role);
         assert_eq!(role(&state, 9), Some(CredentialRole::Viewer));
         assert_eq!(role(&state, 10), None);
-        assert_eq!(state.credential("hash of b", 9), None);
+        assert_eq!(state::authenticate(&state, "hash of b", 9), None);
         let renewed = Entry { now_ms: 10, request: None, command: add("a", 30) };
         assert!(apply(&mut state, &renewed).is_ok(), "the name of an expired credential can be reused");
         assert_eq!(role(&state, 10), Some(CredentialRole::Viewer));

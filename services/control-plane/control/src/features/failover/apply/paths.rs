@@ -3,7 +3,7 @@
 use crate::apply::check_count;
 use crate::failover::{HostPath, PathChange, PathPolicy, PathState, VolumePaths};
 use crate::ids::{NodeId, VolumeId};
-use crate::rebalance::{Home, HomeFailures};
+use crate::rebalance::{self, Home, HomeFailures};
 use crate::state::{PrimaryChangeCause, Rejection, State};
 use crate::volumes;
 
@@ -28,9 +28,9 @@ fn update(state: &mut State, volume: VolumeId, change: impl FnOnce(&mut VolumePa
 }
 
 fn update_home(state: &mut State, id: VolumeId) {
-    let node = state.volumes.get(&id).and_then(|volume| state.find_home(id, volume));
+    let node = state.volumes.get(&id).and_then(|volume| rebalance::find_home(state, id, volume));
     let since_ms = state.now_ms;
-    if state.home(id).map(|home| home.node) != node
+    if rebalance::home_of(state, id).map(|home| home.node) != node
         && let Some(paths) = state.paths.get_mut(&id)
     {
         paths.home = node.map(|node| Home { node, since_ms, failures: None });
@@ -133,7 +133,7 @@ pub(crate) fn clear_request(state: &mut State, volume: VolumeId) {
 /// Records that `node` has failed to serve a volume as its primary.
 pub(crate) fn record_failure(state: &mut State, volume: VolumeId, node: NodeId) {
     let last_ms = state.now_ms;
-    let Some(home) = state.home(volume).filter(|home| home.node == node) else { return };
+    let Some(home) = rebalance::home_of(state, volume).filter(|home| home.node == node) else { return };
     let recent = home.failures.filter(|failures| last_ms.abs_diff(failures.last_ms) < FAILURES_EXPIRE_MS);
     let count = recent.map_or(1, |failures| failures.count.saturating_add(1));
     update(state, volume, |paths| {

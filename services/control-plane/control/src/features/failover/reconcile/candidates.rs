@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::link_quality::LinkQuality;
-use crate::ClusterView;
 use crate::failover::Connectivity;
 use crate::ids::{NodeId, VolumeId};
 use crate::nodes::SchedulingState;
 use crate::rebuild::Classifier;
 use crate::state::PrimaryChangeCause;
 use crate::volumes::Volume;
+use crate::{ClusterView, gray_failure, rebalance, replicas};
 
 /// Minimum time between two switchovers for host paths, if they pause the I/O of other hosts.
 const HOLD_DOWN_MS: u64 = 10_000;
@@ -90,7 +90,7 @@ impl<'a> Candidates<'a> {
         let mut vacating = BTreeSet::new();
         let mut source_sets = BTreeSet::new();
         for segment in &volume.segments {
-            let latest = state.latest_data(volume, segment);
+            let latest = replicas::latest_data(state, volume, segment);
             let Some(sources) = latest.sources(|node| view.is_live(node)) else {
                 segments.clear();
                 break;
@@ -127,8 +127,11 @@ impl<'a> Candidates<'a> {
             let nodes = segment.all.replicas.values().filter_map(|replica| state.node_of(replica.pool));
             vacating.extend(nodes.filter(|node| segment.vacates(state, *node)));
         }
-        let followed =
-            if state.has_bug(Bug::IgnoreLocalHost) { None } else { state.followed_node(id, volume) };
+        let followed = if state.has_bug(Bug::IgnoreLocalHost) {
+            None
+        } else {
+            rebalance::followed_node(state, id, volume)
+        };
         Self { view, id, volume, followed, hosts, segments, links, vacating }
     }
 
@@ -146,7 +149,7 @@ impl<'a> Candidates<'a> {
             lacks_data: self.segments.get(&id).is_none_or(|count| *count == 0),
             is_leaving: self.view.state.is_leaving(id) || self.vacating.contains(&id),
             has_slow_source: link != LinkQuality::Good,
-            is_impaired: self.view.state.is_impaired(id),
+            is_impaired: gray_failure::is_impaired(self.view.state, id),
             is_remote: self.followed.is_some_and(|followed| followed != id),
             scheduling: node.map(|node| node.scheduling),
             affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.spec.preferred_topology))),
@@ -228,7 +231,7 @@ impl<'a> Candidates<'a> {
         let nodes = self.select(|_, rank| {
             rank < current && !(rank.is_remote || rank.is_leaving || rank.is_impaired || rank.lacks_data)
         });
-        let home = state.home(self.id).filter(|home| nodes.contains(&home.node))?;
+        let home = rebalance::home_of(state, self.id).filter(|home| nodes.contains(&home.node))?;
         if self.hosts.has_other_request(home.node) && !state.has_bug(Bug::LocalityOverridesRequest) {
             return None;
         }
@@ -256,7 +259,7 @@ impl<'a> Candidates<'a> {
     pub(crate) fn rebalance_targets(&self) -> Vec<NodeId> {
         let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
         if self.hosts.is_requested(primary)
-            || self.view.state.local_node(self.id, self.volume) == Some(primary)
+            || rebalance::local_node(self.view.state, self.id, self.volume) == Some(primary)
         {
             return Vec::new();
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::ClusterView;
-use crate::gray_failure::Impairment;
+use crate::gray_failure::{self, Impairment};
 use crate::ids::NodeId;
 use crate::state::State;
 
@@ -56,7 +56,7 @@ impl<'a> Links<'a> {
         if self.blocked.contains(&[node, peer]) {
             return LinkQuality::Blocked;
         }
-        match self.state.impairment(node) {
+        match gray_failure::impairment_of(&self.state, node) {
             // In a large cluster, the few links that a node probes stand for all.
             Some(Impairment::Network) if self.blocked.iter().any(|ends| ends.contains(&node)) => {
                 LinkQuality::Blocked

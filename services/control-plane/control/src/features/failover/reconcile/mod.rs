@@ -18,7 +18,7 @@ use crate::ids::{IdGenerator, NodeId, SegmentId, VolumeId};
 use crate::nodes::NodeCommand;
 use crate::rebuild::Classifier;
 use crate::reconcile::{Plan, Reconciler, backoff};
-use crate::replicas::{InSyncChange, PrimaryChange, ReplicaCommand};
+use crate::replicas::{self, InSyncChange, PrimaryChange, ReplicaCommand};
 use crate::state::{PrimaryChangeCause, State};
 use crate::volumes::{Primary, Volume};
 use crate::{ClusterView, Command};
@@ -125,7 +125,7 @@ impl Failover {
             view.is_live(primary.node)
                 && (instance_on(primary.node) == Some(*primary) || state.has_bug(Bug::KeepRestartedPrimary))
         };
-        let mut load = state.primary_counts();
+        let mut load = replicas::primary_counts(state);
         let mut moves = Vec::new();
         let mut plan = Plan::default();
         let mut switchovers = 0;
@@ -149,7 +149,7 @@ impl Failover {
                 continue;
             }
             if is_failover(cause) && nodes.is_empty() {
-                let nodes = state.describe_required_nodes(volume);
+                let nodes = replicas::describe_required_nodes(state, volume);
                 plan.blocked.insert(id, format!("{NO_CANDIDATE}; its latest data is on {nodes}"));
             }
             candidates.sort(&mut nodes, &load);

@@ -6,7 +6,7 @@ use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
 use super::*;
 use crate::failover::PathState::{self, Connected, Disconnected};
-use crate::failover::{FailoverCommand, PathChange};
+use crate::failover::{FailoverCommand, PathChange, connectivity};
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::gray_failure::{GrayFailureCommand, Impairment, Probe};
 use crate::hosts::{GrantHost, HostCommand};
@@ -201,7 +201,8 @@ fn path_that_drops_data_counts_only_if_the_host_has_no_other() {
         let view = ClusterView { now_ms: 60_000, reports: &reports, ..view(&state, &live_nodes) };
         let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
         let primaries = moves.iter().filter_map(|item| Some(item.primary?.node.0.as_u128()));
-        let needed = (1..=3).filter(|node| !view.replacement_paths(NodeId(id(*node))).is_empty());
+        let needed =
+            (1..=3).filter(|node| !connectivity::replacement_paths(view, NodeId(id(*node))).is_empty());
         (Vec::from_iter(primaries), Vec::from_iter(needed))
     };
     let both = [("a", 1), ("a", 2)];

@@ -6,7 +6,7 @@
 
 use ashlar_io::Bug;
 
-use crate::gray_failure::{Dropouts, LostBy, PastDropouts};
+use crate::gray_failure::{Dropouts, LostBy, PastDropouts, queries};
 use crate::ids::{NodeId, PoolId};
 use crate::state::{Rejection, State};
 use crate::volumes::Replica;
@@ -59,9 +59,9 @@ pub(crate) fn on_eviction(state: &mut State, primary: NodeId, replica: &Replica)
     if id == primary || replica.in_sync != Some(node.instance) || state.is_down(primary) {
         return;
     }
-    let is_explained = [id, primary]
-        .into_iter()
-        .any(|end| state.impairment(end).is_some() || record(state, end).is_settling(state.now_ms));
+    let is_explained = [id, primary].into_iter().any(|end| {
+        queries::impairment_of(state, end).is_some() || record(state, end).is_settling(state.now_ms)
+    });
     if !is_explained && !has_faulty_device(state, replica.pool) {
         begin(state, id, LostBy::Primary(primary));
     }

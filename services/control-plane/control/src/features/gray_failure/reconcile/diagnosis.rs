@@ -8,7 +8,7 @@ use ashlar_io::Bug;
 
 use crate::ClusterView;
 use crate::gray_failure::comparison::latency_limit_us;
-use crate::gray_failure::{BUSY_NODE_RATE, Impairment, Measurements, Probe};
+use crate::gray_failure::{BUSY_NODE_RATE, Impairment, Measurements, Probe, queries};
 use crate::ids::{DeviceId, NodeId};
 use crate::state::State;
 
@@ -73,7 +73,7 @@ impl<'a> Diagnosis<'a> {
     fn attribute_poor_links(&mut self) {
         let mut poor = self.links.clone();
         poor.retain(|ends, probe| {
-            let is_on_record = ends.iter().any(|end| self.state.is_impaired(*end));
+            let is_on_record = ends.iter().any(|end| queries::is_impaired(&self.state, *end));
             let mut ends = ends.iter().filter_map(|end| self.nodes.get(end));
             ends.all(|end| probe.is_poor(with_hysteresis(latency_limit_us(end), is_on_record)))
         });
@@ -82,7 +82,8 @@ impl<'a> Diagnosis<'a> {
             for end in poor.keys().flatten() {
                 *counts.entry(*end).or_default() += 1;
             }
-            let worst = counts.into_iter().max_by_key(|(id, count)| (*count, self.state.is_impaired(*id)));
+            let worst =
+                counts.into_iter().max_by_key(|(id, count)| (*count, queries::is_impaired(&self.state, *id)));
             let Some((id, count)) = worst else { return };
             let links = poor.extract_if(.., |ends, _| ends.contains(&id));
             let Some(([first, second], probe)) = links.max_by_key(|(_, probe)| probe.rate) else { return };
@@ -128,12 +129,15 @@ impl<'a> Diagnosis<'a> {
         let Some(&(cause, probe)) = self.culprits.get(&id) else { return Verdict::Normal };
         let Some(reference) = median(self.links_without(id).map(|link| link.rate)) else {
             // A link that cannot be compared says nothing about the CPU.
-            let was_starved = self.state.impairment(id) == Some(Impairment::CpuStarved);
+            let was_starved = queries::impairment_of(&self.state, id) == Some(Impairment::CpuStarved);
             return if was_starved { Verdict::Normal } else { Verdict::Unknown };
         };
         let is_busy = !probe.is_blocked() && node.load >= BUSY_NODE_RATE.min(reference / 2);
         let is_minority = self.culprits.len() * 2 < self.nodes.len();
-        if !is_minority || is_busy || !self.is_far_below(probe.rate, reference, self.state.is_impaired(id)) {
+        if !is_minority
+            || is_busy
+            || !self.is_far_below(probe.rate, reference, queries::is_impaired(&self.state, id))
+        {
             Verdict::Normal
         } else if probe.is_blocked() && cause == Impairment::Network {
             Verdict::Blocked(cause)
@@ -148,7 +152,7 @@ impl<'a> Diagnosis<'a> {
 
     fn is_starved(&self, id: NodeId, node: &Measurements) -> bool {
         let delay_us = node.scheduling_delay_us;
-        let is_on_record = self.state.is_impaired(id);
+        let is_on_record = queries::is_impaired(&self.state, id);
         let peers = self.nodes.iter().filter(|(peer, _)| **peer != id);
         node.lacks_cpu(with_hysteresis(node.threshold_us, is_on_record))
             && median(peers.map(|(_, peer)| Reverse(peer.scheduling_delay_us)))

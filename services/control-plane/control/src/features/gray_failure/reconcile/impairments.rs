@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::diagnosis::{Diagnosis, Verdict};
-use crate::gray_failure::{GrayFailureCommand, Impairment};
+use crate::gray_failure::{GrayFailureCommand, Impairment, queries};
 use crate::ids::{DeviceId, IdGenerator, NodeId};
 use crate::raft::{Member, Storage};
 use crate::reconcile::{Plan, Reconciler};
@@ -107,7 +107,7 @@ impl Reconciler for Impairments {
             }
             *round = measured.round;
             advanced.insert(node, measured);
-            let recorded = state.impairment(node);
+            let recorded = queries::impairment_of(state, node);
             let compared = recorded.filter(|cause| *cause != Impairment::StateDisk);
             let mut impairment = history.update(compared, diagnosis.node(node, measured));
             // A state disk error is certain, so it needs neither a comparison nor a delay.

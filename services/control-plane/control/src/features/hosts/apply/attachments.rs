@@ -125,6 +125,7 @@ mod tests {
     use crate::credentials::{Credential, CredentialCommand, CredentialRole, HostScope, Secret};
     use crate::fixture::{apply_ok, cluster, id};
     use crate::hosts::Sharing::{Exclusive, Shared};
+    use crate::hosts::queries::admission;
     use crate::hosts::{ANY_HOST, HostCommand, KeyType};
     use crate::ids::VolumeId;
     use crate::{Command, Entry, apply};
@@ -204,7 +205,11 @@ mod tests {
                 assert_eq!(attach_as(&mut state, "a", second).is_ok(), first == second, "repeat");
                 let is_attached = attach_as(&mut state, "b", second).is_ok();
                 assert_eq!(is_attached, first == Shared && second == Shared, "{first:?}, {second:?} (C60)");
-                assert_eq!(state.hosts().count(), 1 + usize::from(is_attached), "keys are left behind");
+                assert_eq!(
+                    admission::all_hosts(&state).count(),
+                    1 + usize::from(is_attached),
+                    "keys are left behind"
+                );
             }
         }
     }
@@ -230,7 +235,7 @@ mod tests {
         let mut state = cluster_with_hosts();
         attach_as(&mut state, "a", Exclusive).expect("attach");
         let completion = revoke(&mut state, "a");
-        assert_eq!(state.hosts().count(), 0, "the keys end with the attachment");
+        assert_eq!(admission::all_hosts(&state).count(), 0, "the keys end with the attachment");
         for host in ["a", "b"] {
             assert!(attach_as(&mut state, host, Exclusive).is_err(), "writes may be in flight");
         }

@@ -6,6 +6,7 @@
 use ashlar_nvme::redact_host_nqn;
 
 use super::keys;
+use crate::hosts::queries::admission;
 use crate::hosts::state::attachment::is_csi_attachment;
 use crate::hosts::{HostBinding, KeySet};
 use crate::ids::VolumeId;
@@ -48,7 +49,7 @@ pub(super) fn bind(
     if !keys.is_empty() && !volume.grants.allows_any_host() {
         let project = volume.project().to_owned();
         let name = QualifiedName::new(&project, nqn);
-        if state.host(nqn).is_none() {
+        if admission::find_host(state, nqn).is_none() {
             keys::create(state, name, keys, true)?;
         } else {
             keys::replace_lost(state, name, keys)?;
@@ -67,6 +68,7 @@ mod tests {
     use crate::credentials::Secret;
     use crate::fixture::{cluster, id};
     use crate::hosts::apply::{grants, keys};
+    use crate::hosts::queries::admission;
     use crate::hosts::{Admission, GrantHost, HostChange, KeyType, Keys};
     use crate::recovery::Backup;
 
@@ -96,7 +98,7 @@ mod tests {
     }
 
     fn admission(state: &State) -> Admission {
-        state.admission(&state.volumes[&volume()], None)
+        admission::admission(state, &state.volumes[&volume()], None)
     }
 
     #[test]
@@ -113,7 +115,7 @@ mod tests {
 
         grants::revoke(&mut state, volume(), NQN).expect("revoke access");
         assert_eq!(admission(&state), Admission::default());
-        assert_eq!(state.host(NQN), None);
+        assert_eq!(admission::find_host(&state, NQN), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{attachments, bindings, keys};
+use crate::hosts::queries::admission;
 use crate::hosts::{GrantHost, Grants, HostBinding};
 use crate::ids::VolumeId;
 use crate::projects::QualifiedName;
@@ -79,7 +80,7 @@ pub(super) fn grant(state: &mut State, request: &GrantHost) -> Result<(), Reject
     } else if *is_exclusive && let Some(other) = grants.all_hosts().find(|other| *other != host) {
         return Err(Rejection::InUse(format!("host {other} still has access to volume {}", volume.name)));
     }
-    if !keys.is_empty() && state.host(host).is_none() {
+    if !keys.is_empty() && admission::find_host(state, host).is_none() {
         let project = volume.project().to_owned();
         keys::create(state, QualifiedName::new(&project, host), keys, true)?;
     }
@@ -120,7 +121,8 @@ pub(crate) fn update_key_versions(state: &mut State, id: VolumeId) {
     let checks_keys = !volume.grants.allows_any_host();
     let mut grants = volume.grants.clone();
     for (nqn, grant) in grants.active_mut() {
-        grant.keys = if checks_keys { state.host(nqn).map(|host| host.version) } else { None };
+        grant.keys =
+            if checks_keys { admission::find_host(state, nqn).map(|host| host.version) } else { None };
     }
     // A record that is borrowed mutably is stored again.
     if grants != volume.grants
@@ -133,8 +135,8 @@ pub(crate) fn update_key_versions(state: &mut State, id: VolumeId) {
 /// Deletes those of the hosts that are ephemeral and that no volume lists.
 fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
     for nqn in nqns {
-        if state.host(nqn).is_some_and(|host| host.version.is_ephemeral)
-            && state.volume_listing(nqn).is_none()
+        if admission::find_host(state, nqn).is_some_and(|host| host.version.is_ephemeral)
+            && admission::volume_listing(state, nqn).is_none()
         {
             state.registered_hosts.remove(nqn);
         }

@@ -7,6 +7,7 @@ use ashlar_nvme::redact_host_nqn;
 use super::grants::update_key_versions;
 use super::registry;
 use crate::credentials::Secret;
+use crate::hosts::queries::{admission, registrations};
 use crate::hosts::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Registration};
 use crate::ids::VolumeId;
 use crate::projects::{DEFAULT_PROJECT, QualifiedName};
@@ -18,12 +19,12 @@ const REVOKED_KEYS_MAX: usize = 4096;
 /// Applies a change to the host with the qualified name `name`.
 pub(super) fn change(state: &mut State, name: &str, change: &HostChange) -> Result<(), Rejection> {
     let name = QualifiedName::parse(name);
-    let is_csi_node = state.csi_node_renewed_ms(name).is_some();
+    let is_csi_node = registrations::csi_node_renewed_ms(state, name).is_some();
     if is_csi_node && *change == HostChange::Delete {
         state.registered_hosts.remove(&name.to_string());
         return Ok(());
     }
-    let event = event_for(change, state.host(name.name).map(|host| &host.keys));
+    let event = event_for(change, admission::find_host(state, name.name).map(|host| &host.keys));
     apply_change(state, name, change)?;
     if let Some(change) = event {
         let host = QualifiedName::new(name.project, &redact_host_nqn(name.name)).to_string();
@@ -53,7 +54,7 @@ fn apply_change(
     let QualifiedName { project, name: nqn } = qualified;
     // Rejections are stored and audited, and the NQN of a host without keys is enough to gain access.
     let name = format!("host {}", redact_host_nqn(nqn));
-    let existing = state.host(nqn).filter(|host| host.project == project).cloned();
+    let existing = admission::find_host(state, nqn).filter(|host| host.project == project).cloned();
     let existing = existing.ok_or_else(|| Rejection::NotFound(name.clone()));
     match change {
         HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
@@ -80,7 +81,7 @@ fn apply_change(
         }
         HostChange::Delete => {
             existing?;
-            if let Some(volume) = state.volume_listing(nqn) {
+            if let Some(volume) = admission::volume_listing(state, nqn) {
                 // The caller may be limited to the host's project.
                 let volume = if volume.project() == project {
                     format!("volume {}", volume.name)
@@ -159,8 +160,9 @@ pub(super) fn create(
     check(keys)?;
     check_not_revoked(state, keys)?;
     // The keys would apply to the other project's volumes, and lock its host out.
-    let owner = state.host(nqn).map(|host| host.project.as_str()).filter(|owner| *owner != project);
-    if let Some(holder) = owner.or_else(|| state.other_project_listing(nqn, project)) {
+    let owner =
+        admission::find_host(state, nqn).map(|host| host.project.as_str()).filter(|owner| *owner != project);
+    if let Some(holder) = owner.or_else(|| admission::other_project_listing(state, nqn, project)) {
         return Err(foreign_host(nqn, holder));
     }
     let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral, uses_tls: false };
@@ -175,7 +177,7 @@ pub(super) fn replace_lost(
     name: QualifiedName<'_>,
     keys: &KeySet,
 ) -> Result<(), Rejection> {
-    let own = state.host(name.name).filter(|host| host.project == name.project);
+    let own = admission::find_host(state, name.name).filter(|host| host.project == name.project);
     let lost = own.filter(|host| host.version.is_ephemeral && host.keys == Keys::Lost);
     let Some(host) = lost.cloned() else { return Ok(()) };
     check(keys)?;
@@ -236,7 +238,7 @@ pub(crate) fn adopt_keys(state: &mut State, id: VolumeId) {
     let grants = volume.grants.clone();
     for (nqn, version) in grants.keyed_hosts() {
         share_if_foreign(state, nqn, &project);
-        let known = state.host(nqn);
+        let known = admission::find_host(state, nqn);
         if known.is_none_or(|host| host.version.changed_ms < version.changed_ms) {
             let project = known.map_or(&project, |host| &host.project).clone();
             store(state, nqn, Host { version, keys: Keys::Lost, project });
@@ -248,7 +250,7 @@ pub(crate) fn adopt_keys(state: &mut State, id: VolumeId) {
 /// Moves a host to the default project, without its keys, if a recovered volume shows that it is not its owner's alone.
 /// The records of volumes do not say who owned a host, so the first that is recovered has been assumed to.
 pub(crate) fn share_if_foreign(state: &mut State, nqn: &str, project: &str) {
-    let Some(host) = state.host(nqn) else { return };
+    let Some(host) = admission::find_host(state, nqn) else { return };
     if host.project != project && host.project != DEFAULT_PROJECT {
         let shared = Host { version: host.version, keys: Keys::Lost, project: DEFAULT_PROJECT.to_owned() };
         store(state, nqn, shared);
@@ -261,6 +263,7 @@ mod tests {
     use super::*;
     use crate::fixture::{cluster, id};
     use crate::hosts::apply::{grants, registry};
+    use crate::hosts::queries::admission;
     use crate::hosts::{ANY_HOST, Admission, GrantHost, Mechanism};
     use crate::recovery::Backup;
 
@@ -283,7 +286,7 @@ mod tests {
     }
 
     fn admission(state: &State, applied: Option<&Admission>) -> Admission {
-        state.admission(&state.volumes[&volume()], applied)
+        admission::admission(state, &state.volumes[&volume()], applied)
     }
 
     /// Returns the host's valid secrets, or `None` if it is not on the allow list.
@@ -362,7 +365,7 @@ mod tests {
         let mut revoked = keyed_cluster();
         change(&mut revoked, NQN, &HostChange::Rotate(tls("old"))).expect("add TLS key");
         let mut lost = revoked.clone();
-        lost.omit_host_keys();
+        admission::omit_host_keys(&mut lost);
         change(&mut revoked, NQN, &HostChange::Revoke).expect("revoke keys");
         for mut state in [revoked, lost] {
             assert!(change(&mut state, NQN, &HostChange::Rotate(keys("second"))).is_err());
@@ -422,8 +425,11 @@ mod tests {
         for nqn in [POD, NQN] {
             grants::revoke(&mut state, volume(), nqn).expect("revoke host");
         }
-        assert_eq!(Vec::from_iter(state.hosts().map(|(nqn, _)| nqn)), [NQN]);
-        assert!(!state.admission(&attached, None).hosts.contains(POD), "an older volume must fail closed");
+        assert_eq!(Vec::from_iter(admission::all_hosts(&state).map(|(nqn, _)| nqn)), [NQN]);
+        assert!(
+            !admission::admission(&state, &attached, None).hosts.contains(POD),
+            "an older volume must fail closed"
+        );
     }
 
     #[test]
@@ -439,7 +445,7 @@ mod tests {
         for (mut state, newest) in [(restored, &live), (cluster(1), &live), (live.clone(), &rotated)] {
             state.volumes.insert(volume(), newest.volumes[&volume()].clone());
             adopt_keys(&mut state, volume());
-            assert_eq!(state.host(NQN).map(|host| &host.keys), Some(&Keys::Lost));
+            assert_eq!(admission::find_host(&state, NQN).map(|host| &host.keys), Some(&Keys::Lost));
             assert_eq!(accepted(&admission(&state, None)), None);
             let applied = admission(newest, None);
             assert_eq!(admission(&state, Some(&applied)), applied);

@@ -1,6 +1,7 @@
 //! The host registry. It holds the hosts with keys, and lets the CSI controller plugin reject unknown node IDs.
 
-use crate::hosts::queries::registrations::REGISTRATION_EXPIRY_MS;
+use crate::hosts::queries::admission;
+use crate::hosts::queries::registrations::{self, REGISTRATION_EXPIRY_MS};
 use crate::hosts::{Host, Registration};
 use crate::projects::{self, QualifiedName, SharedTable};
 use crate::state::{Rejection, State};
@@ -24,13 +25,15 @@ pub(crate) fn add_host(state: &mut State, nqn: &str, host: Host) -> Result<(), R
 
 /// Adds or renews the registration of a CSI node plugin. A project whose share is full needs none (CONTROL C67).
 pub(super) fn register(state: &mut State, name: &str) -> Result<(), Rejection> {
-    if state.host(name).is_some() {
+    if admission::find_host(state, name).is_some() {
         return Err(Rejection::AlreadyExists(format!("host {name}")));
     }
     let node = QualifiedName::parse(name);
     projects::require(state, node.project)?;
     expire(state);
-    if state.csi_node_renewed_ms(node).is_some() || !state.knows_csi_node(node) {
+    if registrations::csi_node_renewed_ms(state, node).is_some()
+        || !registrations::knows_csi_node(state, node)
+    {
         state.registered_hosts.insert(node.to_string(), Registration::CsiNode(state.now_ms));
     }
     Ok(())
@@ -44,6 +47,7 @@ mod tests {
     use super::*;
     use crate::credentials::Secret;
     use crate::hosts::apply::keys;
+    use crate::hosts::queries::registrations;
     use crate::hosts::{HostChange, KeySet, KeyType};
     use crate::projects::KUBERNETES_PROJECT;
 
@@ -57,7 +61,7 @@ mod tests {
         for number in 2..SharedTable::CsiNodes.rows_max() / 2 {
             state.registered_hosts.insert(format!("kubernetes/x{number}"), Registration::CsiNode(0));
         }
-        assert!(!state.knows_csi_node(worker("new")));
+        assert!(!registrations::knows_csi_node(&state, worker("new")));
         register(&mut state, "kubernetes/x1").expect("fill the share");
         state
     }
@@ -66,11 +70,17 @@ mod tests {
     fn flood_of_registrations_blocks_nothing() {
         let mut state = flooded();
         let rows = state.registered_hosts.len();
-        assert!(!state.needs_registration(worker("new"), 0));
+        assert!(!registrations::needs_registration(&state, worker("new"), 0));
         register(&mut state, "kubernetes/new").expect("register beyond the share");
         assert_eq!(state.registered_hosts.len(), rows);
-        assert!(state.knows_csi_node(worker("new")) && state.knows_csi_node(worker("good")));
-        assert!(!state.knows_csi_node(QualifiedName::parse("good")), "other projects keep their check");
+        assert!(
+            registrations::knows_csi_node(&state, worker("new"))
+                && registrations::knows_csi_node(&state, worker("good"))
+        );
+        assert!(
+            !registrations::knows_csi_node(&state, QualifiedName::parse("good")),
+            "other projects keep their check"
+        );
         register(&mut state, "good").expect("register in another project");
         assert_eq!(state.registered_hosts.len(), rows + 1);
         let keys = KeySet::from([(KeyType::Host, Secret("secret".to_owned()))]);
@@ -81,13 +91,16 @@ mod tests {
     fn registrations_end_when_they_expire_or_are_deleted() {
         let mut state = flooded();
         keys::change(&mut state, "kubernetes/x1", &HostChange::Delete).expect("delete registration");
-        assert!(!state.knows_csi_node(worker("x1")));
+        assert!(!registrations::knows_csi_node(&state, worker("x1")));
         state = flooded();
         state.now_ms = REGISTRATION_EXPIRY_MS - 1;
-        assert!(state.needs_registration(worker("good"), 0) && !state.needs_registration(worker("new"), 0));
+        assert!(
+            registrations::needs_registration(&state, worker("good"), 0)
+                && !registrations::needs_registration(&state, worker("new"), 0)
+        );
         register(&mut state, "kubernetes/good").expect("renew at the limit");
         state.now_ms += 1;
-        assert!(state.needs_registration(worker("new"), 0));
+        assert!(registrations::needs_registration(&state, worker("new"), 0));
         register(&mut state, "kubernetes/new").expect("register after the others have expired");
         assert_eq!(Vec::from_iter(state.registered_hosts.keys()), ["kubernetes/good", "kubernetes/new"]);
     }

@@ -35,84 +35,82 @@ impl Volume {
     }
 }
 
-impl State {
-    /// Looks up a host with keys by NQN.
-    pub fn host(&self, nqn: &str) -> Option<&Host> {
-        match self.registered_hosts.get(nqn)? {
-            Registration::Keyed(host) => Some(host),
-            Registration::CsiNode(_) => None,
-        }
+/// Looks up a host with keys by NQN.
+pub fn find_host<'a>(state: &'a State, nqn: &str) -> Option<&'a Host> {
+    match state.registered_hosts.get(nqn)? {
+        Registration::Keyed(host) => Some(host),
+        Registration::CsiNode(_) => None,
     }
+}
 
-    /// Returns all hosts with keys, ordered by NQN.
-    pub fn hosts(&self) -> impl Iterator<Item = (&String, &Host)> {
-        self.registered_hosts.iter().filter_map(|(nqn, registration)| match registration {
-            Registration::Keyed(host) => Some((nqn, host)),
-            Registration::CsiNode(_) => None,
-        })
-    }
+/// Returns all hosts with keys, ordered by NQN.
+pub fn all_hosts(state: &State) -> impl Iterator<Item = (&String, &Host)> {
+    state.registered_hosts.iter().filter_map(|(nqn, registration)| match registration {
+        Registration::Keyed(host) => Some((nqn, host)),
+        Registration::CsiNode(_) => None,
+    })
+}
 
-    /// Returns a volume that lists the host, including volumes awaiting adoption.
-    pub(crate) fn volume_listing(&self, nqn: &str) -> Option<&Volume> {
-        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
-        candidates.find(|volume| volume.grants.lists(nqn))
-    }
+/// Returns a volume that lists the host, including volumes awaiting adoption.
+pub(crate) fn volume_listing<'a>(state: &'a State, nqn: &str) -> Option<&'a Volume> {
+    let mut candidates = state.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
+    candidates.find(|volume| volume.grants.lists(nqn))
+}
 
-    /// Returns a project other than `project` in which a volume lists the host.
-    pub fn other_project_listing(&self, nqn: &str, project: &str) -> Option<&str> {
-        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
-        candidates.find(|volume| volume.project() != project && volume.grants.lists(nqn)).map(Volume::project)
-    }
+/// Returns a project other than `project` in which a volume lists the host.
+pub fn other_project_listing<'a>(state: &'a State, nqn: &str, project: &str) -> Option<&'a str> {
+    let mut candidates = state.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
+    candidates.find(|volume| volume.project() != project && volume.grants.lists(nqn)).map(Volume::project)
+}
 
-    /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
-    /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
-    pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {
-        let is_complete = !volume.contents.awaits_population();
-        let mut hosts = if is_complete { volume.grants.hosts().cloned().collect() } else { BTreeSet::new() };
-        let mut keys = BTreeMap::new();
-        let mut addresses = volume.bound_addresses();
-        for (nqn, version) in volume.grants.keyed_hosts() {
-            match self.host_as_of(nqn, version, applied) {
-                Some(host) if host.keys.current().is_some() => {
-                    keys.insert(nqn.clone(), host.clone());
-                }
-                // The node plugin will bring the keys back. Until then, the host is refused in a way that it retries.
-                None if volume.grants.get(nqn).is_some_and(|grant| grant.binding.is_some()) => {
-                    addresses.insert(nqn.clone(), BTreeSet::new());
-                }
-                Some(_) | None => {
-                    hosts.remove(nqn);
-                }
+/// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
+/// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
+pub fn admission(state: &State, volume: &Volume, applied: Option<&Admission>) -> Admission {
+    let is_complete = !volume.contents.awaits_population();
+    let mut hosts = if is_complete { volume.grants.hosts().cloned().collect() } else { BTreeSet::new() };
+    let mut keys = BTreeMap::new();
+    let mut addresses = volume.bound_addresses();
+    for (nqn, version) in volume.grants.keyed_hosts() {
+        match host_as_of(state, nqn, version, applied) {
+            Some(host) if host.keys.current().is_some() => {
+                keys.insert(nqn.clone(), host.clone());
+            }
+            // The node plugin will bring the keys back. Until then, the host is refused in a way that it retries.
+            None if volume.grants.get(nqn).is_some_and(|grant| grant.binding.is_some()) => {
+                addresses.insert(nqn.clone(), BTreeSet::new());
+            }
+            Some(_) | None => {
+                hosts.remove(nqn);
             }
         }
-        Admission { hosts, keys, addresses, required: volume.spec.required_security.clone() }
     }
+    Admission { hosts, keys, addresses, required: volume.spec.required_security.clone() }
+}
 
-    /// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.
-    fn host_as_of<'a>(
-        &'a self,
-        nqn: &str,
-        version: KeyVersion,
-        applied: Option<&'a Admission>,
-    ) -> Option<&'a Host> {
-        if let Some(stored) = self.host(nqn)
-            && stored.keys != Keys::Lost
-            && stored.version.changed_ms >= version.changed_ms
-        {
-            return Some(stored);
-        }
-        applied?.keys.get(nqn).filter(|host| host.version == version)
+/// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.
+fn host_as_of<'a>(
+    state: &'a State,
+    nqn: &str,
+    version: KeyVersion,
+    applied: Option<&'a Admission>,
+) -> Option<&'a Host> {
+    if let Some(stored) = find_host(&state, nqn)
+        && stored.keys != Keys::Lost
+        && stored.version.changed_ms >= version.changed_ms
+    {
+        return Some(stored);
     }
+    applied?.keys.get(nqn).filter(|host| host.version == version)
+}
 
-    /// Removes all host keys, for a backup. Adoption recreates the ephemeral hosts that are still attached.
-    pub(crate) fn omit_host_keys(&mut self) {
-        let hosts = Vec::from_iter(self.hosts().map(|(nqn, host)| (nqn.clone(), host.clone())));
-        for (nqn, host) in hosts {
-            if host.version.is_ephemeral {
-                self.registered_hosts.remove(&nqn);
-            } else if host.keys != Keys::Revoked {
-                self.registered_hosts.insert(nqn, Registration::Keyed(Host { keys: Keys::Lost, ..host }));
-            }
+/// Removes all host keys, for a backup. Adoption recreates the ephemeral hosts that are still attached.
+pub(crate) fn omit_host_keys(state: &mut State) {
+    let hosts = Vec::from_iter(all_hosts(state).map(|(nqn, host)| (nqn.clone(), host.clone())));
+    for (nqn, host) in hosts {
+        if host.version.is_ephemeral {
+            state.registered_hosts.remove(&nqn);
+        } else if host.keys != Keys::Revoked {
+            state.registered_hosts.insert(nqn, Registration::Keyed(Host { keys: Keys::Lost, ..host }));
         }
     }
 }

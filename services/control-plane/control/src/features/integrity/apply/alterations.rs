@@ -17,7 +17,7 @@ pub(crate) fn record_alteration(state: &mut State, id: VolumeId, first: Layer) {
     let inherits = |clone: &Volume| {
         clone.ancestors().iter().any(|ancestor| ancestor.volume == id && ancestor.layer >= first)
     };
-    let clones = state.clones().filter(|(_, clone)| inherits(clone)).map(|(clone, _)| clone);
+    let clones = snapshots::all_clones(state).filter(|(_, clone)| inherits(clone)).map(|(clone, _)| clone);
     for affected in Vec::from_iter(clones.chain([id])) {
         mark(state, affected);
         backups::restart_uploads(state, affected);
@@ -38,7 +38,7 @@ fn mark(state: &mut State, id: VolumeId) {
 
 /// Keeps new clones from inheriting from a copy that may no longer equal its snapshot (CONTROL C48).
 fn release_copies(state: &mut State, altered: VolumeId) {
-    let copies = state.clones().filter(|(id, copy)| {
+    let copies = snapshots::all_clones(state).filter(|(id, copy)| {
         copy.is_snapshot_copy()
             && (*id == altered || copy.source().is_some_and(|origin| origin.volume == altered))
     });

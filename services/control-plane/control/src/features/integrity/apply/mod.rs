@@ -8,7 +8,9 @@ use std::ops::Range;
 use ashlar_io::Bug;
 
 use super::state::merge_lost_ranges;
-use super::{Acceptance, IntegrityCommand, IntegrityEvent, LostRange, Scrub, ScrubCounts, ScrubStage};
+use super::{
+    Acceptance, IntegrityCommand, IntegrityEvent, LostRange, Scrub, ScrubCounts, ScrubStage, queries,
+};
 use crate::ids::{PoolId, VolumeId};
 use crate::replicas::{self, PrimaryChange};
 use crate::snapshots::served_by;
@@ -37,7 +39,7 @@ pub(crate) fn apply(state: &mut State, change: &IntegrityCommand) -> Result<(), 
         IntegrityCommand::StartScrub { volume } => start_scrubs(state, *volume)?,
         IntegrityCommand::CancelScrub { volume } => {
             existing(state, *volume)?;
-            for holder in state.data_holders(*volume) {
+            for holder in queries::data_holders(state, *volume) {
                 if let Some(scrub) = existing(state, holder)?.integrity.running_scrub() {
                     let scrub = Scrub { stage: ScrubStage::Canceled, ..scrub };
                     set_scrub(state, holder, scrub, Some(IntegrityEvent::ScrubCanceled))?;
@@ -120,7 +122,9 @@ fn start_scrubs(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
         counts: ScrubCounts::default(),
     };
     let omits_ancestors = state.has_bug(Bug::ScrubWithoutAncestors);
-    for holder in state.data_holders(id).into_iter().filter(|holder| !omits_ancestors || *holder == id) {
+    for holder in
+        queries::data_holders(state, id).into_iter().filter(|holder| !omits_ancestors || *holder == id)
+    {
         if existing(state, holder)?.integrity.running_scrub().is_none() {
             set_scrub(state, holder, scrub, Some(IntegrityEvent::ScrubStarted))?;
         }
@@ -137,10 +141,10 @@ fn accept(
     let volume = existing(state, id)?;
     let mut by_owner = BTreeMap::<VolumeId, Vec<LostRange>>::new();
     let mut awaited = BTreeSet::new();
-    for lost in state.lost_data(id, volume) {
+    for lost in queries::lost_data(state, id, volume) {
         let Some(range) = lost.range.clip(blocks) else { continue };
         check_sources(state, lost.owner, range, sources)?;
-        awaited.extend(state.repair_sources(existing(state, lost.owner)?, range));
+        awaited.extend(queries::repair_sources(state, existing(state, lost.owner)?, range));
         by_owner.entry(lost.owner).or_default().push(range);
     }
     if by_owner.is_empty() {
@@ -151,7 +155,7 @@ fn accept(
         return Err(Rejection::InUse(format!(
             "a replica of volume {} is out of sync, and may still repair the blocks; {}",
             volume.display_name(id),
-            state.describe_wait(&awaited, |node| !state.is_down(node))
+            queries::describe_wait(state, &awaited, |node| !state.is_down(node))
         )));
     }
     for (&owner, ranges) in &by_owner {

@@ -6,7 +6,7 @@ use crate::apply::check_count;
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId, SegmentId};
 use crate::nodes::{Device, ReplicaLoss};
 use crate::state::{DeviceChange, Rejection, State};
-use crate::{gray_failure, snapshots};
+use crate::{gray_failure, replicas, snapshots};
 
 /// What a node can do with one of its devices.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub(super) fn set(
     }
     match state.node_of(pool) {
         Some(node) if is_missing => gray_failure::on_device_failure(state, node),
-        Some(node) => state.unblock_volumes(node),
+        Some(node) => replicas::unblock_volumes(state, node),
         None => {}
     }
     Ok(())
@@ -116,7 +116,7 @@ pub(super) fn remove(state: &mut State, id: DeviceId) -> Result<(), Rejection> {
     state.record_device_event(id, DeviceChange::Removed);
     let removed = state.devices.remove(&id);
     if let Some(node) = removed.and_then(|device| state.node_of(device.pool)) {
-        state.unblock_volumes(node);
+        replicas::unblock_volumes(state, node);
     }
     Ok(())
 }

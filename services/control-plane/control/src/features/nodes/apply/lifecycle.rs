@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
-use crate::nodes::{MaintenanceStart, NODES_MAX, Node, Pool, SchedulingState};
-use crate::replicas::{CacheRecord, CacheReport, check_instance};
+use crate::nodes::{MaintenanceStart, NODES_MAX, Node, Pool, SchedulingState, queries};
+use crate::replicas::{self, CacheRecord, CacheReport, check_instance};
 use crate::size::Size;
 use crate::state::{EventKind, NodeChange, Rejection, State};
 use crate::volumes::{self, Replica, Volume};
-use crate::{failover, gray_failure, recovery};
+use crate::{failover, gray_failure, integrity, recovery};
 
 /// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
 const OVERCOMMIT_PERCENT_MAX: u32 = 10_000;
@@ -77,7 +77,7 @@ pub(super) fn register(
     if let Some(change) = change {
         state.record_node_event(id, change);
         failover::disconnect_node(state, id);
-        state.unblock_volumes(id);
+        replicas::unblock_volumes(state, id);
         gray_failure::forget_dropouts(state, id);
         state.failures.retain(|key, _| key.node != Some(id));
     }
@@ -105,7 +105,7 @@ pub(super) fn set_pool(
         }
         Some(pool) => pool.provisioned_bytes,
         // Nonzero if the pool was missing from a restored backup but already holds replicas.
-        None => state.provisioned(id),
+        None => queries::provisioned(state, id),
     };
     let name = name.to_owned();
     let class = class.to_owned();
@@ -169,7 +169,8 @@ pub(super) fn set_maintenance(
     id: NodeId,
     start: Option<&MaintenanceStart>,
 ) -> Result<(), Rejection> {
-    let is_outdated = start.is_some_and(|start| !state.nodes_in_maintenance().is_subset(&start.others))
+    let is_outdated = start
+        .is_some_and(|start| !queries::nodes_in_maintenance(state).is_subset(&start.others))
         && !state.has_bug(Bug::AdmitConcurrentMaintenance);
     let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
     let change = match start {
@@ -197,7 +198,7 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
             gray_failure::on_down(state, id);
         } else {
             failover::await_reconnection(state, id);
-            state.unblock_volumes(id);
+            replicas::unblock_volumes(state, id);
             gray_failure::on_return(state, id);
         }
     }
@@ -265,7 +266,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     }
     let name = state.node_name(id);
     let member_removed = state.nodes.get(&id).is_some_and(|node| !state.members.contains_key(&node.member));
-    if member_removed && let Some(stranded) = state.stranded_volumes(id) {
+    if member_removed && let Some(stranded) = integrity::stranded_volumes(state, id) {
         return Err(Rejection::InUse(format!(
             "node {name} is still needed: {}; {}",
             stranded.cause, stranded.remedy
@@ -304,7 +305,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
     state.failures.retain(|key, _| key.node != Some(id));
     // Adoption no longer waits for this node's report.
     recovery::adopt_ready(state);
-    state.recompute_provisioned();
+    queries::recompute_provisioned(state);
     Ok(())
 }
 
@@ -313,6 +314,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{cluster, id, nodes, start};
+    use crate::nodes::queries;
 
     #[test]
     fn concurrent_maintenance_is_refused_and_a_restart_does_not_end_one() {
@@ -325,9 +327,9 @@ mod tests {
         assert!(begin(&mut state, 2, nodes([])).is_err());
         begin(&mut state, 3, nodes([1])).expect("start maintenance");
         start(&mut state, 1, 101);
-        assert_eq!(state.nodes_in_maintenance(), nodes([1, 3]));
+        assert_eq!(queries::nodes_in_maintenance(&state), nodes([1, 3]));
         set_maintenance(&mut state, NodeId(id(1)), None).expect("end maintenance");
-        assert_eq!(state.nodes_in_maintenance(), nodes([3]));
+        assert_eq!(queries::nodes_in_maintenance(&state), nodes([3]));
     }
 
     #[test]

@@ -48,6 +48,6 @@ pub(super) fn apply(
         // Cannot be rejected: the epoch is current, and no instance is named.
         replicas::change_primary(state, &PrimaryChange { volume, epoch, primary: None, cause })?;
     }
-    state.unblock_volumes(to);
+    replicas::unblock_volumes(state, to);
     Ok(())
 }

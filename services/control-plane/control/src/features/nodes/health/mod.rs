@@ -9,7 +9,7 @@ use super::{DrainBlocker, DrainProgress, SchedulingState};
 use crate::cluster::ControlMember;
 use crate::health::{Condition, Diagnosis, Kind, Object, Observation};
 use crate::ids::NodeId;
-use crate::{ClusterView, MissingPath, State};
+use crate::{ClusterView, MissingPath, State, integrity};
 
 const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, links and firewall; if the addresses of \
     the other nodes have changed, set `cluster.seeds` in its configuration";
@@ -17,7 +17,7 @@ const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, li
 fn describe_former_member(state: &State, node: NodeId) -> Diagnosis {
     let cause = "no longer in the control plane";
     let rejoin = "run `ashlar cluster join TOKEN --leave-current` on it";
-    match state.stranded_volumes(node) {
+    match integrity::stranded_volumes(state, node) {
         Some(stranded) => Diagnosis {
             cause: format!("{cause}, and {}", stranded.cause),
             remedy: format!("{rejoin}; otherwise {}", stranded.remedy),

@@ -11,8 +11,9 @@ use crate::fixture::{apply_ok, id, start};
 use crate::ids::{IdGenerator, NodeId};
 use crate::nodes::NodeCommand;
 use crate::pki::health::check_health;
+use crate::pki::queries;
 use crate::state::ClusterChange;
-use crate::{Command, Rejection};
+use crate::{Command, Rejection, recovery};
 
 #[derive(Debug, Default)]
 struct Files {
@@ -86,7 +87,7 @@ impl Model {
     }
 
     fn newest(&self) -> CaGeneration {
-        self.state.ca().map_or(CaGeneration::NONE, |(newest, _)| newest)
+        queries::current_ca(&self.state).map_or(CaGeneration::NONE, |(newest, _)| newest)
     }
 
     fn holders(&self) -> Vec<u64> {
@@ -288,7 +289,7 @@ fn key_is_bound_to_one_member_even_after_removal_and_recovery() {
         assert!(model.commit(change).is_err(), "member {member} registered key {key}");
     }
     let survivor = ControlMember::new(disk(MemberId(9)), String::new());
-    model.state.reset_for_recovery(1, MemberId(9), survivor, ClusterChange::Recovered);
+    recovery::reset_for_recovery(&mut model.state, 1, MemberId(9), survivor, ClusterChange::Recovered);
     assert_eq!(Vec::from_iter(model.state.member_keys.keys().copied()), [disk(MemberId(3))]);
     assert_eq!(model.view().rotation_cause(), Some(RotationCause::HolderRemoved));
 }

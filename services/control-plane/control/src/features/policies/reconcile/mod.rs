@@ -16,14 +16,14 @@ use uuid::Uuid;
 use self::groups::{Group, GroupKey, Member};
 use self::retention::Expiry;
 use super::calendar::compact_utc;
-use super::{Calendar, Policy, PolicyScope};
+use super::{Calendar, Policy, PolicyScope, queries};
 use crate::apply::execute;
-use crate::backups::{BACKUP_PREFIX, BackupCommand};
+use crate::backups::{self, BACKUP_PREFIX, BackupCommand};
 use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
 use crate::reconcile::{Plan, Reconciler};
-use crate::snapshots::{Snapshot, SnapshotCommand, SnapshotError, SnapshotRef, SnapshotState};
+use crate::snapshots::{self, Snapshot, SnapshotCommand, SnapshotError, SnapshotRef, SnapshotState};
 use crate::state::{SnapshotEvent, SnapshotKey, State};
-use crate::trash::Relief;
+use crate::trash::{self, Relief};
 use crate::{ClusterView, Command, Rejection};
 
 /// Time before the second attempt of a run. It doubles with each further one, because an attempt may pause writes.
@@ -130,7 +130,7 @@ impl<'a> Pass<'a> {
                 volume.name
             ));
         }
-        self.view.state.backup_obstacle(volume, policy.target.as_ref()?)
+        queries::backup_obstacle(self.view.state, volume, policy.target.as_ref()?)
     }
 
     /// Takes the next step of a run, if it can. Returns why the run is failing.
@@ -154,12 +154,13 @@ impl<'a> Pass<'a> {
         }
         let is_busy = |member: &Member<'_>| {
             self.next.volumes.get(&member.id).is_some_and(|volume| volume.history.cut.is_some())
-                || state.series_for(member.id, policy).is_some_and(|series| !series.pending.is_empty())
+                || queries::series_for(state, member.id, policy)
+                    .is_some_and(|series| !series.pending.is_empty())
         };
         if self.attempts_left > 0 && self.elapsed >= attempts.retry_at && !group.members.iter().any(is_busy) {
             self.attempts_left -= 1;
             let awaits_seal =
-                |next: &State| group.members.iter().any(|member| next.awaits_seal(member.volume));
+                |next: &State| group.members.iter().any(|member| snapshots::awaits_seal(next, member.volume));
             match self.request_snapshot(group) {
                 Ok(snapshot) => attempts.snapshot = Some(snapshot),
                 Err(Rejection::Snapshot(SnapshotError::NoSpace { .. })) if awaits_seal(&self.next) => {
@@ -180,7 +181,7 @@ impl<'a> Pass<'a> {
         check_space(self.view, group)?;
         let policy = group.policy;
         if policy.target.is_some() && (policy.project.is_some() || policy.scope == PolicyScope::Own) {
-            self.view.state.check_backup_count(group.first().volume.project())?;
+            backups::check_backup_count(self.view.state, group.first().volume.project())?;
         }
         let snapshot = SnapshotId(self.ids.generate());
         self.propose(self.snapshot_command(group, snapshot))?;
@@ -189,11 +190,11 @@ impl<'a> Pass<'a> {
 
     /// Purges the trash as far as that lets the next attempt of a run take its snapshot (CONTROL C64).
     fn make_room(&mut self, group: &Group<'_>) {
-        if !self.next.has_deleted_data() {
+        if !trash::has_deleted_data(&self.next) {
             return;
         }
         let command = self.snapshot_command(group, SnapshotId(Uuid::nil()));
-        let relief = ClusterView { state: &self.next, ..self.view }.relief_for_request(|view| {
+        let relief = trash::relief_for_request(ClusterView { state: &self.next, ..self.view }, |view| {
             check_space(view, group).is_ok() && execute(&mut view.state.clone(), &command).is_ok()
         });
         if let Relief::Purge(purge) = relief {
@@ -218,7 +219,8 @@ impl<'a> Pass<'a> {
 
     fn start_backups(&mut self, policy: &str, target: &str, snapshot: &Snapshot) -> Result<(), Rejection> {
         let state = self.view.state;
-        let volumes = Vec::from_iter(state.find_snapshots(SnapshotKey::Id(snapshot.id)).map(|(id, ..)| id));
+        let volumes =
+            Vec::from_iter(snapshots::find_snapshots(state, SnapshotKey::Id(snapshot.id)).map(|(id, ..)| id));
         let member = |volume: &VolumeId| {
             (SnapshotRef { volume: *volume, snapshot: snapshot.id }, SeriesId(self.ids.generate()))
         };
@@ -237,9 +239,9 @@ impl<'a> Pass<'a> {
 /// Checks that the pools of a group have room for what hosts write after its snapshot.
 fn check_space(view: ClusterView<'_>, group: &Group<'_>) -> Result<(), SnapshotError> {
     for member in &group.members {
-        view.check_headroom(member.id)?;
+        snapshots::check_headroom(view, member.id)?;
         if group.policy.target.is_some() {
-            view.check_backup_space(member.id)?;
+            backups::check_backup_space(view, member.id)?;
         }
     }
     Ok(())
@@ -254,7 +256,7 @@ fn unused_snapshot<'a>(state: &State, policy: &Policy, member: Member<'a>) -> Op
             && snapshot.created_ms > member.last_ms
             && snapshot.policy.as_ref() == Some(&policy.name)
             && snapshot.name.starts_with(&prefix)
-            && !state.is_snapshot_in_use(reference)
-            && !state.is_backup_base(reference)
+            && !backups::is_snapshot_in_use(state, reference)
+            && !backups::is_backup_base(state, reference)
     })
 }

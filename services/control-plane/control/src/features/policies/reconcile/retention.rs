@@ -20,9 +20,9 @@ use jiff::tz::TimeZone;
 use super::group_backups::{GroupBackups, StoredRun};
 use super::groups::{Group, GroupKey, Member};
 use crate::Command;
-use crate::backups::{BACKUP_PREFIX, BackupCommand, DeletionCause, SeriesChange, SeriesKey};
+use crate::backups::{self, BACKUP_PREFIX, BackupCommand, DeletionCause, SeriesChange, SeriesKey};
 use crate::ids::{SnapshotId, VolumeId};
-use crate::policies::{Policy, Retention, calendar};
+use crate::policies::{Policy, Retention, calendar, queries};
 use crate::snapshots::{SnapshotCommand, SnapshotState};
 use crate::state::State;
 
@@ -122,7 +122,7 @@ fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) ->
             number: None,
         }));
     }
-    let Some(series) = state.series_for(member.id, policy) else { return Vec::new() };
+    let Some(series) = queries::series_for(state, member.id, policy) else { return Vec::new() };
     let own = state.backups.of(series.id).filter(|(_, backup)| is_own(&backup.policy));
     Vec::from_iter(own.map(|(number, backup)| Item {
         run: backup.snapshot.snapshot,
@@ -213,7 +213,7 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
         };
         let key = SeriesKey { volume: *volume, target: policy.target.clone()? };
         let id = state.backups.series.get(&key)?.id;
-        if state.user_of_backup(id, number).is_some() {
+        if backups::user_of_backup(state, id, number).is_some() {
             return None;
         }
         let change = SeriesChange::Delete { number, cause: DeletionCause::Expired };

@@ -13,13 +13,13 @@ use crate::health::Kind;
 use crate::hosts::{self, GrantHost, HostChange, HostCommand, KeySet, KeyType, Keys};
 use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, SnapshotId};
 use crate::operator::{self, Request};
-use crate::projects::{ProjectCommand, health};
-use crate::recovery::{Adoption, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
+use crate::projects::{ProjectCommand, health, queries};
+use crate::recovery::{self, Adoption, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
 use crate::replicas::{PrimaryChange, ReplicaCommand};
 use crate::revision::StateRevision;
 use crate::snapshots::{Proposer, SealStage, SnapshotCommand, SnapshotRef, SnapshotUsage};
 use crate::state::{ClusterChange, EVENTS_MAX, PrimaryChangeCause, VolumeChange};
-use crate::trash::{Relief, TrashCommand};
+use crate::trash::{self, Relief, TrashCommand};
 use crate::volumes::{Deletion, NewVolume, Primary, SpecPatch, VolumeCommand, VolumePatch};
 use crate::{Command, Entry, apply};
 
@@ -131,7 +131,7 @@ fn names_are_unique_within_a_project_that_exists() {
         let command = create_volume(&state, name);
         submit(&mut state, command).expect(name);
     }
-    assert!(state.project(KUBERNETES_PROJECT).is_some());
+    assert!(queries::find_project(&state, KUBERNETES_PROJECT).is_some());
     let unknown = create_volume(&state, "c/db");
     assert_eq!(submit(&mut state, unknown), Err(not_found("c")));
     let id = state.find_volume("a/db").expect("volume exists");
@@ -149,7 +149,7 @@ fn quota_limits_every_way_to_grow() {
         apply_ok(&mut state, command);
     }
     set_quota(&mut state, "a", VOLUME_BYTES);
-    assert_eq!(state.quota_left_bytes("a"), Some(0), "the trash does not count");
+    assert_eq!(queries::quota_left_bytes(&state, "a"), Some(0), "the trash does not count");
     let patch = VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() };
     let grow = plan(&state, &Request::UpdateVolume { volume: volume(1), patch });
     for command in [
@@ -185,13 +185,13 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
         stage: SealStage::Persisted,
     };
     submit(&mut state, Command::Snapshot(seal)).expect("report what hosts have written");
-    assert_eq!(state.project_usage("a").bytes, 2 * VOLUME_BYTES);
+    assert_eq!(queries::project_usage(&state, "a").bytes, 2 * VOLUME_BYTES);
     let shrink =
         Command::update_volume(volume(1), SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
     for command in [grant(1, NQN), rename(1, "a/other"), shrink, trash(1)] {
         submit(&mut state, command).expect("request needs no space");
     }
-    assert_eq!(state.project_usage("a").bytes, SEGMENT_BYTES, "the snapshot outlasts the trash");
+    assert_eq!(queries::project_usage(&state, "a").bytes, SEGMENT_BYTES, "the snapshot outlasts the trash");
 }
 
 #[test]
@@ -353,14 +353,21 @@ fn project_displaces_its_own_volumes_from_the_trash() {
         apply_ok(&mut state, rename(number, &format!("{project}/v")));
         apply_ok(&mut state, trash(number));
     }
-    assert_eq!(Vec::from_iter(state.trashed().iter().map(|trashed| trashed.id)), [1, 4, 5].map(volume));
+    assert_eq!(
+        Vec::from_iter(trash::trashed(&state).iter().map(|trashed| trashed.id)),
+        [1, 4, 5].map(volume)
+    );
     for (requester, expected) in [(None, 4), (Some("a"), 4), (Some("b"), 1)] {
         let live = nodes([1, 2, 3]);
-        let relief = view(&state, &live).relief_for_project(requester, |view| view.state.trashed().len() < 3);
+        let relief = trash::relief_for_project(view(&state, &live), requester, |view| {
+            trash::trashed(view.state).len() < 3
+        });
         let Relief::Purge(command) = relief else { panic!("{relief:?}") };
         let mut purged = state.clone();
         apply_ok(&mut purged, *command);
-        assert!(purged.trashed().len() == 2 && purged.trashed_volume(volume(expected)).is_none());
+        assert!(
+            trash::trashed(&purged).len() == 2 && trash::trashed_volume(&purged, volume(expected)).is_none()
+        );
     }
 }
 
@@ -392,7 +399,7 @@ fn projects_of_volumes(state: &State) -> Vec<&str> {
 
 fn reset(state: &mut State) {
     let member = ControlMember::new(DiskId(id(1)), "10.0.0.1:1".to_owned());
-    state.reset_for_recovery(1, MemberId(9), member, ClusterChange::Restored);
+    recovery::reset_for_recovery(state, 1, MemberId(9), member, ClusterChange::Restored);
 }
 
 /// Makes both nodes that have replicas report the volumes of `newest`.
@@ -443,7 +450,7 @@ fn adoption_creates_the_projects_of_the_reported_volumes() {
     reset(&mut restored);
     report(&mut restored, &newest);
     assert_eq!(projects_of_volumes(&restored), ["default", "a"]);
-    assert!(restored.project("a").is_some());
+    assert!(queries::find_project(&restored, "a").is_some());
 }
 
 #[test]
@@ -456,6 +463,6 @@ fn adoption_gives_no_project_a_host_that_several_use() {
     let mut restored = cluster(0);
     reset(&mut restored);
     report(&mut restored, &newest);
-    let host = restored.host(NQN).expect("host is registered");
+    let host = hosts::find_host(&restored, NQN).expect("host is registered");
     assert_eq!((host.project.as_str(), &host.keys), (DEFAULT_PROJECT, &Keys::Lost));
 }

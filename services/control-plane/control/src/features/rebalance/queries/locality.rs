@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ashlar_io::Bug;
 
-use crate::failover::PathState;
+use crate::failover::{self, PathState};
 use crate::ids::{NodeId, VolumeId};
 use crate::rebalance::{Home, Locality};
 use crate::state::State;
@@ -62,48 +62,45 @@ fn only<T: PartialEq>(mut values: impl Iterator<Item = T>) -> Option<T> {
     values.all(|value| value == first).then_some(first)
 }
 
-impl State {
-    /// Returns the storage node from which all of a volume's connections come, if they are those of one host. Paths
-    /// through nodes that are down do not count, because their end is not reported.
-    pub(crate) fn find_home(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        let connections = self.host_paths(id, volume).flat_map(|(host, paths)| {
-            let connected = paths
-                .iter()
-                .filter(|(node, path)| path.state == PathState::Connected && !self.is_down(**node));
-            connected.map(move |(_, path)| (host, path.origin))
-        });
-        if self.has_bug(Bug::FollowOneOfTwoHosts) {
-            return connections.filter_map(|(_, origin)| origin).max();
-        }
-        only(connections)?.1
+/// Returns the storage node from which all of a volume's connections come, if they are those of one host. Paths
+/// through nodes that are down do not count, because their end is not reported.
+pub(crate) fn find_home(state: &State, id: VolumeId, volume: &Volume) -> Option<NodeId> {
+    let connections = failover::host_paths(state, id, volume).flat_map(|(host, paths)| {
+        let connected =
+            paths.iter().filter(|(node, path)| path.state == PathState::Connected && !state.is_down(**node));
+        connected.map(move |(_, path)| (host, path.origin))
+    });
+    if state.has_bug(Bug::FollowOneOfTwoHosts) {
+        return connections.filter_map(|(_, origin)| origin).max();
     }
+    only(connections)?.1
+}
 
-    /// Returns where a volume's only host runs, whether or not the volume follows it.
-    pub fn home(&self, id: VolumeId) -> Option<Home> {
-        self.paths.get(&id)?.home
-    }
+/// Returns where a volume's only host runs, whether or not the volume follows it.
+pub fn home_of(state: &State, id: VolumeId) -> Option<Home> {
+    state.paths.get(&id)?.home
+}
 
-    /// Returns the node that a volume follows.
-    pub fn followed_node(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        match volume.spec.locality {
-            Locality::Follow => self.home(id).map(|home| home.node),
-            Locality::Off => None,
-        }
+/// Returns the node that a volume follows.
+pub fn followed_node(state: &State, id: VolumeId, volume: &Volume) -> Option<NodeId> {
+    match volume.spec.locality {
+        Locality::Follow => home_of(state, id).map(|home| home.node),
+        Locality::Off => None,
     }
+}
 
-    /// Returns the node from which rebalancing takes neither the primary nor a replica of a volume. Without a home,
-    /// that is the primary if a host is or recently was there, so that a restart or live migration moves nothing.
-    pub fn local_node(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        if volume.spec.locality == Locality::Off {
-            return None;
-        }
-        if let Some(home) = self.home(id) {
-            return Some(home.node);
-        }
-        let primary = volume.primary?.node;
-        let mut paths = self.host_paths(id, volume).flat_map(|(_, paths)| paths.values());
-        paths.any(|path| path.origin == Some(primary)).then_some(primary)
+/// Returns the node from which rebalancing takes neither the primary nor a replica of a volume. Without a home,
+/// that is the primary if a host is or recently was there, so that a restart or live migration moves nothing.
+pub(crate) fn local_node(state: &State, id: VolumeId, volume: &Volume) -> Option<NodeId> {
+    if volume.spec.locality == Locality::Off {
+        return None;
     }
+    if let Some(home) = home_of(state, id) {
+        return Some(home.node);
+    }
+    let primary = volume.primary?.node;
+    let mut paths = failover::host_paths(state, id, volume).flat_map(|(_, paths)| paths.values());
+    paths.any(|path| path.origin == Some(primary)).then_some(primary)
 }
 
 #[cfg(test)]

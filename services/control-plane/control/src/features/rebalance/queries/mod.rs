@@ -1,4 +1,4 @@
 //! The progress of moves, and the nodes on which hosts run.
 
 pub(super) mod locality;
-mod moves;
+pub(super) mod moves;

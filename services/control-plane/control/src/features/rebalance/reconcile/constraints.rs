@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, VolumeId};
-use crate::placement::{Eligibility, Location, ReplicaRequest, SpreadGroups};
+use crate::placement::{self, Eligibility, Location, ReplicaRequest, SpreadGroups};
 use crate::rebalance::MoveStage;
+use crate::rebalance::queries::{locality, moves};
 use crate::snapshots::FamilySize;
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
+use crate::{ClusterView, replicas};
 
 /// Returns the capacity of each pool that takes part. A pool that may not receive replicas gives up none either.
 pub(super) fn eligible_pools(eligibility: &Eligibility<'_>) -> BTreeMap<PoolId, u64> {
@@ -23,13 +24,14 @@ pub(super) fn eligible_pools(eligibility: &Eligibility<'_>) -> BTreeMap<PoolId, 
 /// that rebalancing never fills an overcommitted pool.
 pub(super) fn headroom(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
     let mut incoming = BTreeMap::<PoolId, u64>::new();
-    for status in view.state.pending_moves().filter(|status| status.stage != MoveStage::Planned) {
+    for status in moves::pending_moves(view.state).filter(|status| status.stage != MoveStage::Planned) {
         *incoming.entry(status.plan.to).or_default() += status.bytes;
     }
     let mut headroom = BTreeMap::new();
     for (&id, pool) in &view.state.pools {
         let within_capacity = pool.capacity_bytes.saturating_sub(pool.provisioned_bytes);
-        let physical = view.usage_headroom(id).saturating_sub(incoming.get(&id).copied().unwrap_or(0));
+        let physical =
+            placement::usage_headroom(view, id).saturating_sub(incoming.get(&id).copied().unwrap_or(0));
         let with_overcommit = pool.free_bytes().min(physical);
         headroom.insert(id, with_overcommit.max(within_capacity));
     }
@@ -40,7 +42,7 @@ pub(super) fn headroom(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
 pub(super) fn is_filling(view: ClusterView<'_>, id: PoolId) -> bool {
     view.state.pools.get(&id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes)
         && view.pool_usage(id).is_some()
-        && view.usage_headroom(id) == 0
+        && placement::usage_headroom(view, id) == 0
 }
 
 /// Returns whether a segment is served and has exactly the desired number of replicas, all of them in sync.
@@ -68,7 +70,7 @@ impl LocalReplicas {
         let mut volumes = BTreeSet::new();
         for &id in state.paths.keys() {
             if let Some(volume) = state.volumes.get(&id)
-                && let Some(node) = state.local_node(id, volume)
+                && let Some(node) = locality::local_node(state, id, volume)
                 && !state.has_bug(Bug::RebalanceLocalReplica)
             {
                 let ancestors = volume.segments.iter().flat_map(|segment| &segment.history.ancestors);
@@ -80,7 +82,7 @@ impl LocalReplicas {
         let mut pinned_sources = BTreeSet::new();
         for (&id, volume) in &state.volumes {
             if groups.has_others(id, volume) {
-                let nodes = state.replica_nodes(volume).into_iter();
+                let nodes = replicas::replica_nodes(state, volume).into_iter();
                 volumes.extend(nodes.map(|node| (id, node)));
             }
             if volume.pinned_node().is_some() {

@@ -11,17 +11,18 @@ use std::fmt;
 use ashlar_io::Bug;
 
 use super::constraints::{eligible_pools, headroom, is_filling, is_healthy};
-use crate::ClusterView;
 use crate::command::ITEMS_MAX;
 use crate::failover::{Connectivity, STANDBY_DELAY_MS};
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::placement::{
     Eligibility, Location, Purpose, Refusals, ReplicaRequest, Requirements, SpreadGroups, Verdict,
 };
+use crate::rebalance::queries::locality;
 use crate::rebalance::{Home, Locality, MoveCause, MoveStatus, ReplicaMove};
 use crate::rebuild::Dependents;
 use crate::snapshots::{FamilySize, room_before_crowding};
 use crate::volumes::{Segment, Volume};
+use crate::{ClusterView, gray_failure, replicas};
 
 /// Maximum number of planned moves, which leaves half of the plan to rebalancing. Further ones follow as these end.
 const MOVES_MAX: usize = ITEMS_MAX / 2;
@@ -171,7 +172,7 @@ impl<'a> Localities<'a> {
     /// Returns whether a volume's I/O is local, and if not, why.
     pub fn status(&self, id: VolumeId, volume: &'a Volume) -> LocalityStatus {
         let view = self.view;
-        let Some(home) = view.state.home(id) else {
+        let Some(home) = locality::home_of(view.state, id) else {
             return match Connectivity::new(view, id, volume).connected_hosts() {
                 0 => LocalityStatus::NoHost,
                 1 => LocalityStatus::Remote(RemoteCause::Elsewhere),
@@ -251,7 +252,7 @@ impl<'a> Localities<'a> {
 
     /// Returns the node that a volume follows, once the delay has passed.
     fn settled_node(&self, id: VolumeId, volume: &Volume) -> Option<NodeId> {
-        let home = self.view.state.home(id)?;
+        let home = locality::home_of(self.view.state, id)?;
         (self.remaining_delay_ms(id, volume, home) == Ok(0)).then_some(home.node)
     }
 
@@ -266,7 +267,10 @@ impl<'a> Localities<'a> {
         if hosts.has_other_request(home.node) {
             return Err(LocalityStatus::Remote(RemoteCause::Requested));
         }
-        if !view.is_live(home.node) || state.is_leaving(home.node) || state.is_impaired(home.node) {
+        if !view.is_live(home.node)
+            || state.is_leaving(home.node)
+            || gray_failure::is_impaired(state, home.node)
+        {
             return Err(LocalityStatus::Blocked(LocalityObstacle::NodeUnavailable));
         }
         if view.can_unlock(home.node, volume) == Some(false) {
@@ -345,7 +349,7 @@ impl<'a> Localities<'a> {
                 // A move starts only once it is recorded, so the choice must not change with every allocation.
                 let rank = (
                     state.replica_moves.get(&replica_id) != Some(&plan),
-                    state.is_on_primary(volume, replica),
+                    replicas::is_on_primary(state, volume, replica),
                     Reverse(from.pool.share_ppm(from.pool.provisioned_bytes)),
                     Reverse(free_bytes),
                 );
@@ -411,7 +415,7 @@ fn has_replica_on(view: ClusterView<'_>, segment: &Segment, node: NodeId) -> boo
 pub(super) fn lacking_volumes(view: ClusterView<'_>) -> impl Iterator<Item = (VolumeId, &Volume)> {
     view.state.paths.keys().filter_map(move |&id| {
         let volume = view.state.volumes.get(&id)?;
-        let node = view.state.followed_node(id, volume)?;
+        let node = locality::followed_node(view.state, id, volume)?;
         let is_complete = volume.segments.iter().all(|segment| has_replica_on(view, segment, node));
         (!is_complete).then_some((id, volume))
     })

@@ -16,13 +16,14 @@ use std::ops::Range;
 use ashlar_io::{Bug, Bugs};
 
 use super::constraints::{Constraints, LocalReplicas, headroom, is_healthy};
-use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::placement::{Eligibility, Location};
+use crate::rebalance::queries::moves;
 use crate::rebalance::{MoveCause, ReplicaMove};
 use crate::rebuild::Dependents;
 use crate::snapshots::FamilySize;
 use crate::state::is_injected;
+use crate::{ClusterView, replicas};
 
 /// Number of valid replicas from which a step chooses.
 const CHOICES_MAX: usize = 64;
@@ -103,7 +104,7 @@ pub(super) fn plan(
     }
     // Balancing to half the threshold keeps small changes from starting the next rebalance.
     let threshold = u64::from(view.state.rebalance.threshold_percent) * POINT;
-    let is_running = view.state.is_evening_out_pools();
+    let is_running = moves::is_evening_out_pools(view.state);
     for pools in classes.values_mut() {
         if is_running || planner.sweep(pools, threshold) {
             while planner.sweep(pools, threshold / 2) {}
@@ -156,7 +157,7 @@ impl<'a> Planner<'a> {
                             segment,
                             replica.pool,
                         )?,
-                        is_on_primary: state.is_on_primary(volume, replica),
+                        is_on_primary: replicas::is_on_primary(state, volume, replica),
                         siblings: siblings.clone(),
                         origin,
                         pool: origin,

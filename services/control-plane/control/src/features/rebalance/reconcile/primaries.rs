@@ -14,7 +14,7 @@ use crate::ids::{IdGenerator, NodeId, VolumeId};
 use crate::rebalance::Blocker;
 use crate::rebuild::Classifier;
 use crate::reconcile::{Plan, Reconciler};
-use crate::replicas::{PrimaryChange, ReplicaCommand};
+use crate::replicas::{self, PrimaryChange, ReplicaCommand};
 use crate::state::{EventKind, PrimaryChangeCause};
 use crate::volumes::Primary;
 use crate::{ClusterView, Command};
@@ -125,7 +125,7 @@ fn ready_nodes(view: ClusterView<'_>) -> BTreeMap<NodeId, Primary> {
 
 /// Returns the number of primaries on each of `nodes`, unless no two differ by more than one.
 fn uneven_load(view: ClusterView<'_>, nodes: &BTreeMap<NodeId, Primary>) -> Option<BTreeMap<NodeId, u32>> {
-    let counts = view.state.primary_counts();
+    let counts = replicas::primary_counts(view.state);
     let load = BTreeMap::from_iter(nodes.keys().map(|node| (*node, counts.get(node).copied().unwrap_or(0))));
     let spread = load.values().max()? - load.values().min()?;
     (spread >= 2).then_some(load)
@@ -147,7 +147,7 @@ fn plan_moves(
     let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, PrimaryEpoch>>::new();
     for (&id, volume) in &state.volumes {
         let Some(Primary { node: from, .. }) = volume.primary else { continue };
-        let replica_nodes = state.replica_nodes(volume).into_iter();
+        let replica_nodes = replicas::replica_nodes(state, volume).into_iter();
         let lighter: BTreeSet<_> = replica_nodes.filter(|to| gain(&load, from, *to).is_some()).collect();
         if lighter.is_empty() || !volume.segments.iter().all(|segment| is_healthy(view, volume, segment)) {
             continue;

@@ -11,6 +11,7 @@ use super::planner;
 use crate::command::ITEMS_MAX;
 use crate::ids::{IdGenerator, PoolId, ReplicaId};
 use crate::placement::{Eligibility, Location, Purpose};
+use crate::rebalance::queries::moves;
 use crate::rebalance::{Localities, MoveCause, MoveStage, MoveStatus, RebalanceCommand, ReplicaMove};
 use crate::rebuild::{ClassifiedSegment, Classifier, Dependents, has_source};
 use crate::reconcile::{Plan, Reconciler};
@@ -54,8 +55,9 @@ pub struct Progress {
 pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
     let state = view.state;
     let done = view.state.rebalance_progress;
-    let remaining_bytes = state.pending_moves().map(|status| status.bytes).reduce(u64::saturating_add)?;
-    let is_idle = state.pending_moves().all(|status| status.stage == MoveStage::Planned);
+    let remaining_bytes =
+        moves::pending_moves(state).map(|status| status.bytes).reduce(u64::saturating_add)?;
+    let is_idle = moves::pending_moves(state).all(|status| status.stage == MoveStage::Planned);
     let pools = || eligible_pools(&Eligibility::new(view, Purpose::OptionalMove));
     let blocked = if state.rebalance.is_paused {
         Some(Blocker::Paused)
@@ -66,7 +68,7 @@ pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
     };
     let elapsed_s = view.now_ms.saturating_sub(done.resumed_at_ms) / 1000;
     Some(Progress {
-        replicas: state.pending_moves().count(),
+        replicas: moves::pending_moves(state).count(),
         remaining_bytes,
         total_bytes: remaining_bytes + done.moved_bytes,
         bytes_per_s: done.moved_bytes.saturating_sub(done.resumed_at_bytes) / elapsed_s.max(1),
@@ -91,7 +93,7 @@ impl Observation {
         let mut loads = PoolBytes::new();
         for &id in pools.keys() {
             if let Some(pool) = state.pools.get(&id) {
-                loads.insert(id, pool.provisioned_bytes.saturating_sub(state.unfreed_bytes(id)));
+                loads.insert(id, pool.provisioned_bytes.saturating_sub(moves::unfreed_bytes(state, id)));
             }
         }
 
@@ -165,7 +167,7 @@ impl<'a> PendingMoves<'a> {
         let local = LocalReplicas::new(view);
         let dependents = Dependents::new(state);
         let mut pending = Self { waiting: Vec::new(), started: Vec::new(), has_followers: false };
-        for mut status in state.pending_moves() {
+        for mut status in moves::pending_moves(state) {
             let clone_bytes = dependents.bytes_in(status.plan.segment, status.from);
             status.bytes += clone_bytes;
             if status.stage == MoveStage::Planned {
@@ -246,7 +248,9 @@ impl Reconciler for ReplicaBalancer {
         if is_due && !observed.has_pending_rebuild && !pending.has_followers {
             self.last_change = elapsed;
             self.revision = state.revision;
-            if !state.is_evening_out_pools() || self.expected != Some(observed.loads_after(state, &moves)) {
+            if !moves::is_evening_out_pools(state)
+                || self.expected != Some(observed.loads_after(state, &moves))
+            {
                 let loads = observed.loads_after(state, &local_moves);
                 let planned =
                     planner::plan(view, &eligibility, &loads, limit.saturating_sub(local_moves.len()));

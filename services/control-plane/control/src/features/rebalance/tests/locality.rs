@@ -1,7 +1,7 @@
 //! Tests of primaries and replicas that follow their hosts (CONTROL C72, C73).
 
 use super::*;
-use crate::failover::{FailoverCommand, PathChange, PathState};
+use crate::failover::{self, FailoverCommand, PathChange, PathState};
 use crate::hosts::ANY_HOST;
 use crate::placement::SPREAD_GROUP_LABEL;
 use crate::rebalance::{Localities, Locality, LocalityObstacle, LocalityStatus, LocalityWait, RemoteCause};
@@ -39,7 +39,7 @@ impl Model {
 
     /// Connects a host on the node `origin` to the nodes that are advertised at this moment.
     fn connect_once(&mut self, volume: VolumeId, host: &str, origin: u128) {
-        for node in self.state.advertised_nodes(volume, &self.state.volumes[&volume]) {
+        for node in failover::advertised_nodes(&self.state, volume, &self.state.volumes[&volume]) {
             let state = Some(PathState::Connected);
             let change =
                 PathChange { volume, host: host.to_owned(), state, origin: Some(NodeId(id(origin))) };

@@ -149,7 +149,7 @@ fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
     give_up(&mut state, 4);
     assert_eq!(plan(&state), (10, 0));
     apply_ok(&mut state, Command::Node(NodeCommand::SetDown { node: NodeId(id(2)), is_down: false }));
-    assert!(!state.is_given_up(NodeId(id(2))));
+    assert!(!nodes::is_given_up(&state, NodeId(id(2))));
 }
 
 /// Volumes 1 to 4 lose a replica on node 4, which is given up, and volumes 5 to 10 one on node 2.

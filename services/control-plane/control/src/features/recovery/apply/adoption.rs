@@ -6,10 +6,10 @@ use ashlar_io::PrimaryEpoch;
 
 use super::snapshot_adoption;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::recovery::{Adoption, ReportStatus, VolumeRecord, VolumeReport};
+use crate::recovery::{Adoption, ReportStatus, VolumeRecord, VolumeReport, queries};
 use crate::state::{EventKind, List, Rejection, ReplicaChange, State, VolumeChange, VolumeRef};
 use crate::volumes::{Segment, Volume, add_tombstone};
-use crate::{backups, encryption, hosts, policies, projects};
+use crate::{backups, encryption, hosts, nodes, policies, projects};
 
 /// Merges one batch of a node's volume reports. `is_last` marks the final batch.
 pub(super) fn report_volumes(
@@ -21,7 +21,7 @@ pub(super) fn report_volumes(
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
-    if !state.awaits_report(node) {
+    if !queries::awaits_report(state, node) {
         return Err(Rejection::Invalid(format!("no volume report is expected from node {node}")));
     }
     let deleted = state.unfreed_volumes();
@@ -36,7 +36,7 @@ pub(super) fn report_volumes(
     if is_last {
         set_report_status(state, node, ReportStatus::Reported);
     }
-    state.recompute_provisioned();
+    nodes::recompute_provisioned(state);
     Ok(())
 }
 
@@ -44,14 +44,19 @@ pub(super) fn report_volumes(
 pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection> {
     let involves_node = |adoption: &Adoption| {
         adoption.primary() == Some(node)
-            || adoption.newest.volume.pools().into_iter().any(|pool| state.reporter_of(pool) == node)
+            || adoption
+                .newest
+                .volume
+                .pools()
+                .into_iter()
+                .any(|pool| queries::reporter_of(state, pool) == node)
     };
     // An adoption can refer to a node that the restored state does not list.
     let is_involved = state.adoptions.values().any(involves_node);
     if !state.nodes.contains_key(&node) && !is_involved {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
-    let awaits_report = state.awaits_report(node);
+    let awaits_report = queries::awaits_report(state, node);
     if !awaits_report && !state.is_down(node) {
         return Err(Rejection::Invalid(format!(
             "node {} is up; stop it first, or wait until `ashlar node list` shows it as unreachable",
@@ -63,7 +68,7 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
     }
     if awaits_report {
         set_report_status(state, node, ReportStatus::Lost);
-        state.recompute_provisioned();
+        nodes::recompute_provisioned(state);
     }
     Ok(())
 }
@@ -72,7 +77,7 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
 pub(crate) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let adoption = state.adoptions.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
     let volume = &adoption.newest.volume;
-    if !state.awaited_nodes(adoption).is_empty() {
+    if !queries::awaited_nodes(state, adoption).is_empty() {
         return Err(Rejection::InUse(format!(
             "volume {} is still waiting for nodes to report their replicas",
             volume.name
@@ -81,7 +86,7 @@ pub(crate) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
     let volume = VolumeRef::new(id, volume);
     discard_pending(state, id);
     snapshot_adoption::collect(state);
-    state.recompute_provisioned();
+    nodes::recompute_provisioned(state);
     state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
     Ok(())
 }
@@ -187,9 +192,9 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
     let node_reports = state.node_reports.as_ref()?;
     let mut status_by_pool = BTreeMap::new();
     for pool in volume.pools() {
-        status_by_pool.insert(pool, *node_reports.get(&state.reporter_of(pool))?);
+        status_by_pool.insert(pool, *node_reports.get(&queries::reporter_of(state, pool))?);
     }
-    if !state.extra_pending_nodes_for(adoption).is_empty() {
+    if !queries::extra_pending_nodes_for(state, adoption).is_empty() {
         return None;
     }
 

@@ -49,7 +49,7 @@ pub(super) fn align(
 ) {
     // A clone whose only data is on a lost node needs its ancestors there, in case the node returns (PROTOCOL R15).
     let has_lost = segment.replicas.values().any(|replica| is_lost(&replica.pool));
-    let dependents = if has_lost { state.dependents(id) } else { Vec::new() };
+    let dependents = if has_lost { snapshots::dependents_of(state, id) } else { Vec::new() };
     for (clone, _, dependent) in dependents {
         let stored = state.adoptions.get(&clone).map(|adoption| &adoption.stored_replicas);
         if stored.is_some_and(|stored| dependent.in_sync().all(|replica| !stored.contains_key(&replica))) {

@@ -19,6 +19,7 @@ use super::unflushed;
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::integrity::{self, Integrity};
 use crate::replicas::Standing;
+use crate::replicas::state::latest_data;
 use crate::state::{Rejection, ReplicaChange, State, VolumeChange};
 use crate::volumes::{self, Replica, Segment, Volume, add_tombstone};
 use crate::{backups, snapshots};
@@ -62,7 +63,7 @@ pub(crate) fn select_recovery(
 ) -> Recovery {
     let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
     let usable = members().filter(|replica| is_usable(replica));
-    match usable.filter_map(|replica| state.standing(volume, segment, replica)).max() {
+    match usable.filter_map(|replica| latest_data::standing_of(state, volume, segment, replica)).max() {
         None => Recovery::UseStaleReplica,
         Some(Standing::Waiting) if !members().all(&is_usable) => Recovery::StopWaiting,
         Some(_) => Recovery::Unneeded,
@@ -223,7 +224,7 @@ fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
     evicted.sort_by_key(|replica| replica.pool);
     for EvictedReplica { segment, pool, id: replica } in evicted {
         backups::on_out_of_sync(state, segment, replica);
-        if state.may_have_lost_writes(segment) {
+        if latest_data::may_have_lost_writes(state, segment) {
             unflushed::record_loss(state, id);
         }
         state.record_replica_event(id, pool, ReplicaChange::OutOfSync);

@@ -7,7 +7,8 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 use super::unflushed;
 use crate::apply::apply_batch;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
-use crate::replicas::{InSyncChange, PrimaryChange, Standing};
+use crate::replicas::state::latest_data;
+use crate::replicas::{InSyncChange, PrimaryChange, Standing, queries};
 use crate::state::{EventKind, Outcome, PrimaryChangeCause, Rejection, ReplicaChange, State};
 use crate::volumes::{self, CapacityDemand, Placement, Primary, Replica, Segment, Volume, add_tombstone};
 use crate::{backups, failover, gray_failure, snapshots};
@@ -85,7 +86,7 @@ pub(crate) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     if request.cause == PrimaryChangeCause::DeviceMissing
         && let Some(node) = from
         && let Some(volume) = state.volumes.get(&request.volume)
-        && state.is_blocked_by_missing_device(volume)
+        && queries::is_blocked_by_missing_device(state, volume)
     {
         volumes::find_mut(state, request.volume)?.blocked_nodes.insert(node);
     }
@@ -104,7 +105,7 @@ pub(crate) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
 /// Returns whether any in-sync replica may hold the only copy of a write (PROTOCOL R3).
 fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
     let Some(volume) = state.volumes.get(&id.volume) else { return false };
-    state.segment(id).is_some_and(|segment| state.latest_data(volume, segment).needs_all)
+    state.segment(id).is_some_and(|segment| latest_data::latest_data(state, volume, segment).needs_all)
 }
 
 /// Returns whether all members but `replica` may have lost unflushed writes in a restart (PROTOCOL R3).
@@ -117,15 +118,17 @@ fn best_standing_without(state: &State, id: SegmentId, replica: ReplicaId) -> Op
     let volume = state.volumes.get(&id.volume)?;
     let segment = state.segment(id)?;
     let others = segment.replicas.iter().filter(|(other, _)| **other != replica);
-    others.filter_map(|(_, other)| state.standing(volume, segment, other)).max()
+    others.filter_map(|(_, other)| latest_data::standing_of(state, volume, segment, other)).max()
 }
 
 /// Checks that the remaining members have all acknowledged writes, or need not wait for them (PROTOCOL R3, R31).
 fn check_removal(state: &State, request: &InSyncChange) -> Result<(), Rejection> {
     let volume = state.volumes.get(&request.segment.volume).ok_or(Rejection::LastInSyncReplica)?;
     let segment = state.segment(request.segment).ok_or(Rejection::LastInSyncReplica)?;
-    let leaving =
-        segment.replicas.get(&request.replica).and_then(|replica| state.standing(volume, segment, replica));
+    let leaving = segment
+        .replicas
+        .get(&request.replica)
+        .and_then(|replica| latest_data::standing_of(state, volume, segment, replica));
     match best_standing_without(state, request.segment, request.replica) {
         Some(Standing::Running | Standing::Intact | Standing::Expired) => Ok(()),
         // Waiting cannot repair a member that has returned damaged. A running one may only lack a device for a while.
@@ -182,7 +185,7 @@ fn change_in_sync(
     segment.membership_epoch.advance();
     let epoch = segment.membership_epoch;
     if leaves {
-        if state.may_have_lost_writes(id) {
+        if latest_data::may_have_lost_writes(state, id) {
             unflushed::record_loss(state, id.volume);
         }
         backups::on_out_of_sync(state, id, request.replica);
@@ -283,7 +286,7 @@ pub(super) fn remove(
     segment.membership_epoch.advance();
     add_tombstone(state, id.volume, known.pool, replica, bytes);
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
-    if state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &known)) {
+    if state.volumes.get(&id.volume).is_some_and(|volume| queries::is_on_primary(state, volume, &known)) {
         // The primary uses its local replicas until it closes the volume.
         volumes::find_mut(state, id.volume)?.primary_epoch.advance();
         snapshots::on_new_epoch(state, id.volume);

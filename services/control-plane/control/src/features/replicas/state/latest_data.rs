@@ -58,127 +58,130 @@ impl LatestData {
     }
 }
 
-impl State {
-    /// Describes the nodes needed to serve a volume, for example `a or b, and c`.
-    pub fn describe_required_nodes(&self, volume: &Volume) -> String {
-        let describe = |segment: &Segment| {
-            let LatestData { nodes, needs_all, fallback } = self.latest_data(volume, segment);
-            let (nodes, separator) = if !needs_all {
-                (&nodes | &fallback, " or ")
-            } else if fallback.is_empty() {
-                (nodes, " and ")
-            } else {
-                (fallback, " or ")
-            };
-            let names: BTreeSet<String> = nodes.iter().map(|node| self.node_name(*node)).collect();
-            Vec::from_iter(names).join(separator)
+/// Describes the nodes needed to serve a volume, for example `a or b, and c`.
+pub(crate) fn describe_required_nodes(state: &State, volume: &Volume) -> String {
+    let describe = |segment: &Segment| {
+        let LatestData { nodes, needs_all, fallback } = latest_data(state, volume, segment);
+        let (nodes, separator) = if !needs_all {
+            (&nodes | &fallback, " or ")
+        } else if fallback.is_empty() {
+            (nodes, " and ")
+        } else {
+            (fallback, " or ")
         };
-        let each: BTreeSet<String> = volume.segments.iter().map(describe).collect();
-        Vec::from_iter(each).join(", and ")
-    }
+        let names: BTreeSet<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
+        Vec::from_iter(names).join(separator)
+    };
+    let each: BTreeSet<String> = volume.segments.iter().map(describe).collect();
+    Vec::from_iter(each).join(", and ")
+}
 
-    /// Locates a segment's latest data. Any in-sync replica that has not restarted has all of it. If all have
-    /// restarted, each still has it unless their devices have volatile write caches.
-    pub fn latest_data(&self, volume: &Volume, segment: &Segment) -> LatestData {
-        let members = segment.replicas.values().filter_map(|replica| {
-            let instance = replica.in_sync?;
-            let pool = self.pools.get(&replica.pool)?;
-            let same_instance = self.nodes.get(&pool.node)?.instance == instance;
-            Some((pool.node, same_instance))
-        });
-        let any_unrestarted = members.clone().any(|(_, same_instance)| same_instance);
-        let nodes: BTreeSet<NodeId> = members
-            .filter(|(_, same_instance)| *same_instance || !any_unrestarted)
-            .map(|(node, ..)| node)
-            .collect();
-        let is_fallback = |replica: &&Replica| {
-            matches!(self.standing(volume, segment, replica), Some(Standing::Expired | Standing::Intact))
-        };
-        let fallback = segment.replicas.values().filter(is_fallback);
-        LatestData {
-            nodes,
-            needs_all: !any_unrestarted && self.may_diverge_on_restart(volume, segment),
-            fallback: fallback.filter_map(|replica| self.node_of(replica.pool)).collect(),
-        }
+/// Locates a segment's latest data. Any in-sync replica that has not restarted has all of it. If all have
+/// restarted, each still has it unless their devices have volatile write caches.
+pub fn latest_data(state: &State, volume: &Volume, segment: &Segment) -> LatestData {
+    let members = segment.replicas.values().filter_map(|replica| {
+        let instance = replica.in_sync?;
+        let pool = state.pools.get(&replica.pool)?;
+        let same_instance = state.nodes.get(&pool.node)?.instance == instance;
+        Some((pool.node, same_instance))
+    });
+    let any_unrestarted = members.clone().any(|(_, same_instance)| same_instance);
+    let nodes: BTreeSet<NodeId> = members
+        .filter(|(_, same_instance)| *same_instance || !any_unrestarted)
+        .map(|(node, ..)| node)
+        .collect();
+    let is_fallback = |replica: &&Replica| {
+        matches!(standing_of(state, volume, segment, replica), Some(Standing::Expired | Standing::Intact))
+    };
+    let fallback = segment.replicas.values().filter(is_fallback);
+    LatestData {
+        nodes,
+        needs_all: !any_unrestarted && may_diverge_on_restart(state, volume, segment),
+        fallback: fallback.filter_map(|replica| state.node_of(replica.pool)).collect(),
     }
+}
 
-    /// Returns the standing of a replica under its node's registered instance, or `None` if it is out of sync.
-    pub fn standing(&self, volume: &Volume, segment: &Segment, replica: &Replica) -> Option<Standing> {
-        self.standing_under(volume, segment, replica, self.nodes.get(&self.node_of(replica.pool)?)?.instance)
-    }
+/// Returns the standing of a replica under its node's registered instance, or `None` if it is out of sync.
+pub(crate) fn standing_of(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    replica: &Replica,
+) -> Option<Standing> {
+    standing_under(state, volume, segment, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
+}
 
-    /// Returns the standing of a replica that `instance` serves, or `None` if it is out of sync.
-    pub(crate) fn standing_under(
-        &self,
-        volume: &Volume,
-        segment: &Segment,
-        replica: &Replica,
-        instance: Instance,
-    ) -> Option<Standing> {
-        let member = replica.in_sync?;
-        let pool = self.pools.get(&replica.pool)?;
-        if member == instance {
-            return Some(Standing::Running);
-        }
-        if !pool.can_lose_writes_of(member) || !self.may_diverge_on_restart(volume, segment) {
-            return Some(Standing::Intact);
-        }
-        let Some(cache) = pool.cache.as_ref().filter(|cache| cache.report.instance == instance) else {
-            return Some(Standing::Waiting);
-        };
-        Some(match cache.report.stage {
-            WaitStage::Waiting | WaitStage::Expired if cache.has_writes_of(member) => Standing::Intact,
-            WaitStage::Returned | WaitStage::Waiting => Standing::Waiting,
-            WaitStage::Expired => Standing::Expired,
-        })
+/// Returns the standing of a replica that `instance` serves, or `None` if it is out of sync.
+pub(crate) fn standing_under(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    replica: &Replica,
+    instance: Instance,
+) -> Option<Standing> {
+    let member = replica.in_sync?;
+    let pool = state.pools.get(&replica.pool)?;
+    if member == instance {
+        return Some(Standing::Running);
     }
+    if !pool.can_lose_writes_of(member) || !may_diverge_on_restart(state, volume, segment) {
+        return Some(Standing::Intact);
+    }
+    let Some(cache) = pool.cache.as_ref().filter(|cache| cache.report.instance == instance) else {
+        return Some(Standing::Waiting);
+    };
+    Some(match cache.report.stage {
+        WaitStage::Waiting | WaitStage::Expired if cache.has_writes_of(member) => Standing::Intact,
+        WaitStage::Returned | WaitStage::Waiting => Standing::Waiting,
+        WaitStage::Expired => Standing::Expired,
+    })
+}
 
-    /// Returns what a replica that `instance` serves has retained, or `None` if it is out of sync (PROTOCOL R36).
-    pub(crate) fn retained_under(&self, replica: &Replica, instance: Instance) -> Option<Retained> {
-        let member = replica.in_sync?;
-        let pool = self.pools.get(&replica.pool)?;
-        if member == instance || !pool.can_lose_writes_of(member) {
-            return Some(Retained::All);
-        }
-        Some(match pool.cache.as_ref().filter(|cache| cache.report.instance == instance) {
-            None => Retained::Unreported,
-            Some(cache) if cache.has_writes_of(member) => Retained::All,
-            Some(_) => Retained::Flushed,
-        })
+/// Returns what a replica that `instance` serves has retained, or `None` if it is out of sync (PROTOCOL R36).
+pub(crate) fn retained_under(state: &State, replica: &Replica, instance: Instance) -> Option<Retained> {
+    let member = replica.in_sync?;
+    let pool = state.pools.get(&replica.pool)?;
+    if member == instance || !pool.can_lose_writes_of(member) {
+        return Some(Retained::All);
     }
+    Some(match pool.cache.as_ref().filter(|cache| cache.report.instance == instance) {
+        None => Retained::Unreported,
+        Some(cache) if cache.has_writes_of(member) => Retained::All,
+        Some(_) => Retained::Flushed,
+    })
+}
 
-    /// Returns whether acknowledged writes of a segment may be only in volatile caches. A drive whose power-loss
-    /// protection has failed is never flushed, so it can hold those of any volume.
-    pub(crate) fn may_have_cached_writes(&self, volume: &Volume, segment: &Segment) -> bool {
-        let cache_use =
-            |replica: &Replica| self.pools.get(&replica.pool)?.cache.as_ref()?.cache_use(replica.in_sync?);
-        volume.may_have_unflushed_writes()
-            || segment.replicas.values().any(|replica| cache_use(replica) == Some(CacheUse::Unprotected))
-    }
+/// Returns whether acknowledged writes of a segment may be only in volatile caches. A drive whose power-loss
+/// protection has failed is never flushed, so it can hold those of any volume.
+pub(crate) fn may_have_cached_writes(state: &State, volume: &Volume, segment: &Segment) -> bool {
+    let cache_use =
+        |replica: &Replica| state.pools.get(&replica.pool)?.cache.as_ref()?.cache_use(replica.in_sync?);
+    volume.may_have_unflushed_writes()
+        || segment.replicas.values().any(|replica| cache_use(replica) == Some(CacheUse::Unprotected))
+}
 
-    /// Returns whether the in-sync replicas of a segment may all have lost acknowledged writes (PROTOCOL R36).
-    pub(crate) fn may_have_lost_writes(&self, id: SegmentId) -> bool {
-        let Some(volume) = self.volumes.get(&id.volume) else { return false };
-        let Some(segment) = self.segment(id) else { return false };
-        let retained = |replica: &Replica| {
-            self.retained_under(replica, self.nodes.get(&self.node_of(replica.pool)?)?.instance)
-        };
-        self.may_have_cached_writes(volume, segment)
-            && segment.replicas.values().all(|replica| retained(replica) != Some(Retained::All))
-    }
+/// Returns whether the in-sync replicas of a segment may all have lost acknowledged writes (PROTOCOL R36).
+pub(crate) fn may_have_lost_writes(state: &State, id: SegmentId) -> bool {
+    let Some(volume) = state.volumes.get(&id.volume) else { return false };
+    let Some(segment) = state.segment(id) else { return false };
+    let retained = |replica: &Replica| {
+        retained_under(state, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
+    };
+    may_have_cached_writes(state, volume, segment)
+        && segment.replicas.values().all(|replica| retained(replica) != Some(Retained::All))
+}
 
-    /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one
-    /// node lose power together, so none of them is known to have more than another.
-    pub(crate) fn may_diverge_on_restart(&self, volume: &Volume, segment: &Segment) -> bool {
-        if !self.may_have_cached_writes(volume, segment) {
-            return false;
-        }
-        let mut members = segment
-            .replicas
-            .values()
-            .filter_map(|replica| Some((replica.in_sync?, self.pools.get(&replica.pool)?)));
-        let first = members.clone().next().map(|(_, pool)| pool.node);
-        members.clone().any(|(instance, pool)| pool.can_lose_writes_of(instance))
-            && members.any(|(_, pool)| Some(pool.node) != first)
+/// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one
+/// node lose power together, so none of them is known to have more than another.
+pub(crate) fn may_diverge_on_restart(state: &State, volume: &Volume, segment: &Segment) -> bool {
+    if !may_have_cached_writes(state, volume, segment) {
+        return false;
     }
+    let mut members = segment
+        .replicas
+        .values()
+        .filter_map(|replica| Some((replica.in_sync?, state.pools.get(&replica.pool)?)));
+    let first = members.clone().next().map(|(_, pool)| pool.node);
+    members.clone().any(|(instance, pool)| pool.can_lose_writes_of(instance))
+        && members.any(|(_, pool)| Some(pool.node) != first)
 }

@@ -10,6 +10,7 @@ use crate::nodes::{NodeCommand, ReplicaLoss};
 use crate::operator::{self, PlanError, Request};
 use crate::reconcile::{FailureKey, VOLUME_TASK};
 use crate::recovery::RecoveryCommand;
+use crate::replicas::state::latest_data;
 use crate::replicas::{CacheReport, CacheUse, LeftInCache, PrimaryChange, ReplicaCommand, WaitStage};
 use crate::state::{EventKind, PrimaryChangeCause, VolumeChange};
 use crate::volumes::{Primary, SpecPatch, VolumePatch, WriteCache};
@@ -100,8 +101,8 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
         }
         let volume = &state.volumes[&VOLUME];
         let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
-        let is_promoted =
-            state.latest_data(volume, &volume.segments[0]).is_available(|node| node == NodeId(id(1)));
+        let is_promoted = latest_data::latest_data(&state, volume, &volume.segments[0])
+            .is_available(|node| node == NodeId(id(1)));
         let begins = begin_takeover(&state, VOLUME, volume, &reached).is_ok();
         assert_eq!([is_promoted, begins, remove(&mut state, false)], [suffices; 3], "{cache:?} {stage:?}");
         assert_eq!(loss_events(&state), events, "{cache:?} {stage:?}");

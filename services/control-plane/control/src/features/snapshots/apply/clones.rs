@@ -6,10 +6,10 @@ use std::sync::Arc;
 use ashlar_io::{Bug, MembershipEpoch};
 
 use super::space::{self, update_space};
-use super::{family, family_limits, lifecycle};
-use crate::hosts;
+use super::{family_limits, lifecycle};
 use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
+use crate::snapshots::queries::family;
 use crate::snapshots::{
     AbortCause, Access, CopyLayout, CopyStage, Origin, Proposer, SegmentHistory, Snapshot, SnapshotError,
     SnapshotRef, SnapshotState,
@@ -19,10 +19,11 @@ use crate::volumes::{
     self, CapacityDemand, CloneSource, Contents, CopyKind, CreateVolume, Placement, PlacementSettings,
     Presence, Replica, SEGMENTS_MAX, Segment, Volume, VolumeSpec,
 };
+use crate::{hosts, trash};
 
 /// Returns the volume and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
 fn find_copy(state: &State, source: SnapshotRef, id: VolumeId) -> Result<(&Volume, Layer), Rejection> {
-    let copy = state.copies_of(source).find(|(other, copy)| *other == id && !copy.is_flattening());
+    let copy = family::copies_of(state, source).find(|(other, copy)| *other == id && !copy.is_flattening());
     // The leader may have released the copy since the command was planned.
     copy.map(|(_, copy)| (copy, Layer::default())).ok_or(Rejection::StaleEpoch { epoch: 0 })
 }
@@ -176,7 +177,7 @@ pub(crate) fn create_clone(
     insert(state, id, volume, &request.segments)?;
     state.record_volume_event(id, VolumeChange::Created);
     // If its parent's pools cannot give the clone what it asks for, this starts a flatten.
-    family::set_placement(state, id, request.spec.placement())
+    super::family::set_placement(state, id, request.spec.placement())
 }
 
 /// Returns a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C48).
@@ -249,7 +250,7 @@ pub(crate) fn drop_head(state: &mut State, id: VolumeId) {
 
 pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     // A rebuild or a drain may have to flatten a clone in the trash.
-    let volume = match state.trashed_volume(id) {
+    let volume = match trash::trashed_volume(state, id) {
         Some(trashed) if trashed.volume.is_writable() => trashed.volume,
         _ => volumes::find_writable(state, id)?,
     };
@@ -257,7 +258,7 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         return Ok(());
     }
     // The clone would keep all its ancestors, which would no longer move together.
-    if let Some(clone) = state.cloned_layers(id).into_values().next() {
+    if let Some(clone) = family::cloned_layers(state, id).into_values().next() {
         return Err(SnapshotError::HasClones {
             volume: volume.name.clone(),
             clone: state.volume_name(clone),

@@ -7,7 +7,9 @@ use ashlar_io::Bug;
 use super::{clones, lifecycle};
 use crate::ids::{Layer, PoolId, SegmentId, VolumeId};
 use crate::nodes::PinnedVolumes;
+use crate::replicas;
 use crate::snapshots::SnapshotError;
+use crate::snapshots::queries::family;
 use crate::state::{Rejection, ReplicaChange, State, VolumeChange};
 use crate::volumes::{self, PlacementSettings, Segment, Volume, add_tombstone};
 
@@ -33,7 +35,7 @@ pub(crate) fn check_placement(state: &State, id: SegmentId, pool: PoolId) -> Res
 
 /// Checks that an out-of-sync replica of a segment may join the in-sync set.
 pub(crate) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
-    if state.may_join(id, pool) || state.has_bug(Bug::JoinBeforeParent) {
+    if family::may_join(state, id, pool) || state.has_bug(Bug::JoinBeforeParent) {
         return Ok(());
     }
     Err(not_in_sync(state, id, pool))
@@ -41,14 +43,14 @@ pub(crate) fn check_join(state: &State, id: SegmentId, pool: PoolId) -> Result<(
 
 /// Checks that no clone is in sync in the pool of a replica that is about to lose its data.
 pub(crate) fn check_unused(state: &State, id: SegmentId, pool: PoolId) -> Result<(), Rejection> {
-    match state.dependents(id).into_iter().find(|(.., segment)| segment.is_in_sync_in(pool)) {
+    match family::dependents_of(state, id).into_iter().find(|(.., segment)| segment.is_in_sync_in(pool)) {
         Some((clone, ..)) if !state.has_bug(Bug::RemoveParentFirst) => Err(has_clone(state, id, pool, clone)),
         _ => Ok(()),
     }
 }
 
 fn dependent_ids(state: &State, id: SegmentId) -> Vec<SegmentId> {
-    state.dependents(id).into_iter().map(|(volume, ..)| SegmentId { volume, ..id }).collect()
+    family::dependents_of(state, id).into_iter().map(|(volume, ..)| SegmentId { volume, ..id }).collect()
 }
 
 /// Removes the replicas that depend on a segment's replica in `pool`.
@@ -57,7 +59,8 @@ pub(crate) fn remove_dependents(state: &mut State, id: SegmentId, pool: PoolId) 
         let Some((replica, info)) = state.segment(id).and_then(|segment| segment.replica_in(pool)) else {
             continue;
         };
-        let is_local = state.volumes.get(&id.volume).is_some_and(|volume| state.is_on_primary(volume, &info));
+        let is_local =
+            state.volumes.get(&id.volume).is_some_and(|volume| replicas::is_on_primary(state, volume, &info));
         let Some(volume) = state.volumes.get_mut(&id.volume) else { continue };
         let bytes = volume.segment_space(id.index.into());
         if let Some(segment) = volume.segments.get_mut(id.index as usize) {
@@ -90,9 +93,10 @@ pub(crate) fn invalidate_dependents(state: &mut State, id: SegmentId, pool: Pool
 
 /// Checks that every clone of a segment has its latest data in `kept`, the only pool in which the segment remains.
 pub(crate) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Result<(), Rejection> {
-    for (clone, volume, segment) in state.dependents(id) {
+    for (clone, volume, segment) in family::dependents_of(state, id) {
         let is_complete = segment.is_in_sync_in(kept)
-            && state.latest_data(volume, segment).is_available(|node| Some(node) == state.node_of(kept));
+            && replicas::latest_data(state, volume, segment)
+                .is_available(|node| Some(node) == state.node_of(kept));
         if is_complete {
             continue;
         }
@@ -141,7 +145,7 @@ pub(crate) fn set_placement(
                 volumes::find_mut(state, id)?.set_placement(settings);
             }
         }
-        Err(_) if state.can_flatten(id) => {
+        Err(_) if family::can_flatten(state, id) => {
             clones::flatten(state, id)?;
             if let Some(flatten) = volumes::find_mut(state, id)?.flatten_mut() {
                 flatten.next_placement = Some(wanted);
@@ -187,7 +191,7 @@ fn unpin_deleted_clones(
 ) -> Result<Vec<(VolumeId, PlacementSettings)>, Rejection> {
     let mut deleted = Vec::new();
     let mut pinned = Vec::new();
-    for (id, clone) in state.clones() {
+    for (id, clone) in family::all_clones(state) {
         if clone.spec.node.is_none()
             || clone.ancestors().into_iter().all(|ancestor| ancestor.volume != source)
         {
@@ -208,7 +212,7 @@ fn unpin_deleted_clones(
 
 fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -> Result<(), Rejection> {
     let settings = |id, volume: &Volume| changed.get(&id).cloned().unwrap_or_else(|| volume.placement());
-    for (id, clone) in state.clones() {
+    for (id, clone) in family::all_clones(state) {
         let sources = BTreeSet::from_iter(clone.ancestors().into_iter().map(|ancestor| ancestor.volume));
         for source in sources {
             if !changed.contains_key(&source) && !changed.contains_key(&id) {

@@ -4,6 +4,8 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{PoolId, VolumeId};
+use crate::projects;
+use crate::snapshots::queries::{family, family_size};
 use crate::snapshots::state::snapshot::clone_shards_max;
 use crate::snapshots::{FamilySize, SnapshotError};
 use crate::state::{Rejection, State, VolumeKey};
@@ -12,7 +14,7 @@ use crate::volumes::Volume;
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
 /// overcommitted clones.
 pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rejection> {
-    let existing = state.clone_shards();
+    let existing = family_size::clone_shards(state);
     for (pool, added) in clone.inheriting_shards().into_iter().filter(|(_, added)| *added > 0) {
         let shards = added.saturating_add(existing.get(&pool).copied().unwrap_or(0));
         let max = clone_shards_max(state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes));
@@ -32,11 +34,11 @@ fn check_project_share(
     clone: &Volume,
     existing: &BTreeMap<PoolId, u64>,
 ) -> Result<(), Rejection> {
-    if state.all_projects().len() == 1 {
+    if projects::all_projects(state).len() == 1 {
         return Ok(());
     }
     let mut own = BTreeMap::<PoolId, u64>::new();
-    for (_, other) in state.clones().filter(|(_, other)| other.project() == clone.project()) {
+    for (_, other) in family::all_clones(state).filter(|(_, other)| other.project() == clone.project()) {
         for (pool, shards) in other.inheriting_shards() {
             *own.entry(pool).or_default() += shards;
         }
@@ -80,7 +82,7 @@ pub(crate) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
         old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
     };
     let relatives = LazyCell::new(|| relatives(state, id, volume));
-    let limits = LazyCell::new(|| state.device_limits());
+    let limits = LazyCell::new(|| family_size::device_limits(state));
     for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };

@@ -10,6 +10,7 @@ use crate::backups::{self, BACKUP_PREFIX};
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::policies;
 use crate::revision::HistoryRevision;
+use crate::snapshots::queries::{family, history};
 use crate::snapshots::{
     ANCESTORS_MAX, AbortCause, Cut, GROUP_VOLUMES_MAX, Proposer, SNAPSHOTS_MAX, SealStage, Snapshot,
     SnapshotError, SnapshotRef, SnapshotState, SnapshotUsage,
@@ -73,7 +74,7 @@ pub(crate) fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejec
 /// Returns whether the volumes already have a snapshot of this name, and fails if another snapshot has taken it.
 fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
     let mut owners = BTreeMap::<SnapshotId, BTreeSet<_>>::new();
-    for (id, _, snapshot) in state.find_snapshots(SnapshotKey::Name(name)) {
+    for (id, _, snapshot) in history::find_snapshots(state, SnapshotKey::Name(name)) {
         owners.entry(snapshot.id).or_default().insert(id);
     }
     owners.retain(|_, owners| !owners.is_disjoint(group));
@@ -110,7 +111,7 @@ pub(super) fn create(
     if exists(state, name, group)? {
         return Ok(());
     }
-    if state.find_snapshots(SnapshotKey::Id(snapshot)).next().is_some() {
+    if history::find_snapshots(state, SnapshotKey::Id(snapshot)).next().is_some() {
         return Err(Rejection::AlreadyExists(format!("snapshot {snapshot}")));
     }
     for &id in group {
@@ -289,7 +290,8 @@ pub(super) fn delete(
             volume.name
         )));
     }
-    let members = state.find_snapshots(SnapshotKey::Id(snapshot)).filter(|(id, ..)| is_selected(*id));
+    let members =
+        history::find_snapshots(state, SnapshotKey::Id(snapshot)).filter(|(id, ..)| is_selected(*id));
     let members = Vec::from_iter(members.map(|(id, layer, member)| (id, layer, member.state)));
     match members.first() {
         None => return Err(Rejection::NotFound(format!("snapshot {snapshot}"))),
@@ -325,7 +327,7 @@ pub(crate) fn collect_unused(state: &mut State, volumes: impl IntoIterator<Item 
         let mut unused = BTreeSet::from_iter(hidden.map(|(layer, _)| *layer));
         unused.retain(|layer| !volume.keeps_unlisted(*layer));
         if !unused.is_empty() && !state.has_bug(Bug::DropClonedSnapshot) {
-            let cloned = state.cloned_layers(id);
+            let cloned = family::cloned_layers(state, id);
             unused.retain(|layer| !cloned.contains_key(layer));
         }
         if !volume.has_head() && unused.len() == volume.history.snapshots.len() {

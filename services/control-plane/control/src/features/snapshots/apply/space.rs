@@ -6,6 +6,7 @@ use ashlar_io::Bug;
 
 use super::family_limits;
 use crate::ids::VolumeId;
+use crate::nodes;
 use crate::snapshots::{SNAPSHOTS_MAX, SnapshotError, SnapshotUsage};
 use crate::state::{Rejection, State};
 use crate::volumes::Volume;
@@ -32,7 +33,7 @@ pub(super) fn try_update(
 ) -> Result<(), Rejection> {
     let Some(mut volume) = state.volumes.get(&id).cloned() else { return Ok(()) };
     let before = volume.space_by_pool();
-    let offline = state.offline_pools(&volume);
+    let offline = nodes::offline_pools(state, &volume);
     change(&mut volume);
     for ((pool, before), after) in before.into_iter().zip(volume.space_by_pool().into_values()) {
         let free_bytes = offline.get(&pool).copied().or(state.pools.get(&pool).map(|pool| pool.free_bytes()));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::family;
 use crate::ids::{PoolId, VolumeId};
 use crate::state::State;
 use crate::volumes::{Segment, Volume};
@@ -68,25 +69,23 @@ impl Volume {
     }
 }
 
-impl State {
-    /// Returns the number of shards with ancestors in each pool that has clones.
-    pub(crate) fn clone_shards(&self) -> BTreeMap<PoolId, u64> {
-        let mut counts = BTreeMap::<_, u64>::new();
-        for (pool, count) in self.clones().flat_map(|(_, clone)| clone.inheriting_shards()) {
-            let sum = counts.entry(pool).or_default();
-            *sum = sum.saturating_add(count);
-        }
-        counts
+/// Returns the number of shards with ancestors in each pool that has clones.
+pub(crate) fn clone_shards(state: &State) -> BTreeMap<PoolId, u64> {
+    let mut counts = BTreeMap::<_, u64>::new();
+    for (pool, count) in family::all_clones(state).flat_map(|(_, clone)| clone.inheriting_shards()) {
+        let sum = counts.entry(pool).or_default();
+        *sum = sum.saturating_add(count);
     }
+    counts
+}
 
-    /// Returns the limits of all devices, including overcommit.
-    pub(crate) fn device_limits(&self) -> DeviceLimits {
-        let mut limits = DeviceLimits::new();
-        for device in self.devices.values() {
-            let limit = self.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
-            limits.entry(device.pool).or_default().push(limit);
-        }
-        limits.retain(|_, devices| !devices.contains(&0));
-        limits
+/// Returns the limits of all devices, including overcommit.
+pub(crate) fn device_limits(state: &State) -> DeviceLimits {
+    let mut limits = DeviceLimits::new();
+    for device in state.devices.values() {
+        let limit = state.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
+        limits.entry(device.pool).or_default().push(limit);
     }
+    limits.retain(|_, devices| !devices.contains(&0));
+    limits
 }

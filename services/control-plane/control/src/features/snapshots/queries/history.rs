@@ -102,39 +102,41 @@ impl Volume {
     }
 }
 
-impl State {
-    /// Returns why a snapshot is gone, unless its volumes are gone too or have lost another since.
-    pub fn removal_cause(&self, snapshot: SnapshotId) -> Option<AbortCause> {
-        let mut removals = self.volumes.values().filter_map(|volume| volume.history.last_removal);
-        removals.find(|(id, _)| *id == snapshot).map(|(_, cause)| cause)
-    }
+/// Returns why a snapshot is gone, unless its volumes are gone too or have lost another since.
+pub fn removal_cause(state: &State, snapshot: SnapshotId) -> Option<AbortCause> {
+    let mut removals = state.volumes.values().filter_map(|volume| volume.history.last_removal);
+    removals.find(|(id, _)| *id == snapshot).map(|(_, cause)| cause)
+}
 
-    /// Returns all snapshots that are pending or ready, with their volumes.
-    pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
-        self.volumes.iter().flat_map(|(id, volume)| {
-            volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
-        })
-    }
+/// Returns all snapshots that are pending or ready, with their volumes.
+pub fn all_snapshots(state: &State) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
+    state
+        .volumes
+        .iter()
+        .flat_map(|(id, volume)| volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot)))
+}
 
-    /// Returns those of [`Self::snapshots`] that have `key`. The cost does not depend on the others.
-    pub fn find_snapshots(&self, key: SnapshotKey<'_>) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
-        self.volumes_with([VolumeKey::Snapshot(key)]).flat_map(move |(id, volume)| {
-            let listed =
-                volume.history.listed().filter(move |(_, item)| SnapshotKey::of(item).any(|own| own == key));
-            listed.map(move |(layer, snapshot)| (id, layer, snapshot))
-        })
-    }
+/// Returns those of [`all_snapshots`] that have `key`. The cost does not depend on the others.
+pub fn find_snapshots<'a>(
+    state: &'a State,
+    key: SnapshotKey<'_>,
+) -> impl Iterator<Item = (VolumeId, Layer, &'a Snapshot)> {
+    state.volumes_with([VolumeKey::Snapshot(key)]).flat_map(move |(id, volume)| {
+        let listed =
+            volume.history.listed().filter(move |(_, item)| SnapshotKey::of(item).any(|own| own == key));
+        listed.map(move |(layer, snapshot)| (id, layer, snapshot))
+    })
+}
 
-    /// Looks up a hidden volume by its [`Volume::display_name`].
-    pub fn find_hidden(&self, name: &str) -> Option<VolumeId> {
-        let mut hidden = self.known_volumes().filter(|(_, volume)| volume.is_hidden());
-        hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
-    }
+/// Looks up a hidden volume by its [`Volume::display_name`].
+pub fn find_hidden(state: &State, name: &str) -> Option<VolumeId> {
+    let mut hidden = state.known_volumes().filter(|(_, volume)| volume.is_hidden());
+    hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
+}
 
-    /// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
-    pub fn awaits_seal(&self, volume: &Volume) -> bool {
-        let pools = volume.pools();
-        let mut others = self.volumes.values();
-        others.any(|other| other.reserves_for_seal() && !other.pools().is_disjoint(&pools))
-    }
+/// Returns whether a pending snapshot has reserved space in one of the volume's pools, which its seal may release.
+pub fn awaits_seal(state: &State, volume: &Volume) -> bool {
+    let pools = volume.pools();
+    let mut others = state.volumes.values();
+    others.any(|other| other.reserves_for_seal() && !other.pools().is_disjoint(&pools))
 }

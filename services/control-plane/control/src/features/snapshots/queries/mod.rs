@@ -1,6 +1,6 @@
 //! Questions about snapshots, families and the space that they share.
 
-mod family;
+pub(super) mod family;
 pub(super) mod family_size;
-mod history;
-mod shared_space;
+pub(super) mod history;
+pub(super) mod shared_space;

@@ -25,6 +25,7 @@ use crate::placement::{CapacityTracker, Eligibility, Purpose, ReplicaRequest, pe
 use crate::rebuild::Rebuild;
 use crate::reconcile::{Plan, Reconciler, Timers};
 use crate::snapshots::apply::clones;
+use crate::snapshots::queries::family;
 use crate::snapshots::{CopyLayout, FamilySize, SnapshotCommand, SnapshotRef};
 use crate::state::State;
 use crate::volumes::{Segment, Volume, layout_copy};
@@ -66,7 +67,7 @@ impl Image<'_> {
 
 fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
     let mut images = BTreeMap::<_, Image<'_>>::new();
-    for (id, volume) in state.clones() {
+    for (id, volume) in family::all_clones(state) {
         let Some(origin) = volume.source() else { continue };
         if volume.is_snapshot_copy() {
             images.entry(origin).or_default().copies.push((id, volume));

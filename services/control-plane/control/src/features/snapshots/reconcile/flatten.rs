@@ -6,10 +6,11 @@ use crate::apply::execute;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::nodes::Pool;
 use crate::placement::{Eligibility, Location, Purpose, ReplicaRequest};
+use crate::snapshots::queries::family;
 use crate::snapshots::{ANCESTORS_MAX, FamilySize, SnapshotCommand};
 use crate::state::{State, VolumeKey};
 use crate::volumes::Volume;
-use crate::{ClusterView, Command};
+use crate::{ClusterView, Command, recovery};
 
 /// The number of ancestors from which a volume is flattened.
 const DEPTH_MIN: usize = ANCESTORS_MAX / 2;
@@ -40,7 +41,7 @@ fn memberships(clone: &Volume) -> impl Iterator<Item = ((SegmentId, PoolId), u64
 /// Returns the pools whose clones would be flattened if they became crowded, with the bytes that each can take before.
 pub(crate) fn room_before_crowding(state: &State) -> BTreeMap<PoolId, u64> {
     let mut families = BTreeMap::<(SegmentId, PoolId), u64>::new();
-    for (family, bytes) in state.clones().flat_map(|(_, clone)| memberships(clone)) {
+    for (family, bytes) in family::all_clones(state).flat_map(|(_, clone)| memberships(clone)) {
         *families.entry(family).or_default() += bytes;
     }
     let mut room = BTreeMap::new();
@@ -79,7 +80,7 @@ impl<'a> Crowding<'a> {
             }
         }
         let mut crowding = Self { state, eligibility, pools, families: BTreeMap::new() };
-        for (_, clone) in state.clones().filter(|(_, clone)| !clone.is_flattening()) {
+        for (_, clone) in family::all_clones(state).filter(|(_, clone)| !clone.is_flattening()) {
             for (family, bytes) in crowding.memberships(clone) {
                 *crowding.families.entry(family).or_default() += bytes;
             }
@@ -148,7 +149,7 @@ fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> 
 /// Returns whether clones may be flattened and snapshots copied without an operator.
 pub(super) fn is_allowed(state: &State) -> bool {
     // During a recovery, a node may have yet to report a clone.
-    state.adoptions.is_empty() && state.unreported_nodes().is_empty()
+    state.adoptions.is_empty() && recovery::unreported_nodes(state).is_empty()
 }
 
 /// Returns whether a volume or one of its ancestors has lost blocks. A flatten cannot copy them, and would block clones
@@ -161,7 +162,7 @@ pub(super) fn has_lost_blocks(state: &State, volume: &Volume) -> bool {
 /// Starts flattening a volume in `next`, if that is possible, and returns the command.
 pub(crate) fn start_flatten(next: &mut State, id: VolumeId) -> Option<Command> {
     let command = Command::Snapshot(SnapshotCommand::Flatten { volume: id });
-    if !is_allowed(next) || !next.can_flatten(id) || has_lost_blocks(next, next.volumes.get(&id)?) {
+    if !is_allowed(next) || !family::can_flatten(next, id) || has_lost_blocks(next, next.volumes.get(&id)?) {
         return None;
     }
     execute(next, &command).ok()?;
@@ -174,13 +175,13 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     if !is_allowed(state) {
         return Vec::new();
     }
-    let mut running = state.clones().filter(|(_, volume)| volume.is_flattening()).count();
+    let mut running = family::all_clones(state).filter(|(_, volume)| volume.is_flattening()).count();
     let mut next = state.clone();
     let mut commands = Vec::new();
     let mut crowding = Crowding::new(view);
     let is_candidate =
         |volume: &Volume| volume.is_writable() && !volume.is_flattening() && !volume.is_hidden();
-    for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(volume)) {
+    for (id, volume) in family::all_clones(state).filter(|(_, volume)| is_candidate(volume)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
         let is_due = match volume.depth() {
             0 => false,

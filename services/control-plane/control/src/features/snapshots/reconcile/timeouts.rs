@@ -6,9 +6,10 @@ use std::time::Duration;
 use super::{copies, flatten};
 use crate::ids::{IdGenerator, Layer, VolumeId};
 use crate::reconcile::{Plan, Reconciler, Timers};
+use crate::snapshots::queries::history;
 use crate::snapshots::{AbortCause, SnapshotCommand, SnapshotRef, SnapshotState};
 use crate::state::{SnapshotKey, State};
-use crate::{ClusterView, Command};
+use crate::{ClusterView, Command, backups};
 
 /// How long a snapshot may be pending. Sealing it waits for every replica, including one that is about to be removed.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -60,8 +61,7 @@ impl Snapshots {
             layer,
             cause: AbortCause::TimedOut,
         });
-        let temporary = state
-            .find_snapshots(SnapshotKey::Temporary)
+        let temporary = history::find_snapshots(state, SnapshotKey::Temporary)
             .filter(|(.., item)| item.state == SnapshotState::Ready);
         let temporary = temporary.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
         let temporary = Vec::from_iter(temporary.chain(unused_backup_snapshots(state)));
@@ -76,17 +76,18 @@ impl Snapshots {
 
 /// Returns the snapshots of backups and standbys that nothing needs (BACKUP B16).
 fn unused_backup_snapshots(state: &State) -> impl Iterator<Item = SnapshotRef> {
-    state
-        .find_snapshots(SnapshotKey::Backup)
+    history::find_snapshots(state, SnapshotKey::Backup)
         .filter(|(.., item)| item.state == SnapshotState::Ready)
         .map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id })
-        .filter(|snapshot| !state.is_snapshot_in_use(*snapshot) && !state.is_backup_base(*snapshot))
+        .filter(|snapshot| {
+            !backups::is_snapshot_in_use(state, *snapshot) && !backups::is_backup_base(state, *snapshot)
+        })
 }
 
 /// Releases the snapshots of backups in pools that are running out of space (BACKUP B16).
 fn plan_releases(view: ClusterView<'_>, plan: &mut Plan) {
     // Pools fill up without a change of the state.
-    plan.is_waiting |= view.state.releasable_snapshots().next().is_some();
-    let releases = view.backup_releases().into_iter().take(DELETIONS_MAX);
+    plan.is_waiting |= backups::releasable_snapshots(view.state).next().is_some();
+    let releases = backups::backup_releases(view).into_iter().take(DELETIONS_MAX);
     plan.commands.extend(releases.map(|change| Command::Backup(Box::new(change))));
 }

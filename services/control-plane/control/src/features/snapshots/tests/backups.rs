@@ -3,8 +3,8 @@
 use super::model::Model;
 use super::thin::{cluster, pool, reports};
 use crate::backups::{
-    BackupCommand, BackupTarget, Chain, DeletionCause, JobFailure, Restore, RestoreGoal, RunLink, Series,
-    SeriesChange, SeriesJob, SeriesKey, TargetSecrets, Upload,
+    self, BackupCommand, BackupTarget, Chain, DeletionCause, JobFailure, Restore, RestoreGoal, RunLink,
+    Series, SeriesChange, SeriesJob, SeriesKey, TargetSecrets, Upload,
 };
 use crate::fixture::{SEGMENT_BYTES, id, view};
 use crate::hosts::HostCommand;
@@ -116,7 +116,7 @@ fn shared_usage(model: &mut Model, percent: u64) -> Reports {
 
 /// Applies the releases that `reports` call for. Returns the snapshots that the volume has left.
 fn release(model: &mut Model, volume: VolumeId, reports: &Reports) -> Vec<SnapshotRef> {
-    for due in (ClusterView { reports, ..view(&model.state, &model.live_nodes) }).backup_releases() {
+    for due in backups::backup_releases(ClusterView { reports, ..view(&model.state, &model.live_nodes) }) {
         change(model, due).expect("release snapshot");
     }
     let listed = model.state.volumes[&volume].history.listed();
@@ -165,7 +165,10 @@ fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
     let (mut model, volume) = cluster_with_target();
     let full = shared_usage(&mut model, 100);
     let check = |model: &Model| {
-        ClusterView { reports: &full, ..view(&model.state, &model.live_nodes) }.check_backup_space(volume)
+        backups::check_backup_space(
+            ClusterView { reports: &full, ..view(&model.state, &model.live_nodes) },
+            volume,
+        )
     };
     assert!(check(&model).is_err());
     let standby = Contents::Restoring(Box::new(Restore { poll_s: Some(1), ..restore() }));
@@ -185,7 +188,7 @@ fn backups_of_a_cluster_that_has_adopted_the_series_do_not_count_as_deleted() {
     }
     complete_first_backup(&mut model);
     change_series(&mut model, SeriesChange::Delete { number: 2, cause: DeletionCause::Requested });
-    let is_deleted = |number| model.state.is_backup_deleted(TARGET, SeriesId(id(1)), number);
+    let is_deleted = |number| backups::is_backup_deleted(&model.state, TARGET, SeriesId(id(1)), number);
     assert_eq!([1, 2, 2_000_000].map(is_deleted), [false, true, false]);
 }
 
@@ -356,9 +359,9 @@ fn acceptance_restarts_an_upload_unless_only_its_manifest_is_missing() {
         let (_, series) = series(&model);
         assert_eq!(series.pending[0].backup.upload.is_none(), is_restarted);
         assert_eq!(series.pending[0].is_claimed, !is_restarted);
-        assert!(model.state.is_snapshot_altered(snapshot));
+        assert!(backups::is_snapshot_altered(&model.state, snapshot));
         let later = model.snapshot(volume);
-        assert!(!model.state.is_snapshot_altered(later));
+        assert!(!backups::is_snapshot_altered(&model.state, later));
     }
 }
 

@@ -14,7 +14,7 @@ use crate::policies::Policies;
 use crate::rebalance::ReplicaBalancer;
 use crate::rebuild::Rebuild;
 use crate::reconcile::Reconciler;
-use crate::recovery::{RecoveryCommand, Revision, VolumeRecord, VolumeReport};
+use crate::recovery::{self, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
 use crate::replicas::{InSyncChange, ReplicaCommand};
 use crate::snapshots::{Access, Proposer, SealStage, SnapshotCommand, SnapshotRef, SnapshotUsage, Snapshots};
 use crate::state::ClusterChange;
@@ -342,7 +342,7 @@ impl Model {
     pub(super) fn restore(&mut self, backup: &State, records: impl Fn(VolumeId) -> State) {
         let last = std::mem::replace(&mut self.state, backup.clone());
         let member = ControlMember::new(DiskId(id(1)), String::new());
-        self.state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
+        recovery::reset_for_recovery(&mut self.state, 1, MemberId(1), member, ClusterChange::Restored);
         // One incarnation is enough, since the model's nodes keep no records between restores.
         self.state.revision.0 += last.revision.0;
         for (node, info) in &last.nodes {

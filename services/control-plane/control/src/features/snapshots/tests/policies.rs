@@ -7,7 +7,7 @@ use ashlar_io::Bugs;
 
 use super::model::Model;
 use crate::backups::{
-    BackupCommand, BackupTarget, Chain, DamagedPart, DeletionCause, Restore, RestoreGoal, RunLink,
+    self, BackupCommand, BackupTarget, Chain, DamagedPart, DeletionCause, Restore, RestoreGoal, RunLink,
     SeriesChange, SeriesKey, Upload,
 };
 use crate::fixture::{id, minutely_policy, set_own_policy};
@@ -18,6 +18,7 @@ use crate::policies::{
     self, Policy, PolicyCommand, PolicyRef, PolicyScope, Retention, Timing, policy_condition,
 };
 use crate::projects::{ProjectChange, ProjectCommand};
+use crate::snapshots::queries::history;
 use crate::volumes::{Contents, SpecPatch, VolumePatch};
 use crate::{Command, Rejection, State};
 
@@ -127,7 +128,9 @@ impl Model {
     }
 
     fn snapshot_count(&self, policy: &str) -> usize {
-        self.state.snapshots().filter(|(.., snapshot)| snapshot.policy.as_deref() == Some(policy)).count()
+        history::all_snapshots(&self.state)
+            .filter(|(.., snapshot)| snapshot.policy.as_deref() == Some(policy))
+            .count()
     }
 
     fn backups(&self, volume: VolumeId) -> Vec<u64> {
@@ -219,7 +222,7 @@ fn new_leader_starts_the_backup_of_a_snapshot_that_is_ready() {
     let (mut model, [volume]) = cluster();
     model.set_own_policy(volume, "often", Some(TARGET));
     model.run(6, &[]);
-    let (.., snapshot) = model.state.snapshots().next().expect("a snapshot has been taken");
+    let (.., snapshot) = history::all_snapshots(&model.state).next().expect("a snapshot has been taken");
     let taken = snapshot.id;
     model.policies = Default::default();
     model.run(1, &[]);
@@ -228,7 +231,7 @@ fn new_leader_starts_the_backup_of_a_snapshot_that_is_ready() {
     assert_eq!(pending.backup.name, "often-19700101T000100Z");
     assert_eq!(pending.interval_s, Some(60));
     model.run(6, &[]);
-    assert_eq!(model.state.snapshots().count(), 1, "no run starts during an upload");
+    assert_eq!(history::all_snapshots(&model.state).count(), 1, "no run starts during an upload");
     let cause = model.condition(volume).expect("the first backup is overdue").cause;
     assert!(cause.contains("@often is behind: there is no backup in target offsite"), "{cause}");
 }
@@ -376,13 +379,16 @@ fn unavailable_member_holds_back_its_group_and_is_named() {
     assert!(pools.is_disjoint(&model.pools(data)));
     model.live_nodes.retain(|node| !pools.contains(&node.0.as_u128()));
     model.run(12, &[]);
-    assert_eq!(model.state.snapshots().count(), 0);
+    assert_eq!(history::all_snapshots(&model.state).count(), 0);
     let text = format!("policy all cannot take a snapshot of group shop: volume {log} is unavailable");
     assert!(model.blocked[&data].starts_with(&text), "{:?}", model.blocked);
     assert_eq!(model.condition(data).map(|condition| condition.kind), Some(Kind::SnapshotOverdue));
     model.live_nodes.extend(pools.iter().map(|number| NodeId(id(*number))));
     model.run(4, &[]);
-    assert_eq!(BTreeSet::from_iter(model.state.snapshots().map(|(.., item)| item.group_size)), [2].into());
+    assert_eq!(
+        BTreeSet::from_iter(history::all_snapshots(&model.state).map(|(.., item)| item.group_size)),
+        [2].into()
+    );
     assert_eq!(model.condition(data), None);
 }
 
@@ -432,7 +438,7 @@ fn dismissal_deletes_own_policies_for_lost_targets_and_names_a_shared_one() {
     model.run(8, &[volume, other]);
     let records = model.state.clone();
     model.restore(&empty, |_| records.clone());
-    assert_eq!(model.state.lost_backup_targets(volume), [TARGET]);
+    assert_eq!(backups::lost_backup_targets(&model.state, volume), [TARGET]);
     let dismiss = || BackupCommand::DismissStopped { volume: Some(volume) };
     let refused = model.change_backups(dismiss());
     assert!(
@@ -444,8 +450,8 @@ fn dismissal_deletes_own_policies_for_lost_targets_and_names_a_shared_one() {
     model.change_backups(dismiss()).expect("dismiss backups");
     assert_eq!(model.policies_of(volume), [format!("{volume}@often")]);
     assert_eq!(model.condition(volume), None);
-    assert!(model.state.lost_backup_targets(volume).is_empty());
-    assert_eq!(model.state.lost_backup_targets(other), [TARGET]);
+    assert!(backups::lost_backup_targets(&model.state, volume).is_empty());
+    assert_eq!(backups::lost_backup_targets(&model.state, other), [TARGET]);
 }
 
 #[test]

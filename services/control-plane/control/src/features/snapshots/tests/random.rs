@@ -18,6 +18,7 @@ use crate::operator::Request;
 use crate::placement::pending_segments;
 use crate::policies::{Policy, PolicyCommand, PolicyRef, Retention};
 use crate::replicas::ReplicaCommand;
+use crate::snapshots::queries::{family, history};
 use crate::snapshots::{AbortCause, Access, SnapshotCommand, SnapshotRef};
 use crate::state::Row;
 use crate::volumes::{Deletion, Source, SpecPatch, VolumeCommand, VolumePatch, layout_copy};
@@ -59,8 +60,8 @@ impl Run {
     }
 
     fn snapshot(&mut self) -> Option<SnapshotRef> {
-        let all =
-            self.model.state.snapshots().map(|(volume, _, item)| SnapshotRef { volume, snapshot: item.id });
+        let all = history::all_snapshots(&self.model.state)
+            .map(|(volume, _, item)| SnapshotRef { volume, snapshot: item.id });
         self.pick(all.collect())
     }
 
@@ -203,7 +204,7 @@ impl Run {
             8 | 12 => {
                 // A device is lost. The primaries of the clones may notice that first.
                 self.model.set_in_sync(segment, info.pool, false).ok()?;
-                let dependents = self.model.state.dependents(segment).into_iter();
+                let dependents = family::dependents_of(&self.model.state, segment).into_iter();
                 let clones = dependents.filter(|(.., item)| item.is_in_sync_in(info.pool)).map(|(id, ..)| id);
                 let mut clones = Vec::from_iter(clones);
                 clones.truncate(self.below(8) as usize);

@@ -14,9 +14,10 @@ use crate::ids::{DeviceId, DiskId, Layer, MemberId, NodeId, PoolId, SegmentId, S
 use crate::nodes::NodeCommand;
 use crate::operator::{PlanError, Request};
 use crate::policies::{Policy, Retention, Timing};
-use crate::recovery::{Adoption, RecoveryCommand, VolumeRecord};
+use crate::recovery::{self, Adoption, RecoveryCommand, VolumeRecord};
 use crate::replicas::{PrimaryChange, ReplicaCommand};
 use crate::revision::HistoryRevision;
+use crate::snapshots::queries::history;
 use crate::snapshots::{
     ANCESTORS_MAX, AbortCause, Access, CopyStage, SNAPSHOTS_MAX, SealStage, SnapshotCommand, SnapshotError,
     SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, health,
@@ -465,7 +466,7 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     assert_eq!([volume, root].map(|id| model.pools(id)), [[1].into(), [1, 2].into()]);
     let mut state = model.state.clone();
     let member = ControlMember::new(DiskId(id(1)), String::new());
-    state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
+    recovery::reset_for_recovery(&mut state, 1, MemberId(1), member, ClusterChange::Restored);
     for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
         apply_ok(
             &mut state,
@@ -548,7 +549,9 @@ fn policy_keeps_its_newest_snapshots_across_a_revert() {
         for _ in 0..steps {
             model.step();
         }
-        BTreeSet::from_iter(model.state.snapshots().map(|(.., snapshot)| snapshot.created_ms / 1000))
+        BTreeSet::from_iter(
+            history::all_snapshots(&model.state).map(|(.., snapshot)| snapshot.created_ms / 1000),
+        )
     };
     assert_eq!(times(&mut model, 19), [0, 120, 180].into());
     model.revert(manual).expect("start revert");
@@ -596,7 +599,7 @@ fn remedy_for_a_lost_hidden_volume_does_not_name_its_namesake() {
     let remedy = adoption_condition(&state, root).expect("volume awaits adoption").remedy;
     let name = remedy.trim_end_matches('`').rsplit(' ').next().expect("remedy ends with a name");
     assert_eq!(state.find_volume(name), None);
-    assert_eq!(state.find_hidden(name), Some(root));
+    assert_eq!(history::find_hidden(&state, name), Some(root));
 }
 
 #[test]

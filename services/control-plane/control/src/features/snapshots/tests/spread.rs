@@ -11,6 +11,7 @@ use crate::nodes::NodeCommand;
 use crate::operator::Request;
 use crate::placement::pending_segments;
 use crate::reconcile::Reconciler;
+use crate::snapshots::queries::{family, history};
 use crate::snapshots::{Access, SnapshotCommand, SnapshotRef};
 use crate::volumes::{Source, SpecPatch, VolumePatch, WriteCache};
 
@@ -23,7 +24,7 @@ fn cluster(capacities: &[u64]) -> (Model, SnapshotRef) {
 }
 
 fn copies(model: &Model, source: SnapshotRef) -> Vec<VolumeId> {
-    model.state.copies_of(source).map(|(id, _)| id).collect()
+    family::copies_of(&model.state, source).map(|(id, _)| id).collect()
 }
 
 /// Creates `count` clones, with a step of the cluster after every `burst` of them.
@@ -142,7 +143,7 @@ fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
     let (mut model, source, clones) = check_spread(4, 100);
     let &[copy] = copies(&model, source).as_slice() else { panic!("one copy covers the other pools") };
     assert_eq!(model.pools(copy), BTreeSet::from([3, 4]));
-    assert_eq!(model.state.snapshots().count(), 1, "the snapshot of the copy is not listed");
+    assert_eq!(history::all_snapshots(&model.state).count(), 1, "the snapshot of the copy is not listed");
     model
         .change(SnapshotCommand::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");

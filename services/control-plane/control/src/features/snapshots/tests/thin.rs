@@ -6,9 +6,10 @@ use crate::health::Kind;
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::operator::Request;
 use crate::report::{Reports, SharedSpace};
+use crate::snapshots::queries::shared_space;
 use crate::snapshots::{CopyStage, SnapshotCommand, SnapshotError, SnapshotRef, health};
 use crate::volumes::{SpecPatch, VolumePatch};
-use crate::{ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection, placement};
 
 pub(super) fn pool() -> PoolId {
     PoolId(id(1))
@@ -57,7 +58,10 @@ fn only_the_first_snapshot_needs_headroom() {
     let (mut model, volume) = cluster(40, 40);
     let check = |model: &mut Model, used| {
         let reports = reports(model, used, None);
-        ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) }.check_headroom(volume)
+        shared_space::check_headroom(
+            ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) },
+            volume,
+        )
     };
     assert_eq!(check(&mut model, 38), Ok(()));
     assert!(matches!(check(&mut model, 39), Err(SnapshotError::NoHeadroom { .. })));
@@ -78,7 +82,7 @@ fn filling_shared_space_is_reported_and_not_provisioned_again() {
         let mut found = Vec::new();
         health::check_health(view, &mut found);
         assert_eq!(found.first().map(|condition| condition.kind), expected);
-        assert_eq!(view.available_bytes(pool()), limit_bytes - used_bytes);
+        assert_eq!(placement::available_bytes(view, pool()), limit_bytes - used_bytes);
     }
 }
 

@@ -13,6 +13,7 @@ use crate::replicas::{PrimaryChange, ReplicaCommand};
 use crate::report::{Reports, VolumeReport};
 use crate::snapshots::{self, SnapshotCommand};
 use crate::state::{PrimaryChangeCause, State};
+use crate::trash::{forecast, queries};
 use crate::volumes::{Deletion, NewVolume, Primary, SpecPatch, Volume, VolumeCommand, VolumePatch};
 use crate::{Entry, Outcome, Rejection, apply};
 
@@ -49,7 +50,7 @@ fn undelete(state: &mut State, number: u128, name: &str) -> Result<Outcome, Reje
 }
 
 fn trashed(state: &State) -> Vec<u128> {
-    state.trashed().iter().map(|trashed| trashed.id.0.as_u128()).collect()
+    queries::trashed(state).iter().map(|trashed| trashed.id.0.as_u128()).collect()
 }
 
 fn plan_creation(view: ClusterView<'_>, number: u128, segments: u64, replica_count: u32) -> Option<Command> {
@@ -85,7 +86,9 @@ fn purged_by(commands: &[Command]) -> Vec<u128> {
 /// Returns the volumes that are purged for a new one of `segments` on all nodes.
 fn purged_for(state: &State, segments: u64) -> Vec<u128> {
     let live = nodes([1, 2, 3]);
-    match view(state, &live).relief_for_request(|view| plan_creation(view, 99, segments, 3).is_some()) {
+    match forecast::relief_for_request(view(state, &live), |view| {
+        plan_creation(view, 99, segments, 3).is_some()
+    }) {
         Relief::Purge(command) => purged_by(&[*command]),
         Relief::Pending | Relief::Impossible => Vec::new(),
     }
@@ -161,8 +164,10 @@ fn protected_volume_is_not_deleted_in_any_way() {
 fn late_purge_spares_a_volume_that_was_undeleted() {
     let mut state = new_cluster(1);
     delete(&mut state, 1);
-    let purge =
-        TrashCommand::Purge { volumes: vec![state.trashed()[0].reference()], cause: PurgeCause::Expired };
+    let purge = TrashCommand::Purge {
+        volumes: vec![queries::trashed(&state)[0].reference()],
+        cause: PurgeCause::Expired,
+    };
     undelete(&mut state, 1, "v1").expect("undelete volume");
     assert!(change(&mut state, purge.clone()).is_err());
     delete(&mut state, 1);
@@ -199,7 +204,7 @@ fn purged_volume_remains_for_its_snapshots() {
     apply_ok(&mut state, Command::Snapshot(create));
     snapshots::assume_sealed(&mut state, volume(1));
     delete(&mut state, 1);
-    let volumes = vec![state.trashed()[0].reference()];
+    let volumes = vec![queries::trashed(&state)[0].reference()];
     change(&mut state, TrashCommand::Purge { volumes, cause: PurgeCause::Requested }).expect("purge volume");
     assert_eq!(state.volumes.get(&volume(1)).map(Volume::has_head), Some(false));
     assert!(undelete(&mut state, 1, "v1").is_err());
@@ -244,7 +249,8 @@ fn request_waits_for_space_that_is_being_freed() {
         Command::Volume(VolumeCommand::Delete { volume: volume(2), deletion: Deletion::Permanent }),
     );
     let live = nodes([1, 2, 3]);
-    let relief = view(&state, &live).relief_for_request(|view| plan_creation(view, 99, 50, 3).is_some());
+    let relief =
+        forecast::relief_for_request(view(&state, &live), |view| plan_creation(view, 99, 50, 3).is_some());
     assert_eq!(relief, Relief::Pending);
 }
 

@@ -8,7 +8,7 @@ use crate::ids::VolumeId;
 use crate::projects::{self, QualifiedName};
 use crate::state::{BLOCK_BYTES, Rejection, State, VolumeChange, invalid};
 use crate::volumes::{CapacityDemand, Placement, SpecPatch, UpdateVolume, VolumePatch};
-use crate::{failover, hosts, policies, snapshots};
+use crate::{failover, hosts, nodes, policies, snapshots};
 
 pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Rejection> {
     let id = request.volume;
@@ -83,7 +83,8 @@ fn grow(state: &mut State, id: VolumeId, bytes: u64, new: &[Vec<Placement>]) -> 
     if bytes <= volume.bytes || !bytes.is_multiple_of(BLOCK_BYTES) {
         return invalid(format!("cannot expand volume {id} from {} to {bytes} bytes", volume.bytes));
     }
-    let mut demand = CapacityDemand { offline_pools: state.offline_pools(&volume), ..Default::default() };
+    let mut demand =
+        CapacityDemand { offline_pools: nodes::offline_pools(state, &volume), ..Default::default() };
     // The current last segment may grow too.
     let last = volume.segments.len().saturating_sub(1) as u64;
     let before = volume.segment_space(last);

@@ -9,7 +9,7 @@ use crate::apply::execute;
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::operator::PlanError;
 use crate::placement::{
-    Eligibility, PlacementRequest, Purpose, ReplicaRequest, Requirements, pending_segments,
+    self, Eligibility, PlacementRequest, Purpose, ReplicaRequest, Requirements, pending_segments,
 };
 use crate::snapshots::{self, Access, CopyLayout, SnapshotError, SnapshotRef};
 use crate::volumes::{
@@ -69,8 +69,7 @@ pub(super) fn plan(
 /// pools come first (CONTROL C48).
 fn parents(view: ClusterView<'_>, source: SnapshotRef, original: &Volume) -> Vec<Option<VolumeId>> {
     let state = view.state;
-    let copies = state
-        .copies_of(source)
+    let copies = snapshots::copies_of(state, source)
         .filter(|(_, copy)| !copy.is_flattening() && original.placement().can_follow(&copy.placement()));
     let mut parents = Vec::from_iter(copies.map(|(id, copy)| (Some(id), copy)).chain([(None, original)]));
     parents.sort_by_cached_key(|(_, parent)| {
@@ -134,8 +133,9 @@ fn place_replicas(
             continue;
         };
         let pools = choose(ClusterView { state: &reserved, ..view }, &eligibility, draft, parent, bytes);
-        let is_full =
-            |pool: &&PoolId| ClusterView { state: &reserved, ..view }.available_bytes(**pool) < bytes;
+        let is_full = |pool: &&PoolId| {
+            placement::available_bytes(ClusterView { state: &reserved, ..view }, **pool) < bytes
+        };
         if let Some(&full) = pools.iter().find(is_full) {
             return Err(no_space(view, draft, full).into());
         }
@@ -174,13 +174,12 @@ fn choose(
     bytes: u64,
 ) -> Vec<PoolId> {
     let request = ReplicaRequest::new(Requirements::of(clone), bytes);
-    let usable = parent
-        .replicas
-        .values()
-        .filter(|replica| replica.in_sync.is_some() || view.available_bytes(replica.pool) >= bytes);
+    let usable = parent.replicas.values().filter(|replica| {
+        replica.in_sync.is_some() || placement::available_bytes(view, replica.pool) >= bytes
+    });
     let mut pools = Vec::from_iter(usable.map(|replica| replica.pool));
     pools.sort_by_cached_key(|pool| {
-        let free_bytes = view.available_bytes(*pool);
+        let free_bytes = placement::available_bytes(view, *pool);
         let rank = eligibility.location(*pool).map(|to| {
             (
                 eligibility.verdict(&request, to, free_bytes, []),
@@ -202,7 +201,7 @@ fn no_space(view: ClusterView<'_>, clone: &Volume, pool: PoolId) -> Rejection {
             needed_bytes += clone.segment_space(index.into());
         }
     }
-    let free_bytes = view.available_bytes(pool);
+    let free_bytes = placement::available_bytes(view, pool);
     SnapshotError::NoSpace {
         volume: clone.name.clone(),
         pool: view.state.pool_name(pool),

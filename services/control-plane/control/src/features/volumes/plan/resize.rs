@@ -1,12 +1,12 @@
 //! Plans the expansion of a volume.
 
 use super::create::{place, segment_sizes};
-use crate::ClusterView;
 use crate::ids::{IdGenerator, SegmentId, VolumeId};
 use crate::operator::PlanError;
-use crate::placement::{PlacementRequest, group_counts};
+use crate::placement::{self, PlacementRequest, group_counts};
 use crate::size::Size;
 use crate::volumes::{Placement, Volume};
+use crate::{ClusterView, nodes, rebalance};
 
 /// Validates the new size and places the added segments.
 pub(super) fn place_growth(
@@ -31,20 +31,21 @@ pub(super) fn place_growth(
     let grown = volume.space_for(sizes.nth(last).unwrap_or(0), volume.segments.last());
     let growth = grown.saturating_sub(volume.segment_space(last as u64));
     let mut reserved = state.clone();
-    let offline_pools = state.offline_pools(volume);
+    let offline_pools = nodes::offline_pools(state, volume);
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         let Some(pool) = reserved.pools.get_mut(&replica.pool) else { continue };
-        let free_bytes =
-            offline_pools.get(&replica.pool).copied().unwrap_or(view.available_bytes(replica.pool));
+        let free_bytes = offline_pools
+            .get(&replica.pool)
+            .copied()
+            .unwrap_or(placement::available_bytes(view, replica.pool));
         if growth > free_bytes {
-            let moves = state
-                .pending_moves()
+            let moves = rebalance::pending_moves(state)
                 .filter(|status| status.from == replica.pool && !state.rebalance.is_paused);
             // A replica that leaves the pool does not grow in it.
             let is_last = |segment: SegmentId| segment.volume == id && segment.index as usize == last;
             let leaving: u64 =
                 moves.map(|status| if is_last(status.plan.segment) { growth } else { status.bytes }).sum();
-            let is_temporary = growth <= free_bytes + leaving + state.unfreed_bytes(replica.pool);
+            let is_temporary = growth <= free_bytes + leaving + rebalance::unfreed_bytes(state, replica.pool);
             return Err(PlanError::PoolFull {
                 pool: state.pool_name(replica.pool),
                 free_bytes,
@@ -61,7 +62,7 @@ pub(super) fn place_growth(
         group_counts: group_counts(state, &volume.name, &volume.spec.labels, volume.spec.replica_count),
         required: volume.spec.domain.clone(),
         preferred_topology: volume.spec.preferred_topology.clone(),
-        offline_pools: reserved.offline_pools(volume),
+        offline_pools: nodes::offline_pools(&reserved, volume),
         write_cache: volume.spec.write_cache,
     };
     place(ClusterView { state: &reserved, ..view }, &request, ids)

@@ -4,6 +4,7 @@ use ashlar_io::Bugs;
 
 use super::*;
 use crate::backups::apply::recovery;
+use crate::backups::state::description;
 use crate::backups::{
     BackupCommand, BackupTarget, Chain, DeletionCause, RunLink, SeriesChange, Upload, VolumeDescription,
 };
@@ -165,7 +166,10 @@ fn description_follows_revocations_and_deletion_but_not_attachments() {
     apply_ok(&mut state, grant(HOST));
     assert!(publish(&mut state).grants.contains_key(HOST));
     apply_ok(&mut state, grant("nqn.2026-01.io.ashlar:csi.node.1"));
-    assert_eq!(state.changed_description(&key(1, "a"), &state.backups.series[&key(1, "a")]), None);
+    assert_eq!(
+        description::changed_description(&state, &key(1, "a"), &state.backups.series[&key(1, "a")]),
+        None
+    );
     apply_ok(&mut state, Command::Host(HostCommand::Revoke { volume, host: HOST.to_owned() }));
     assert!(publish(&mut state).grants.is_empty());
     apply_ok(&mut state, Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }));
@@ -187,7 +191,8 @@ fn change_host(change: HostChange) -> Command {
 #[test]
 fn volume_stays_closed_to_a_host_until_that_has_keys_again() {
     let mut state = new_cluster();
-    let admits = |state: &State| state.admission(&state.volumes[&VolumeId(id(1))], None).hosts.contains(HOST);
+    let admits =
+        |state: &State| hosts::admission(state, &state.volumes[&VolumeId(id(1))], None).hosts.contains(HOST);
     recover_grant(&mut state, 1, HOST, HostProtection::Authentication).expect("recover grant");
     assert!(!admits(&state), "the host needs no key (B20)");
     apply_ok(&mut state, change_host(HostChange::Rotate([(KeyType::Host, Secret("new".to_owned()))].into())));

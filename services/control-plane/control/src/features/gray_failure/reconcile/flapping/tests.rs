@@ -3,7 +3,7 @@
 use super::*;
 use crate::State;
 use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
-use crate::gray_failure::{GrayFailureCommand, PastDropouts};
+use crate::gray_failure::{GrayFailureCommand, PastDropouts, queries};
 use crate::ids::{Instance, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::nodes::{MaintenanceStart, NodeCommand};
 use crate::replicas::{InSyncChange, PrimaryChange, ReplicaCommand};
@@ -58,7 +58,7 @@ fn flap(state: &mut State) {
 }
 
 fn held(state: &State) -> Vec<u128> {
-    (1..=3).filter(|node| state.is_flapping(NodeId(id(*node)))).collect()
+    (1..=3).filter(|node| queries::is_flapping(state, NodeId(id(*node)))).collect()
 }
 
 /// Runs a new reconciler until it acts, and returns the seconds that this took.
