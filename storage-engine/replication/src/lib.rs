@@ -72,4 +72,4 @@ pub use shard::{CoreResources, Shard, ShardError, WriteDelay};
 pub use snapshots::SnapshotError;
 pub use status::LostRange;
 pub use trace::Traced;
-pub use volume::{OpenSegment, Volume, VolumeError, VolumeSpec};
+pub use volume::{OpenParameters, OpenSegment, Volume, VolumeError};

@@ -47,7 +47,7 @@ pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
 
 /// Parameters for opening a volume, which are the same on all cores.
 #[derive(Debug, Clone)]
-pub struct VolumeSpec {
+pub struct OpenParameters {
     pub id: VolumeId,
     pub layout: Layout,
     /// A primary epoch under which the volume has not been opened before (PROTOCOL R1).
@@ -57,7 +57,7 @@ pub struct VolumeSpec {
     pub ancestry: Ancestry,
 }
 
-impl VolumeSpec {
+impl OpenParameters {
     /// Describes a volume that never had a snapshot and is not a clone.
     pub fn plain(id: VolumeId, layout: Layout, epoch: PrimaryEpoch) -> Self {
         Self { id, layout, epoch, history: History::default(), ancestry: Ancestry::new() }
@@ -104,11 +104,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     pub async fn open(
         world: W,
         core: Rc<CoreResources<W, P>>,
-        spec: VolumeSpec,
+        spec: OpenParameters,
         membership: &Rc<M>,
         open: Vec<OpenSegment<P>>,
     ) -> Result<Self, OpenError> {
-        let VolumeSpec { id, layout, epoch, history, ancestry } = spec;
+        let OpenParameters { id, layout, epoch, history, ancestry } = spec;
         if !history.is_ordered() || ancestry.values().any(|ancestors| ancestors.len() > ANCESTORS_MAX) {
             return Err(OpenError::InvalidHistory { volume: id });
         }

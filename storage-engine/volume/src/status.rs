@@ -172,7 +172,7 @@ struct CoreReport {
 
 /// The control plane's description of a volume.
 #[derive(Debug)]
-pub struct VolumeSpec {
+pub struct DesiredVolume {
     pub id: VolumeId,
     pub name: String,
     /// Size in bytes.
@@ -185,12 +185,12 @@ pub struct VolumeSpec {
     /// Size of the blocks that are recorded as lost.
     pub lost_bytes: u64,
     /// The replicas of all segments.
-    pub replicas: Vec<ReplicaSpec>,
+    pub replicas: Vec<DesiredReplica>,
 }
 
 /// The control plane's description of a replica.
 #[derive(Debug)]
-pub struct ReplicaSpec {
+pub struct DesiredReplica {
     pub segment: SegmentIndex,
     pub id: ReplicaId,
     /// Display name of the pool.
@@ -221,7 +221,7 @@ impl<P: Platform> StatusReporter<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub async fn volume_statuses(&self, specs: &[VolumeSpec]) -> Result<Vec<VolumeStatus>, EngineError> {
+    pub async fn volume_statuses(&self, specs: &[DesiredVolume]) -> Result<Vec<VolumeStatus>, EngineError> {
         let ids = Vec::from_iter(specs.iter().map(|spec| spec.id));
         let cores = self.platform.on_all_cores(move |core| async move {
             let reports = core.map_ids(&ids, |id| {
@@ -359,7 +359,7 @@ impl DeviceStatus {
     }
 }
 
-impl VolumeSpec {
+impl DesiredVolume {
     /// Counts the allocated extents, using the largest local replica of each segment and preferring in-sync ones.
     fn extents(&self, cores: &[&CoreReport]) -> u64 {
         let mut by_segment = BTreeMap::<SegmentIndex, (bool, u64)>::new();
@@ -418,7 +418,7 @@ impl VolumeSpec {
 }
 
 /// Combines the scrub progress of all cores.
-fn scrub(volume: &VolumeSpec, saved: ScrubState, statuses: &[&CoreStatus]) -> ScrubProgress {
+fn scrub(volume: &DesiredVolume, saved: ScrubState, statuses: &[&CoreStatus]) -> ScrubProgress {
     let sum = |count: fn(&ScrubStatus) -> u64| statuses.iter().map(|core| count(&core.scrub)).sum();
     let ScrubState { started_s, ended_s, position } = saved;
     let running = statuses.iter().filter_map(|core| core.scrub.position).min();

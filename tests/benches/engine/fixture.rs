@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ashlar_io::{BLOCK_BYTES, Disk, NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, FileDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{IoBuf, next_iteration};
-use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
+use ashlar_replication::{Layout, LocalPeer, OpenParameters, OpenSegment, ReplicaId, Volume};
 use ashlar_store::device::{self, ExistingData, FormatOptions, TornBlocks};
 use ashlar_store::format::{DeviceId, Label};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
@@ -208,7 +208,7 @@ impl<W: OpenDevice> Fixture<W> {
             }
             open.push(OpenSegment { index, set: membership.register(segment, &replicas), shards });
         }
-        let spec = VolumeSpec::plain(VOLUME, layout, epoch);
+        let spec = OpenParameters::plain(VOLUME, layout, epoch);
         let volume = Volume::open(W::default(), Rc::default(), spec, &membership, open).await;
         let volume = volume.map_err(error_context("open the volume"))?;
         let lanes = lanes.into_iter().flatten().collect();

@@ -13,7 +13,8 @@ use ashlar_io::{Buffer, CoreId, Dial, Link, LinkError, MembershipEpoch, PrimaryE
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::remote::{RemotePeer, Session, ShardLocation};
 use ashlar_replication::{
-    InSyncSet, Layout, Membership, MembershipError, OpenSegment, RemovalReason, ReplicaId, Volume, VolumeSpec,
+    InSyncSet, Layout, Membership, MembershipError, OpenParameters, OpenSegment, RemovalReason, ReplicaId,
+    Volume,
 };
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::network::{Network, SimDial, SimLink};
@@ -142,7 +143,7 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     let (_, second) = peers[1].clone();
     let segments =
         vec![OpenSegment { index: SegmentIndex::FIRST, set, shards: vec![(ShardIndex(0), peers)] }];
-    let spec = VolumeSpec::plain(SEGMENT.volume, layout, epoch);
+    let spec = OpenParameters::plain(SEGMENT.volume, layout, epoch);
     let volume = Volume::open(world.clone(), Rc::default(), spec, &control_plane, segments).await?;
     let piece = |offset, len| layout.single_piece(offset, len).expect("range is within an extent");
     volume.read(&piece(0, 8192)).await?;

@@ -7,7 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::state::BLOCK_BYTES;
 use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
-use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
+use ashlar_volume::status::{DesiredReplica, DesiredVolume, VolumeStatus};
 
 use crate::conversions::layout;
 use crate::environment::{ControlError, Environment};
@@ -39,14 +39,14 @@ pub(crate) async fn volume_statuses<E: Environment>(
     let state = &*state;
     let spec = |(id, volume): (&VolumeId, &Volume)| {
         let replicas = (0..).map(SegmentIndex).zip(&volume.segments).flat_map(|(index, segment)| {
-            segment.replicas.iter().map(move |(id, replica)| ReplicaSpec {
+            segment.replicas.iter().map(move |(id, replica)| DesiredReplica {
                 segment: index,
                 id: *id,
                 pool: state.pool_name(replica.pool),
                 in_sync: replica.in_sync.is_some(),
             })
         });
-        VolumeSpec {
+        DesiredVolume {
             id: *id,
             name: volume.name.clone(),
             bytes: volume.bytes,

@@ -17,7 +17,7 @@ use crate::layout::Layout;
 use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::recovery::OpenError;
 use crate::shard::Shard;
-use crate::volume::{OpenSegment, Volume, VolumeSpec};
+use crate::volume::{OpenParameters, OpenSegment, Volume};
 
 pub(crate) use peer::{Behavior, MemoryPeer};
 
@@ -168,7 +168,7 @@ impl Mirror {
         let shards = ShardIndex::all(layout.shards()).map(|shard| (shard, peers())).collect();
         let open =
             OpenSegment { index: SegmentIndex::FIRST, set: self.membership.set.borrow().clone(), shards };
-        let spec = VolumeSpec::plain(segment().volume, layout, self.epoch.get());
+        let spec = OpenParameters::plain(segment().volume, layout, self.epoch.get());
         Volume::open(self.world.clone(), Rc::default(), spec, &self.membership, vec![open]).await
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
-use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
+use ashlar_replication::{Layout, LocalPeer, OpenParameters, OpenSegment, ReplicaId, Volume};
 use ashlar_sim::disk::{Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -163,7 +163,7 @@ impl Fixture {
         };
         self.epoch.set(self.epoch.get().next());
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
-        let spec = VolumeSpec::plain(SEGMENT.volume, layout, self.epoch.get());
+        let spec = OpenParameters::plain(SEGMENT.volume, layout, self.epoch.get());
         let membership = Rc::new(self.membership.clone());
         let volume = Volume::open(world, Rc::default(), spec, &membership, vec![open]).await;
         OpenVolume { volume: Rc::new(volume.expect("open volume")), peers }

@@ -12,8 +12,8 @@ use ashlar_replication::remote::{
     TakeoverRecord,
 };
 use ashlar_replication::{
-    Ancestor, History, Layout, LocalPeer, Membership as _, OpenSegment, PeerError, RemovalReason, Shard,
-    ShardError, Volume, VolumeSpec,
+    Ancestor, History, Layout, LocalPeer, Membership as _, OpenParameters, OpenSegment, PeerError,
+    RemovalReason, Shard, ShardError, Volume,
 };
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::network::{Network, SimDial};
@@ -246,7 +246,7 @@ impl Node {
         };
         let bytes = u64::from(EXTENTS * EXTENT_BLOCKS) * BLOCK_BYTES as u64;
         let layout = Layout::new(bytes, bytes, SHARDS)?;
-        let spec = VolumeSpec {
+        let spec = OpenParameters {
             id: volume_id(index),
             layout,
             epoch,

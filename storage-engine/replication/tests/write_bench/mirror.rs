@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
-use ashlar_replication::{Layout, LocalPeer, OpenSegment, Volume, VolumeSpec};
+use ashlar_replication::{Layout, LocalPeer, OpenParameters, OpenSegment, Volume};
 use ashlar_sim::disk::Device;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation, tiny_layout};
@@ -129,7 +129,7 @@ async fn open_volume(
     });
     let opened = OpenSegment { index: segment.index, set: membership.set(), shards: shards.collect() };
     let layout = Layout::new(VOLUME_BLOCKS * BLOCK_BYTES as u64, SEGMENT_BYTES, SHARDS_PER_SEGMENT);
-    let spec = VolumeSpec::plain(segment.volume, layout.expect("valid layout"), epoch);
+    let spec = OpenParameters::plain(segment.volume, layout.expect("valid layout"), epoch);
     let volume = Volume::open(world.clone(), Rc::default(), spec, membership, vec![opened]);
     Rc::new(volume.await.expect("open volume"))
 }

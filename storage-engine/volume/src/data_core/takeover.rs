@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use ashlar_io::{CoreId, Instance, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{OpenSegment, PeerError, Volume, VolumeSpec};
+use ashlar_replication::{OpenParameters, OpenSegment, PeerError, Volume};
 use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -226,12 +226,12 @@ impl<C: CoreCalls> DataCore<C> {
     /// Fails if a shard has no usable replica.
     pub async fn open(
         &self,
-        spec: VolumeSpec,
+        spec: OpenParameters,
         sets: &InSyncSets,
         requests: mpsc::Sender<MembershipRequest>,
         first_writes: mpsc::UnboundedSender<SegmentIndex>,
     ) -> Result<(), CoreError> {
-        let VolumeSpec { id, epoch, .. } = spec;
+        let OpenParameters { id, epoch, .. } = spec;
         let (segments, peers) = self.take_fenced(id, sets);
         let membership =
             Rc::new(CoreMembership { core: self.id, epoch, requests, instances: RefCell::default() });

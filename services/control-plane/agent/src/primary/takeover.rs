@@ -43,7 +43,7 @@ use ashlar_control::replicas::{
 use ashlar_control::state::{PrimaryChangeCause, Rejection};
 use ashlar_control::volumes::Volume;
 use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
-use ashlar_replication::VolumeSpec;
+use ashlar_replication::OpenParameters;
 use ashlar_volume::data_core::{InSyncSets, ShardPlan};
 use ashlar_volume::{EngineError, Platform};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -204,7 +204,7 @@ impl<E: Environment> Takeover<E> {
         let (mut restarted, mut sets) = self.read_members(primary, unwritten, &reached).await?;
         let initial = Arc::clone(&sets);
         let requests = primary.membership_requests().clone();
-        let spec = VolumeSpec { id, layout, epoch, history, ancestry };
+        let spec = OpenParameters { id, layout, epoch, history, ancestry };
         let opened = self
             .node
             .engine()
