@@ -78,10 +78,10 @@ impl Observation {
                         `accept-lost-blocks` do not wait for it"
             .to_owned();
         let mut conditions = trash::monitored_volumes(&self.state).flat_map(self.volume_checker());
-        let is_outage = |found: &Condition| {
+        let outage = conditions.find(|found| {
             found.kind == Kind::VolumeUnavailable && found.caused_by.contains(&Object::Device(device))
-        };
-        if let Some(Condition { object, remedy, .. }) = conditions.find(is_outage) {
+        });
+        if let Some(Condition { object, remedy, .. }) = outage {
             text += &format!(
                 ". The next step is for {}, which is unavailable: {remedy}",
                 object.describe(&self.state)

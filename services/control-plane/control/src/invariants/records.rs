@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::space;
 use super::violation::{Violation, ensure};
-use crate::ids::{DeviceId, PoolId, SegmentId, VolumeId};
+use crate::ids::{DeviceId, Layer, PoolId, SegmentId, VolumeId};
 use crate::snapshots::{Ancestor, SnapshotState};
 use crate::state::State;
 use crate::volumes::{Segment, Volume};
@@ -120,12 +120,10 @@ fn check_replicas(state: &State, id: SegmentId, segment: &Segment) -> Result<(),
 
 fn check_ancestors(state: &State, id: SegmentId, segment: &Segment) -> Result<(), Violation> {
     for &Ancestor { volume, layer } in &segment.history.ancestors {
-        let lost = || {
-            Violation(format!("segment {id} has lost its ancestor in layer {layer} of volume {volume} (C35)"))
-        };
-        let source = state.segment(SegmentId { volume, ..id }).ok_or_else(lost)?;
+        let source =
+            state.segment(SegmentId { volume, ..id }).ok_or_else(|| lost_ancestor(id, volume, layer))?;
         if !state.volumes.get(&volume).is_some_and(|owner| owner.history.snapshots.contains_key(&layer)) {
-            return Err(lost());
+            return Err(lost_ancestor(id, volume, layer));
         }
         for replica in segment.replicas.values() {
             let is_backed = source.replica_in(replica.pool).is_some_and(|(_, inherited)| {
@@ -135,4 +133,8 @@ fn check_ancestors(state: &State, id: SegmentId, segment: &Segment) -> Result<()
         }
     }
     Ok(())
+}
+
+fn lost_ancestor(id: SegmentId, volume: VolumeId, layer: Layer) -> Violation {
+    Violation(format!("segment {id} has lost its ancestor in layer {layer} of volume {volume} (C35)"))
 }

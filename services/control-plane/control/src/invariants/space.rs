@@ -42,15 +42,11 @@ impl SpaceChanges {
         old: Option<&Tombstones>,
         new: Option<&Tombstones>,
     ) {
-        let bytes = |tombstones: Option<&Tombstones>| -> i128 {
-            tombstones.into_iter().flat_map(BTreeMap::values).map(|item| i128::from(item.bytes)).sum()
-        };
-        self.add(pool, bytes(new) - bytes(old));
+        self.add(pool, tombstone_bytes(new) - tombstone_bytes(old));
     }
 
     pub(super) fn add_pool(&mut self, pool: PoolId, old: Option<&Pool>, new: Option<&Pool>) {
-        let bytes = |pool: Option<&Pool>| pool.map_or(0, |pool| i128::from(pool.provisioned_bytes));
-        self.add(pool, bytes(old) - bytes(new));
+        self.add(pool, provisioned_bytes(old) - provisioned_bytes(new));
     }
 
     fn add(&mut self, pool: PoolId, bytes: i128) {
@@ -67,4 +63,12 @@ impl SpaceChanges {
     pub(super) fn unbalanced_pools(&self) -> impl Iterator<Item = PoolId> {
         self.0.iter().filter(|(_, bytes)| **bytes != 0).map(|(pool, _)| *pool)
     }
+}
+
+fn provisioned_bytes(pool: Option<&Pool>) -> i128 {
+    pool.map_or(0, |pool| i128::from(pool.provisioned_bytes))
+}
+
+fn tombstone_bytes(tombstones: Option<&Tombstones>) -> i128 {
+    tombstones.into_iter().flat_map(BTreeMap::values).map(|item| i128::from(item.bytes)).sum()
 }

@@ -29,6 +29,15 @@ struct Visit {
     reports_revision: ReportsRevision,
 }
 
+impl Visit {
+    /// A fault of a node or device changes neither revision at first, but raises a condition of its own.
+    fn is_reusable_for(self, next: Self) -> bool {
+        self.state_revision == next.state_revision
+            && self.reports_revision == next.reports_revision
+            && next.at < self.at + REUSE_MAX
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct HealthEvents {
     last_pass: Duration,
@@ -53,13 +62,7 @@ impl HealthEvents {
                 state_revision: state.revision,
                 reports_revision: member.reports().revision(),
             };
-            // A fault of a node or device changes neither revision at first, but raises a condition of its own.
-            let is_unchanged = |last: Visit| {
-                last.state_revision == visit.state_revision
-                    && last.reports_revision == visit.reports_revision
-                    && elapsed < last.at + REUSE_MAX
-            };
-            if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
+            if !self.changes.is_empty() || !self.last_visit.is_some_and(|last| last.is_reusable_for(visit)) {
                 self.last_visit = Some(visit);
                 self.found.clear();
                 self.remaining.extend(trash::monitored_volumes(&state));
@@ -81,14 +84,6 @@ impl HealthEvents {
     fn plan(&mut self, observation: &Observation, elapsed: Duration) -> Option<Command> {
         let recorded = &observation.state.conditions;
         let before = std::mem::take(&mut self.changes);
-        let mut is_due = |key: &ConditionKey| {
-            let since = before.get(key).copied().unwrap_or(elapsed);
-            let is_due = elapsed >= since + RECORD_AFTER;
-            if !is_due {
-                self.changes.insert(key.clone(), since);
-            }
-            is_due
-        };
         let mut current = self.found.clone();
         current.extend(
             observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
@@ -99,14 +94,17 @@ impl HealthEvents {
         let is_conclusive = observation.conclusiveness_checker();
         for key in recorded.keys() {
             *counts.entry(&key.kind).or_default() += 1;
-            if !current.contains_key(key) && is_conclusive(&key.object) && is_due(key) {
+            if !current.contains_key(key)
+                && is_conclusive(&key.object)
+                && is_due(key, &before, &mut self.changes, elapsed)
+            {
                 cleared.push(key.clone());
             }
         }
         for (key, cause) in current.iter().filter(|(key, _)| !recorded.contains_key(*key)) {
             let count = counts.entry(&key.kind).or_default();
             *count += 1;
-            if *count <= LISTED_PER_KIND_MAX && is_due(key) {
+            if *count <= LISTED_PER_KIND_MAX && is_due(key, &before, &mut self.changes, elapsed) {
                 raised.push((key.clone(), cause.clone()));
             }
         }
@@ -115,4 +113,19 @@ impl HealthEvents {
         }
         Some(Command::RecordConditions { raised, cleared })
     }
+}
+
+/// Whether the change of a condition has lasted long enough to be recorded. If not, adds its start to `waiting`.
+fn is_due(
+    key: &ConditionKey,
+    before: &BTreeMap<ConditionKey, Duration>,
+    waiting: &mut BTreeMap<ConditionKey, Duration>,
+    elapsed: Duration,
+) -> bool {
+    let since = before.get(key).copied().unwrap_or(elapsed);
+    let is_due = elapsed >= since + RECORD_AFTER;
+    if !is_due {
+        waiting.insert(key.clone(), since);
+    }
+    is_due
 }

@@ -13,7 +13,7 @@ use crate::rebuild::DrainSet;
 use crate::replicas::{self, PrimaryChange, ReplicaCommand};
 use crate::state::PrimaryChangeCause;
 use crate::volumes::{self, Deletion, NewVolume, Primary, Volume, VolumeCommand, VolumePatch};
-use crate::{ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection, State};
 
 pub use error::PlanError;
 
@@ -78,13 +78,14 @@ impl Request {
 /// Fails if the request is invalid or cannot be satisfied in this view.
 pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> Result<Command, PlanError> {
     let state = view.state;
-    let find = |id| state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")));
     Ok(match *request {
         Request::CreateVolume { volume, ref new } => volumes::plan_create(view, volume, new, ids)?,
         Request::UpdateVolume { volume, ref patch } => volumes::plan_update(view, volume, patch, ids)?,
-        Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
+        Request::MoveVolume { volume, to, paths } => {
+            plan_move(view, volume, find_volume(state, volume)?, to, paths)?
+        }
         Request::RecoverVolume { volume, from } => {
-            replicas::plan_recovery(view, volume, find(volume)?, from)?
+            replicas::plan_recovery(view, volume, find_volume(state, volume)?, from)?
         }
         Request::DeleteVolume { volume } => {
             Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent })
@@ -110,6 +111,10 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             Command::Node(NodeCommand::DrainDevice { device, replicas: Some(replicas.clone()) })
         }
     })
+}
+
+fn find_volume(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
 }
 
 fn set_primary(id: VolumeId, volume: &Volume, primary: Option<Primary>) -> Command {

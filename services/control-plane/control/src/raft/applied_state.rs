@@ -25,10 +25,6 @@ pub(super) const APPLIED_KEY: &[u8] = b"applied";
 impl AppliedState {
     /// Stores a configuration. The lists are sorted because raft-rs returns them in hash order.
     pub(super) fn set_conf(&mut self, conf: ConfState) {
-        let sorted = |mut ids: Vec<u64>| {
-            ids.sort_unstable();
-            ids
-        };
         self.voters = sorted(conf.voters);
         self.learners = sorted(conf.learners);
         self.voters_outgoing = sorted(conf.voters_outgoing);
@@ -53,4 +49,9 @@ impl AppliedState {
     pub(super) fn row(&self) -> Result<Row, serde_json::Error> {
         Ok(Row { key: APPLIED_KEY.to_vec(), value: serde_json::to_vec(self)? })
     }
+}
+
+fn sorted(mut ids: Vec<u64>) -> Vec<u64> {
+    ids.sort_unstable();
+    ids
 }

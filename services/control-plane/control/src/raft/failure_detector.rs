@@ -129,25 +129,34 @@ impl<S: Storage> Member<S> {
 
     /// Returns whether this member, as the leader, has had contact with another `member` within the failure timeout.
     fn is_reachable(&self, member: MemberId) -> bool {
-        // A longer timeout must not bring back a node that is already down.
-        let is_extended = || {
-            self.is_locally_slow()
-                && self.state.node_of_member(member).is_some_and(|(node, _)| !self.state.is_down(node))
-        };
         // Every member may be unresponsive for equally long.
         let skipped = self.ticks_without_heartbeats(member).unwrap_or(0);
         let ticks = self.idle_ticks(member).saturating_sub(skipped);
         let timeout = self.settings.election_ticks;
-        ticks < timeout || (ticks < timeout * SLOW_LEADER_FACTOR && is_extended())
+        ticks < timeout || (ticks < timeout * SLOW_LEADER_FACTOR && self.has_extended_timeout(member))
+    }
+
+    fn has_extended_timeout(&self, member: MemberId) -> bool {
+        // A longer timeout must not bring back a node that is already down.
+        self.is_locally_slow()
+            && self.state.node_of_member(member).is_some_and(|(node, _)| !self.state.is_down(node))
     }
 
     /// Returns the reachable nodes, or `None` if this member is not the leader.
     pub fn live_nodes(&self) -> Option<BTreeSet<NodeId>> {
         self.check_leader().ok()?;
-        let is_live = |id: MemberId| {
-            id == self.identity.id || (self.node.raft.prs().get(id.0).is_some() && self.is_reachable(id))
-        };
-        Some(self.state.nodes.iter().filter(|(_, node)| is_live(node.member)).map(|(id, _)| *id).collect())
+        Some(
+            self.state
+                .nodes
+                .iter()
+                .filter(|(_, node)| self.is_live_member(node.member))
+                .map(|(id, _)| *id)
+                .collect(),
+        )
+    }
+
+    fn is_live_member(&self, id: MemberId) -> bool {
+        id == self.identity.id || (self.node.raft.prs().get(id.0).is_some() && self.is_reachable(id))
     }
 
     /// Returns whether this member and the reachable followers form a quorum. A leader that has lost its quorum keeps
@@ -167,14 +176,16 @@ impl<S: Storage> Member<S> {
         }
         let last = self.last_index();
         let others = self.node.raft.prs().iter().filter(|(id, _)| **id != self.identity.id.0);
-        let follower = |(id, progress): (&u64, &raft::Progress)| {
-            let follower = FollowerStatus {
+        let mut followers = BTreeMap::new();
+        for (&id, progress) in others {
+            let id = MemberId(id);
+            let status = FollowerStatus {
                 lag_entries: last.saturating_sub(progress.matched),
-                is_reachable: self.is_reachable(MemberId(*id)),
-                diverged: self.digest.diverged.contains(&MemberId(*id)),
+                is_reachable: self.is_reachable(id),
+                diverged: self.digest.diverged.contains(&id),
             };
-            (MemberId(*id), follower)
-        };
-        others.map(follower).collect()
+            followers.insert(id, status);
+        }
+        followers
     }
 }

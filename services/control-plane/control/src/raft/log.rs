@@ -219,16 +219,16 @@ fn contains_member(conf: &ConfState, member: u64) -> bool {
 
 /// Serializes entries for storage.
 pub(super) fn encode(entries: &[Entry]) -> raft::Result<Vec<LogEntry>> {
-    let encode = |entry: &Entry| Ok(LogEntry { index: entry.index, bytes: entry.write_to_bytes()? });
-    entries.iter().map(encode).collect()
+    entries.iter().map(|entry| Ok(LogEntry { index: entry.index, bytes: entry.write_to_bytes()? })).collect()
 }
 
 /// Parses stored entries.
 pub(super) fn decode(stored: &[LogEntry]) -> raft::Result<Vec<Entry>> {
-    let decode = |stored: &LogEntry| {
-        let mut entry = Entry::default();
-        entry.merge_from_bytes(&stored.bytes)?;
-        Ok(entry)
-    };
-    stored.iter().map(decode).collect()
+    stored.iter().map(decode_entry).collect()
+}
+
+fn decode_entry(stored: &LogEntry) -> raft::Result<Entry> {
+    let mut entry = Entry::default();
+    entry.merge_from_bytes(&stored.bytes)?;
+    Ok(entry)
 }

@@ -120,12 +120,9 @@ impl<S: Storage> Member<S> {
                 (ConfChangeType::RemoveNode, ids.clone())
             }
         };
-        let single = |kind: ConfChangeType| {
-            move |id: MemberId| ConfChangeSingle { change_type: kind as i32, node_id: id.0 }
-        };
-        let demotions = demoted.into_iter().map(single(ConfChangeType::AddLearnerNode));
+        let demotions = demoted.into_iter().map(|id| single_change(ConfChangeType::AddLearnerNode, id));
         let change = ConfChangeV2 {
-            changes: ids.into_iter().map(single(kind)).chain(demotions).collect(),
+            changes: ids.into_iter().map(|id| single_change(kind, id)).chain(demotions).collect(),
             context: if joining.is_empty() { Vec::new() } else { serde_json::to_vec(&joining)? },
             ..ConfChangeV2::default()
         };
@@ -176,10 +173,12 @@ impl<S: Storage> Member<S> {
     /// Checks that a majority of the voters that would remain is reachable.
     fn check_quorum(&self, remaining: &BTreeSet<MemberId>) -> Result<(), MemberChangeError> {
         let followers = self.followers();
-        let is_reachable = |id: &&MemberId| {
-            **id == self.identity.id || followers.get(id).is_some_and(|follower| follower.is_reachable)
-        };
-        let reachable = remaining.iter().filter(is_reachable).count();
+        let reachable = remaining
+            .iter()
+            .filter(|id| {
+                **id == self.identity.id || followers.get(id).is_some_and(|follower| follower.is_reachable)
+            })
+            .count();
         if reachable * 2 <= remaining.len() {
             return Err(MemberChangeError::WouldLoseQuorum { voters: remaining.len(), reachable });
         }
@@ -237,4 +236,8 @@ impl<S: Storage> Member<S> {
         self.state.revision.advance();
         Ok(Completion::MembersChanged(ids))
     }
+}
+
+fn single_change(kind: ConfChangeType, id: MemberId) -> ConfChangeSingle {
+    ConfChangeSingle { change_type: kind as i32, node_id: id.0 }
 }

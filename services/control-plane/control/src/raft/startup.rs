@@ -17,7 +17,7 @@ use super::snapshot_transfers::SnapshotTransfers;
 use super::storage::{LogWrite, Storage, StorageContents};
 use crate::cluster::ControlMember;
 use crate::ids::MemberId;
-use crate::state::{Row, State};
+use crate::state::State;
 
 /// The initial log position of a new cluster. A blank member is behind it and therefore receives a snapshot, which
 /// includes the membership.
@@ -94,14 +94,13 @@ pub(super) struct LoadedMember {
 }
 
 pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<LoadedMember, FatalError> {
-    let is_applied = |row: &&Row| row.key == APPLIED_KEY;
-    let applied: AppliedState = match stored.rows.iter().find(is_applied) {
+    let applied: AppliedState = match stored.rows.iter().find(|row| row.key == APPLIED_KEY) {
         Some(row) => serde_json::from_slice(&row.value)?,
         None if stored.rows.is_empty() => AppliedState::default(),
         None => return Err(FatalError::DataLoss("the applied index is missing")),
     };
     let mut rows = stored.rows.clone();
-    rows.retain(|row| !is_applied(&row));
+    rows.retain(|row| row.key != APPLIED_KEY);
     let digest = Digest::new(&rows, applied.position);
     let state = if rows.is_empty() { State::new(identity.cluster) } else { State::from_rows(&rows)? };
     let mut header = match &stored.header {

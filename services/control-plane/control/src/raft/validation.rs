@@ -198,16 +198,18 @@ fn check_snapshot(message: &Message) -> Result<(), MessageError> {
 /// Returns whether the configuration satisfies the invariants that raft-rs asserts.
 fn is_valid_conf(conf: &ConfState) -> bool {
     let ConfState { voters, learners, voters_outgoing, learners_next, auto_leave } = conf;
-    let is_set = |ids: &[u64]| {
-        let mut sorted = ids.to_vec();
-        sorted.sort_unstable();
-        sorted.first() != Some(&0) && sorted.windows(2).all(|pair| pair[0] != pair[1])
-    };
     let votes = |id: &u64| voters.contains(id) || voters_outgoing.contains(id);
     let is_joint = !voters_outgoing.is_empty();
-    [voters, learners, voters_outgoing, learners_next].into_iter().all(|ids| is_set(ids))
+    [voters, learners, voters_outgoing, learners_next].into_iter().all(|ids| are_distinct_ids(ids))
         && !voters.is_empty()
         && !learners.iter().any(votes)
         && learners_next.iter().all(|id| voters_outgoing.contains(id) && !voters.contains(id))
         && (is_joint || !auto_leave)
+}
+
+/// Zero is not an ID: raft-rs uses it for "none".
+fn are_distinct_ids(ids: &[u64]) -> bool {
+    let mut sorted = ids.to_vec();
+    sorted.sort_unstable();
+    sorted.first() != Some(&0) && sorted.windows(2).all(|pair| pair[0] != pair[1])
 }

@@ -11,11 +11,17 @@ impl State {
         volume: VolumeId,
         is_relevant: impl Fn(&FailureKey) -> bool,
     ) -> Vec<String> {
-        let describe = |(key, message): (&FailureKey, &String)| match key.node {
+        self.failures_of(Some(volume))
+            .filter(|(key, _)| is_relevant(key))
+            .map(|(key, message)| self.describe_failure(key, message))
+            .collect()
+    }
+
+    fn describe_failure(&self, key: &FailureKey, message: &str) -> String {
+        match key.node {
             Some(node) => format!("{} on node {}: {message}", key.task, self.node_name(node)),
             None => format!("{}: {message}", key.task),
-        };
-        self.failures_of(Some(volume)).filter(|(key, _)| is_relevant(key)).map(describe).collect()
+        }
     }
 
     /// Describes the failing reconciliations of a node that concern no particular volume.

@@ -128,10 +128,16 @@ impl PathSet {
     /// Keeps what `previous` knows about the addresses that remain.
     fn new(member: &ControlMember, previous: Option<&Self>) -> Self {
         let known = previous.map_or(&[][..], |previous| &previous.paths[..]);
-        let path = |address: &String| {
-            known.iter().find(|path| path.address == *address).cloned().unwrap_or_else(|| Path::new(address))
-        };
-        let paths: Vec<Path> = member.addresses().map(path).collect();
+        let paths: Vec<Path> = member
+            .addresses()
+            .map(|address| {
+                known
+                    .iter()
+                    .find(|path| path.address == *address)
+                    .cloned()
+                    .unwrap_or_else(|| Path::new(address))
+            })
+            .collect();
         let in_use = previous.map(|previous| &previous.paths[previous.selected].address);
         let selected = paths.iter().position(|path| Some(&path.address) == in_use).unwrap_or(0);
         Self { disk: member.disk, paths, selected }

@@ -34,11 +34,13 @@ pub(crate) fn user_of_backup(state: &State, series: SeriesId, number: u64) -> Op
     if state.has_bug(Bug::DeleteBackupInUse) {
         return None;
     }
-    let needs = |restore: &Restore| {
-        restore.series == series && restore.goal.as_ref().is_some_and(|goal| goal.number == number)
-    };
     let mut volumes = state.known_volumes_with([VolumeKey::Restore(series)]).map(|(_, volume)| volume);
-    volumes.find(|volume| volume.contents.restore().is_some_and(needs))
+    volumes
+        .find(|volume| volume.contents.restore().is_some_and(|restore| needs_backup(restore, series, number)))
+}
+
+fn needs_backup(restore: &Restore, series: SeriesId, number: u64) -> bool {
+    restore.series == series && restore.goal.as_ref().is_some_and(|goal| goal.number == number)
 }
 
 /// Returns whether this cluster has deleted a backup, whose manifest stays until a collection succeeds. Numbers

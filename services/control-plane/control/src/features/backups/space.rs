@@ -77,13 +77,20 @@ pub(crate) fn backup_releases(view: ClusterView<'_>) -> Vec<BackupCommand> {
     if short.is_empty() {
         return Vec::new();
     }
-    let release = |snapshot: SnapshotRef| {
-        let threshold = Shortage::for_release(state, snapshot);
-        let mut pools = state.volumes.get(&snapshot.volume)?.pools().into_iter();
-        let pool = pools.find(|pool| short.get(pool).is_some_and(|shortage| *shortage >= threshold))?;
-        Some(BackupCommand::ReleaseSnapshot { snapshot, pool })
-    };
-    queries::releasable_snapshots(state).filter_map(release).collect()
+    queries::releasable_snapshots(state)
+        .filter_map(|snapshot| plan_release(state, &short, snapshot))
+        .collect()
+}
+
+fn plan_release(
+    state: &State,
+    short: &BTreeMap<PoolId, Shortage>,
+    snapshot: SnapshotRef,
+) -> Option<BackupCommand> {
+    let threshold = Shortage::for_release(state, snapshot);
+    let mut pools = state.volumes.get(&snapshot.volume)?.pools().into_iter();
+    let pool = pools.find(|pool| short.get(pool).is_some_and(|shortage| *shortage >= threshold))?;
+    Some(BackupCommand::ReleaseSnapshot { snapshot, pool })
 }
 
 /// Checks that a snapshot for a backup of a volume would not be released at once.

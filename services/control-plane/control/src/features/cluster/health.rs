@@ -107,17 +107,14 @@ fn check_quorum(observation: &Observation, found: &mut Vec<Condition>) {
 
 fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
     let Observation { state, followers, local, .. } = observation;
-    let lagging = |member, cause: &str| {
-        Kind::MemberLagging.on(
-            object(observation, member),
-            cause,
-            "check its state disk and its link to the leader",
-        )
-    };
     if !state.members.contains_key(local) {
-        found.push(lagging(*local, "has not received the cluster state"));
+        found.push(lagging(observation, *local, "has not received the cluster state"));
     } else if observation.lacks_leader_report {
-        found.push(lagging(*local, "has no current report from the leader, so its view may be outdated"));
+        found.push(lagging(
+            observation,
+            *local,
+            "has no current report from the leader, so its view may be outdated",
+        ));
     }
     for (id, member) in &state.members {
         if state.node_of_member(*id).is_none() {
@@ -136,11 +133,20 @@ fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
         }
         if follower.is_reachable && follower.lag_entries > LAG_ENTRIES_MAX {
             found.push(lagging(
+                observation,
                 *id,
                 &format!("Raft log is {} entries behind the leader", follower.lag_entries),
             ));
         }
     }
+}
+
+fn lagging(observation: &Observation, member: MemberId, cause: &str) -> Condition {
+    Kind::MemberLagging.on(
+        object(observation, member),
+        cause,
+        "check its state disk and its link to the leader",
+    )
 }
 
 fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {

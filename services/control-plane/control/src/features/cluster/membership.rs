@@ -132,30 +132,31 @@ pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<
 /// Fails if the node is reachable, and holds replicas that are in sync or may repair lost blocks (PROTOCOL R38).
 pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), MembershipError> {
     let state = view.state;
-    let is_on_node = |volume: &Volume| {
-        let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-        let mut sources =
-            volume.integrity.lost.iter().flat_map(|range| integrity::repair_sources(state, volume, *range));
-        replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
-            || sources.any(|pool| state.node_of(pool) == Some(node))
-    };
     if !view.is_live(node) {
         return Ok(());
     }
     let name = state.node_name(node);
-    let mut volumes = state.volumes.iter().filter(|(_, volume)| is_on_node(volume));
+    let mut volumes = state.volumes.iter().filter(|(_, volume)| has_data_on(state, volume, node));
     if let Some((first, _)) = volumes.next() {
         let volume = state.volume_name(*first);
         return Err(MembershipError::HoldsReplicas { name, volume, others: volumes.count() });
     }
-    let is_served = |volume: &Volume| volume.primary.is_some_and(|primary| primary.node == node);
-    if let Some((id, volume)) = state.volumes.iter().find(|(_, volume)| is_served(volume)) {
+    if let Some((id, volume)) = state.volumes.iter().find(|(_, volume)| volume.has_primary_on(node)) {
         return Err(MembershipError::ServesVolume { name, volume: volume.display_name(*id) });
     }
     if let Some(path) = failover::replacement_paths(view, node).pop() {
         return Err(MembershipError::ServesVolume { name, volume: path.volume });
     }
     Ok(())
+}
+
+/// Whether `node` has an in-sync replica of the volume, or one that may still repair its lost blocks.
+fn has_data_on(state: &State, volume: &Volume, node: NodeId) -> bool {
+    let mut replicas = volume.all_replicas();
+    let mut sources =
+        volume.integrity.lost.iter().flat_map(|range| integrity::repair_sources(state, volume, *range));
+    replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
+        || sources.any(|pool| state.node_of(pool) == Some(node))
 }
 
 /// A step in removing a member.

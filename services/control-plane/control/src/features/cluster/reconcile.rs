@@ -61,8 +61,7 @@ impl VoterSelection {
         let held = state.nodes.values().filter(|node| node.dropouts.is_held);
         let flapping = BTreeSet::from_iter(held.map(|node| node.member));
         lost.extend(&flapping & &voters);
-        let is_ready = |status: &FollowerStatus| status.is_reachable && status.lag_entries < LAG_ENTRIES_MAX;
-        let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
+        let learners = followers.iter().filter(|(id, status)| is_caught_up(status) && !voters.contains(id));
         let learners = learners.map(|(id, _)| *id).filter(|id| !flapping.contains(id)).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
         let revision = member.state().revision;
@@ -83,6 +82,10 @@ impl VoterSelection {
     }
 }
 
+fn is_caught_up(status: &FollowerStatus) -> bool {
+    status.is_reachable && status.lag_entries < LAG_ENTRIES_MAX
+}
+
 /// Picks the leader and further `members`, up to `count`. Prefers those that are not `lost`, then those in other
 /// domains, then the current voters.
 fn select(
@@ -95,9 +98,11 @@ fn select(
 ) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::from([leader]);
     for _ in 1..count {
-        let cost =
-            |id: &&MemberId| (lost.contains(id), spread.neighbors(**id, &chosen), !voters.contains(id));
-        let next = members.difference(&chosen).min_by_key(cost).copied();
+        // A live member comes first, then one in the least used domains, then one that already votes.
+        let next = members
+            .difference(&chosen)
+            .copied()
+            .min_by_key(|id| (lost.contains(id), spread.neighbors(*id, &chosen), !voters.contains(id)));
         chosen.extend(next);
     }
     chosen

@@ -26,9 +26,8 @@ impl<'a> VoterSpread<'a> {
                 labels.entry(label).or_default().insert(node.member, value);
             }
         }
-        let domains = |values: &BTreeMap<_, &str>| BTreeSet::from_iter(values.values()).len();
-        let mut labels = Vec::from_iter(labels.into_iter().filter(|(_, values)| domains(values) > 1));
-        labels.sort_by_key(|(_, values)| domains(values));
+        let mut labels = Vec::from_iter(labels.into_iter().filter(|(_, values)| domain_count(values) > 1));
+        labels.sort_by_key(|(_, values)| domain_count(values));
         Self { labels }
     }
 
@@ -39,10 +38,10 @@ impl<'a> VoterSpread<'a> {
 
     /// Returns, for each label, how many of `voters` share the domain of `member`. Members without a label share one.
     pub(crate) fn neighbors(&self, member: MemberId, voters: &BTreeSet<MemberId>) -> Vec<usize> {
-        let count = |values: &BTreeMap<MemberId, &str>| {
-            voters.iter().filter(|voter| values.get(voter) == values.get(&member)).count()
-        };
-        self.labels.iter().map(|(_, values)| count(values)).collect()
+        self.labels
+            .iter()
+            .map(|(_, values)| voters.iter().filter(|voter| values.get(voter) == values.get(&member)).count())
+            .collect()
     }
 
     /// Returns, for each label, the number of ordered pairs of `voters` that share a domain. Lower is better.
@@ -64,4 +63,8 @@ impl<'a> VoterSpread<'a> {
         }
         critical
     }
+}
+
+fn domain_count(values: &BTreeMap<MemberId, &str>) -> usize {
+    BTreeSet::from_iter(values.values()).len()
 }

@@ -115,6 +115,11 @@ impl Host<'_> {
         !self.reached_within(primary, PATH_LOSS_DELAY_MS)
             && self.connections().any(|(_, age_ms)| age_ms >= CONNECT_DELAY_MS)
     }
+
+    /// Whether the host has been connected to `primary` for long enough to be expected to have standby paths.
+    fn is_settled_on(&self, primary: NodeId) -> bool {
+        self.connections().any(|(node, age_ms)| node == primary && age_ms >= STANDBY_DELAY_MS)
+    }
 }
 
 /// The paths of one volume's allowed hosts. Nodes that are down, stopping or drained by force do not count.
@@ -234,18 +239,17 @@ impl<'a> Connectivity<'a> {
             (!stays(*other), Some(*other) != primary, self.dependents(node, *other).count())
         });
         let Some(best) = best else { return Vec::new() };
-        let is_dependent = |host: &&Host<'a>| {
-            if primary == Some(node) {
-                // The hosts of a primary need one node in common.
-                !host.uses(best)
-            } else {
-                !host.paths.keys().any(|other| stays(*other) && host.uses(*other))
-            }
-        };
         self.hosts
             .iter()
             .filter(|host| host.uses(node))
-            .filter(is_dependent)
+            .filter(|host| {
+                if primary == Some(node) {
+                    // The hosts of a primary need one node in common.
+                    !host.uses(best)
+                } else {
+                    !host.paths.keys().any(|other| stays(*other) && host.uses(*other))
+                }
+            })
             .map(|host| self.describe(host, best))
             .collect()
     }
@@ -254,10 +258,7 @@ impl<'a> Connectivity<'a> {
     /// C16). Any node can be the primary, so a path through a former replica node counts too.
     pub(crate) fn missing_standbys(&self) -> Vec<MissingStandby> {
         let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
-        let is_served = |host: &&Host<'a>| {
-            host.connections().any(|(node, age_ms)| node == primary && age_ms >= STANDBY_DELAY_MS)
-        };
-        let served = Vec::from_iter(self.hosts.iter().filter(is_served));
+        let served = Vec::from_iter(self.hosts.iter().filter(|host| host.is_settled_on(primary)));
         if served.is_empty() || self.volume.spec.replica_count == 1 {
             return Vec::new();
         }
@@ -267,25 +268,28 @@ impl<'a> Connectivity<'a> {
             BTreeSet::from_iter(in_sync.filter_map(|replica| self.view.state.node_of(replica.pool)));
         standbys.retain(|node| *node != primary && has_usable_paths(self.view, *node));
         let required = standbys.len().min((self.volume.spec.replica_count as usize).saturating_sub(1));
-        // A path that drops large packets has a condition of its own.
-        let has_path = |host: &Host<'_>, node: NodeId| {
-            node != primary
-                && (host.reached_within(node, STANDBY_DELAY_MS)
-                    || black_hole(self.view, self.id, host.nqn, node).is_some())
-        };
         let nodes = BTreeSet::from_iter(served.iter().flat_map(|host| host.paths.keys().copied()));
-        let has_common_node = nodes.iter().any(|node| served.iter().all(|host| has_path(host, *node)));
+        let has_common_node =
+            nodes.iter().any(|node| served.iter().all(|host| self.has_standby_path(host, primary, *node)));
         let mut missing = Vec::new();
         for host in served {
-            let paths = host.paths.keys().filter(|node| has_path(host, **node)).count();
+            let paths = host.paths.keys().filter(|node| self.has_standby_path(host, primary, **node)).count();
             if (paths < required || !has_common_node)
-                && let Some(&node) = standbys.iter().find(|node| !has_path(host, **node))
+                && let Some(&node) =
+                    standbys.iter().find(|node| !self.has_standby_path(host, primary, **node))
             {
                 let path = self.describe(host, node);
                 missing.push(MissingStandby { path, node, blocks_failover: !has_common_node });
             }
         }
         missing
+    }
+
+    fn has_standby_path(&self, host: &Host<'_>, primary: NodeId, node: NodeId) -> bool {
+        // A path that drops large packets has a condition of its own.
+        node != primary
+            && (host.reached_within(node, STANDBY_DELAY_MS)
+                || black_hole(self.view, self.id, host.nqn, node).is_some())
     }
 
     fn describe(&self, host: &Host<'_>, node: NodeId) -> MissingPath {

@@ -6,6 +6,8 @@ use super::{Impairment, queries};
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::NodeId;
+use crate::nodes::Node;
+use crate::state::State;
 
 const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops, and that their MTUs \
     match; if the latency is expected, raise `cluster.slow_threshold_ms` on the node";
@@ -16,27 +18,7 @@ const NAMED_LINKS_MAX: usize = 6;
 pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
     for (&id, node) in state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
-        let name = &node.name;
-        let mut raise =
-            |kind: Kind, cause: String, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
-        match node.impairment {
-            Some(Impairment::CpuStarved) => raise(
-                Kind::NodeSlow,
-                format!("node {name} is starved of CPU time compared with its peers"),
-                "check CPU limits, competing processes and swapping on the node",
-            ),
-            Some(Impairment::Network) => raise(
-                Kind::NetworkSlow,
-                format!("the links of node {name} are slow or lossy compared with those of its peers"),
-                NETWORK_REMEDY,
-            ),
-            Some(Impairment::Link(peer)) => raise(
-                Kind::NetworkSlow,
-                format!("the link between nodes {name} and {} is slow or lossy", state.node_name(peer)),
-                NETWORK_REMEDY,
-            ),
-            Some(Impairment::StateDisk) | None => {}
-        }
+        found.extend(impairment_condition(state, id, node));
     }
     found.extend(unattributed_links(view));
     // The last report is used even if it is stale, because the error may since have halted the node's member.
@@ -61,21 +43,36 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     }
 }
 
+fn impairment_condition(state: &State, id: NodeId, node: &Node) -> Option<Condition> {
+    let name = &node.name;
+    let (kind, cause, remedy) = match node.impairment? {
+        Impairment::CpuStarved => (
+            Kind::NodeSlow,
+            format!("node {name} is starved of CPU time compared with its peers"),
+            "check CPU limits, competing processes and swapping on the node",
+        ),
+        Impairment::Network => (
+            Kind::NetworkSlow,
+            format!("the links of node {name} are slow or lossy compared with those of its peers"),
+            NETWORK_REMEDY,
+        ),
+        Impairment::Link(peer) => (
+            Kind::NetworkSlow,
+            format!("the link between nodes {name} and {} is slow or lossy", state.node_name(peer)),
+            NETWORK_REMEDY,
+        ),
+        Impairment::StateDisk => return None,
+    };
+    Some(kind.on(Object::Node(id), cause, remedy))
+}
+
 /// Returns a condition for the links that stay poor, except those that the impairment of a node accounts for.
 fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
     let state = view.state;
-    let is_explained_by = |node: NodeId, peer: NodeId| {
-        !view.is_live(node)
-            || queries::impairment_of(state, node).is_some_and(|impairment| match impairment {
-                Impairment::CpuStarved | Impairment::Network => true,
-                Impairment::Link(other) => other == peer,
-                Impairment::StateDisk => false,
-            })
-    };
     let mut links = BTreeSet::new();
     for (from, report) in state.nodes.keys().filter_map(|id| Some((*id, view.report(*id)?))) {
         for &to in &report.summary.measurements.poor_links {
-            if !is_explained_by(from, to) && !is_explained_by(to, from) {
+            if !is_explained_by(view, from, to) && !is_explained_by(view, to, from) {
                 links.insert([from.min(to), from.max(to)]);
             }
         }
@@ -83,12 +80,24 @@ fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
     if links.is_empty() {
         return None;
     }
-    let describe =
-        |ends: &[NodeId; 2]| format!("between {} and {}", state.node_name(ends[0]), state.node_name(ends[1]));
-    let mut names: Vec<_> = links.iter().take(NAMED_LINKS_MAX).map(describe).collect();
+    let mut names: Vec<_> = links
+        .iter()
+        .take(NAMED_LINKS_MAX)
+        .map(|&[a, b]| format!("between {} and {}", state.node_name(a), state.node_name(b)))
+        .collect();
     if links.len() > names.len() {
         names.push(format!("and {} more", links.len() - names.len()));
     }
     let cause = format!("links are slow or lossy, and no single node can be avoided: {}", names.join(", "));
     Some(Kind::NetworkSlow.on(Object::Cluster, cause, NETWORK_REMEDY))
+}
+
+/// Whether another condition of `node` accounts for its poor link to `peer`.
+fn is_explained_by(view: ClusterView<'_>, node: NodeId, peer: NodeId) -> bool {
+    !view.is_live(node)
+        || queries::impairment_of(view.state, node).is_some_and(|impairment| match impairment {
+            Impairment::CpuStarved | Impairment::Network => true,
+            Impairment::Link(other) => other == peer,
+            Impairment::StateDisk => false,
+        })
 }

@@ -29,10 +29,11 @@ pub struct LinkHistory(BTreeMap<NodeId, Link>);
 /// Returns whether a result is poor, and neither the CPU nor the traffic of either end explains it. The limit on
 /// traffic is less than what saturates 100 Mbit/s.
 fn is_unexplained(probe: Probe, ends: [&Measurements; 2]) -> bool {
-    let is_poor_for = |end: &Measurements| {
-        end.load < BUSY_DEVICE_RATE && probe.is_poor(latency_limit_us(end).saturating_mul(LATENCY_FACTOR))
-    };
-    probe.is_blocked() || ends.into_iter().all(is_poor_for)
+    probe.is_blocked() || ends.into_iter().all(|end| is_poor_for(probe, end))
+}
+
+fn is_poor_for(probe: Probe, end: &Measurements) -> bool {
+    end.load < BUSY_DEVICE_RATE && probe.is_poor(latency_limit_us(end).saturating_mul(LATENCY_FACTOR))
 }
 
 impl LinkHistory {

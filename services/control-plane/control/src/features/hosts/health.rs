@@ -47,12 +47,24 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
     if volume.grants.keyed_hosts().next().is_none() && volume.spec.required_security.is_empty() {
         return;
     }
+    let mut affected = volume.grants.hosts().filter_map(|nqn| Some((nqn, key_problem(view, volume, nqn)?)));
+    let Some((nqn, (cause, remedy))) = affected.next() else { return };
+    let more = match affected.count() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    let cause = format!("host {}{more} {cause}", redact_host_nqn(nqn));
+    found.push(Kind::HostKeysMissing.on(Object::Volume(id), cause, remedy));
+}
+
+/// Returns the cause and the remedy if a host lacks keys that it needs for the volume.
+fn key_problem(view: ClusterView<'_>, volume: &Volume, nqn: &str) -> Option<(&'static str, &'static str)> {
     const LOST: &str =
         "lost its keys in a control plane restore or recovery, and cannot make new connections";
     const MISSING: &str = "has no key for a mechanism that the volume requires";
     const REATTACH: &str = "detach and attach the volume, for example by stopping and starting its pods";
     let required = &volume.spec.required_security;
-    let problem = |nqn: &String| match admission::find_host(view.state, nqn) {
+    match admission::find_host(view.state, nqn) {
         Some(host) if host.keys == Keys::Lost && host.version.is_ephemeral => Some((LOST, REATTACH)),
         Some(host) if host.keys == Keys::Lost => {
             Some((LOST, "import the host's keys, or generate new ones, with `ashlar host rotate`"))
@@ -64,15 +76,7 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
         }
         None if required.is_empty() => None,
         None => Some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
-    };
-    let mut affected = volume.grants.hosts().filter_map(|nqn| Some((nqn, problem(nqn)?)));
-    let Some((nqn, (cause, remedy))) = affected.next() else { return };
-    let more = match affected.count() {
-        0 => String::new(),
-        count => format!(" (and {count} more)"),
-    };
-    let cause = format!("host {}{more} {cause}", redact_host_nqn(nqn));
-    found.push(Kind::HostKeysMissing.on(Object::Volume(id), cause, remedy));
+    }
 }
 
 fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {

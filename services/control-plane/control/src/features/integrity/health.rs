@@ -70,10 +70,10 @@ fn remedy(
     lost: &[LostData<'_>],
     damaged: &BTreeSet<PoolId>,
 ) -> String {
-    let sources = |lost: &LostData<'_>| {
-        Some(queries::repair_sources(state, state.volumes.get(&lost.owner)?, lost.range))
-    };
-    let awaited = BTreeSet::from_iter(lost.iter().filter_map(sources).flatten());
+    let sources = lost
+        .iter()
+        .filter_map(|lost| Some(queries::repair_sources(state, state.volumes.get(&lost.owner)?, lost.range)));
+    let awaited = BTreeSet::from_iter(sources.flatten());
     if !awaited.is_empty() {
         let wait = queries::describe_wait(state, &awaited, |node| !state.is_down(node));
         return format!("a replica that is out of sync may still repair the blocks: {wait}");

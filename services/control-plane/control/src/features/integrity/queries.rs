@@ -11,7 +11,7 @@ use crate::snapshots::Snapshot;
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
 
-/// The result of `integrity::stranded_volumes`.
+/// The result of [`stranded_volumes`].
 pub(crate) struct StrandedVolumes {
     /// Names the first volume. "It" stands for the node.
     pub(crate) cause: String,
@@ -99,8 +99,10 @@ pub(crate) fn describe_wait(
                 "reattach device {} of pool {name} or, if it is permanently lost, run `ashlar device remove {id}`",
                 device.path
             ),
-            (None, None) => format!("wait for the resync in pool {name}, which `ashlar operation list` shows; if a device there can \
-                 never finish it, disconnect that device and run `ashlar device remove`"),
+            (None, None) => format!(
+                "wait for the resync in pool {name}, which `ashlar operation list` shows; if a device there can \
+                 never finish it, disconnect that device and run `ashlar device remove`"
+            ),
         });
     }
     Vec::from_iter(steps).join("; ")
@@ -109,27 +111,21 @@ pub(crate) fn describe_wait(
 /// Describes the volumes that keep a node from being removed after it has left the control plane, because no
 /// remaining node has their latest data.
 pub(crate) fn stranded_volumes(state: &State, node: NodeId) -> Option<StrandedVolumes> {
-    let is_local = |replica: &Replica| state.node_of(replica.pool) == Some(node);
-    let is_on_member = |replica: &Replica| {
-        let owner = state.node_of(replica.pool).and_then(|owner| state.nodes.get(&owner));
-        owner.is_some_and(|owner| state.members.contains_key(&owner.member))
-    };
-    let is_stranded = |segment: &Segment| {
-        let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-        in_sync.clone().any(is_local) && !in_sync.any(is_on_member)
-    };
-    let mut stranded = state.volumes.iter().filter(|(_, volume)| volume.segments.iter().any(is_stranded));
+    let mut stranded = state
+        .volumes
+        .iter()
+        .filter(|(_, volume)| volume.segments.iter().any(|segment| is_stranded(state, segment, node)));
     let (&id, volume) = stranded.next()?;
     let name = volume.display_name(id);
     let cause = match stranded.count() {
         0 => format!("volume {name} is unavailable without it"),
         others => format!("volume {name} and {others} more are unavailable without it"),
     };
-    let has_other_replica = |segment: &Segment| {
-        let mut others = segment.replicas.values().filter(|replica| !is_local(replica));
-        others.any(|replica| replica.in_sync.is_some() || !replica.is_blank)
-    };
-    let is_recoverable = volume.segments.iter().filter(|segment| is_stranded(segment)).all(has_other_replica);
+    let is_recoverable = volume
+        .segments
+        .iter()
+        .filter(|segment| is_stranded(state, segment, node))
+        .all(|segment| has_complete_replica_elsewhere(state, segment, node));
     let step = if is_recoverable && !volume.is_trashed() {
         format!("follow the remedy in `ashlar volume show {name}`")
     } else {
@@ -141,6 +137,23 @@ pub(crate) fn stranded_volumes(state: &State, node: NodeId) -> Option<StrandedVo
          `ashlar node remove {node}`"
     );
     Some(StrandedVolumes { cause, remedy })
+}
+
+/// Whether `node` has an in-sync replica of the segment, and no member of the cluster has one.
+fn is_stranded(state: &State, segment: &Segment, node: NodeId) -> bool {
+    let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+    in_sync.clone().any(|replica| state.node_of(replica.pool) == Some(node))
+        && !in_sync.any(|replica| is_on_member(state, replica))
+}
+
+fn is_on_member(state: &State, replica: &Replica) -> bool {
+    let owner = state.node_of(replica.pool).and_then(|owner| state.nodes.get(&owner));
+    owner.is_some_and(|owner| state.members.contains_key(&owner.member))
+}
+
+fn has_complete_replica_elsewhere(state: &State, segment: &Segment, node: NodeId) -> bool {
+    let mut others = segment.replicas.values().filter(|replica| state.node_of(replica.pool) != Some(node));
+    others.any(|replica| replica.in_sync.is_some() || !replica.is_blank)
 }
 
 /// Says how to get rid of a volume's replicas at once. A deleted volume keeps them in the trash, and for its

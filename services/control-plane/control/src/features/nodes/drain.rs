@@ -2,8 +2,8 @@
 //!
 //! A drain is a flag in the state. The `rebuild` reconciler moves the replicas, and `failover` moves the primaries.
 
-use super::PinnedVolumes;
-use crate::ids::{NodeId, PoolId, SegmentId};
+use super::{PinnedVolumes, queries};
+use crate::ids::{NodeId, SegmentId};
 use crate::rebuild::{Classifier, DrainBacklog, DrainSet, PlacementError, parents_first};
 use crate::volumes::Volume;
 use crate::{ClusterView, MissingPath, failover, replicas, trash};
@@ -101,20 +101,12 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let primary_volumes = primaries.filter(|primary| primary.node == node).count() as u64;
     let DrainBacklog { replicas, replica_bytes } = draining.remaining(state);
     // A down node or a missing device never reports its space as freed.
-    let has_missing_device =
-        |pool: &PoolId| state.devices.values().any(|device| device.pool == *pool && device.is_missing);
     let mut pools = state.pools.iter().filter(|(_, pool)| pool.node == node);
-    let is_free =
-        !view.is_live(node) || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || has_missing_device(id));
-    let is_key_bound = |volume: &Volume| {
-        let nodes = replicas::replica_nodes(state, volume).into_iter();
-        let mut others = nodes.filter(|other| *other != node).peekable();
-        others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
-    };
-    let mut served =
-        state.volumes.values().filter(|volume| volume.primary.is_some_and(|primary| primary.node == node));
+    let is_free = !view.is_live(node)
+        || pools.all(|(id, pool)| pool.provisioned_bytes == 0 || queries::has_missing_device(state, *id));
+    let mut served = state.volumes.values().filter(|volume| volume.has_primary_on(node));
     let missing_key = served
-        .find(|volume| is_key_bound(volume))
+        .find(|volume| others_lack_key(view, volume, node))
         .map(|volume| format!("the other nodes of volume {} lack its master key", volume.name));
     let missing_paths = failover::replacement_paths(view, node);
     DrainProgress {
@@ -126,6 +118,13 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
     }
+}
+
+/// Whether the volume has replicas on other nodes, all of which are known to lack its master key.
+fn others_lack_key(view: ClusterView<'_>, volume: &Volume, node: NodeId) -> bool {
+    let nodes = replicas::replica_nodes(view.state, volume).into_iter();
+    let mut others = nodes.filter(|other| *other != node).peekable();
+    others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
 }
 
 #[cfg(test)]

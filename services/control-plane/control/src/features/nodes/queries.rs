@@ -9,9 +9,18 @@ use crate::{State, rebalance};
 
 /// Returns a node's pools, except those without devices and replicas. Their records are kept for reuse.
 pub fn nonempty_pools(state: &State, node: NodeId) -> impl Iterator<Item = (&PoolId, &Pool)> {
-    let has_device = |id: PoolId| state.devices.values().any(|device| device.pool == id);
     let pools = state.pools.iter().filter(move |(_, pool)| pool.node == node);
-    pools.filter(move |(id, pool)| pool.capacity_bytes > 0 || pool.provisioned_bytes > 0 || has_device(**id))
+    pools.filter(move |(id, pool)| {
+        pool.capacity_bytes > 0 || pool.provisioned_bytes > 0 || has_device(state, **id)
+    })
+}
+
+fn has_device(state: &State, pool: PoolId) -> bool {
+    state.devices.values().any(|device| device.pool == pool)
+}
+
+pub(super) fn has_missing_device(state: &State, pool: PoolId) -> bool {
+    state.devices.values().any(|device| device.pool == pool && device.is_missing)
 }
 
 pub fn nodes_in_maintenance(state: &State) -> BTreeSet<NodeId> {
@@ -31,24 +40,25 @@ pub(crate) fn draining_replicas(state: &State) -> BTreeSet<ReplicaId> {
 /// Returns the pools of a volume whose devices are all missing, with the bytes that will be unprovisioned once the
 /// devices return. The volume can grow into that space, because nothing is written to it until then (CONTROL C11).
 pub(crate) fn offline_pools(state: &State, volume: &Volume) -> BTreeMap<PoolId, u64> {
-    let free_bytes = |id: PoolId| {
-        let pool = state.pools.get(&id).filter(|pool| pool.capacity_bytes == 0)?;
-        let devices = state.devices.values().filter(|device| device.pool == id && device.draining.is_none());
-        let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
-        let capacities = capacities.collect::<Option<Vec<u64>>>()?;
-        // Each further device reserves at most one shard (PROTOCOL V5).
-        let total = capacities.iter().copied().fold(0, u64::saturating_add);
-        let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
-        Some((id, pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes)))
-    };
-    volume.pools().into_iter().filter_map(free_bytes).collect()
+    volume.pools().into_iter().filter_map(|id| Some((id, offline_free_bytes(state, id)?))).collect()
+}
+
+/// Estimates the free capacity of a pool whose devices are all missing. Returns `None` for any other pool.
+fn offline_free_bytes(state: &State, id: PoolId) -> Option<u64> {
+    let pool = state.pools.get(&id).filter(|pool| pool.capacity_bytes == 0)?;
+    let devices = state.devices.values().filter(|device| device.pool == id && device.draining.is_none());
+    let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
+    let capacities = capacities.collect::<Option<Vec<u64>>>()?;
+    // Each further device reserves at most one shard (PROTOCOL V5).
+    let total = capacities.iter().copied().fold(0, u64::saturating_add);
+    let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
+    Some(pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes))
 }
 
 /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
 pub fn undersized_pools(state: &State) -> BTreeSet<PoolId> {
     let degraded = state.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
-    let has_device = |id: &PoolId| state.devices.values().any(|device| device.pool == *id);
-    let empty = state.pools.keys().copied().filter(|id| !has_device(id));
+    let empty = state.pools.keys().copied().filter(|id| !has_device(state, *id));
     degraded.chain(empty).filter(|id| is_undersized(state, *id)).collect()
 }
 

@@ -117,17 +117,22 @@ impl Observation {
         let left = current.filter(|(_, member)| total == 1 || self.voters.contains(member));
         let left = Vec::from_iter(left.map(|(node, _)| node));
         let view = self.view();
-        let hears =
-            |node, peer| view.report(node).is_some_and(|report| !report.summary.silent_peers.contains(&peer));
-        let votes_for =
-            |leader| left.iter().filter(|voter| hears(leader, **voter) && hears(**voter, leader)).count();
-        let voters = left.iter().map(|leader| votes_for(*leader)).max().unwrap_or(0);
+        let voters = left.iter().map(|leader| votes_for(view, *leader, &left)).max().unwrap_or(0);
         if voters > total / 2 {
             return None;
         }
         let clause = if voters < left.len() { " that reach each other" } else { "" };
         Some(format!("the control plane would lose its quorum, with {voters} of {total} voters left{clause}"))
     }
+}
+
+/// Counts the voters that can exchange messages with `leader` in both directions.
+fn votes_for(view: ClusterView<'_>, leader: NodeId, voters: &[NodeId]) -> usize {
+    voters.iter().filter(|voter| hears(view, leader, **voter) && hears(view, **voter, leader)).count()
+}
+
+fn hears(view: ClusterView<'_>, node: NodeId, peer: NodeId) -> bool {
+    view.report(node).is_some_and(|report| !report.summary.silent_peers.contains(&peer))
 }
 
 /// Checks the effect of stopping a set of nodes on volumes and host paths.
@@ -148,7 +153,6 @@ impl StopCheck<'_> {
         for (&id, volume) in self.view.state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()) {
             let loses_primary = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
             let sources = |segment| self.sources(id, volume, segment);
-            let lacks_key = |node| self.view.can_unlock(node, volume) != Some(true);
             let mut affected = volume.segments.iter().filter(|segment| self.is_affected(segment));
             if affected.any(|segment| sources(segment).next().is_none()) {
                 let names = match volume.pinned_node() {
@@ -161,7 +165,11 @@ impl StopCheck<'_> {
                 names.push(volume.display_name(id));
             } else if loses_primary
                 && volume.encryption.is_some()
-                && volume.segments.iter().flat_map(sources).all(lacks_key)
+                && volume
+                    .segments
+                    .iter()
+                    .flat_map(sources)
+                    .all(|node| self.view.can_unlock(node, volume) != Some(true))
             {
                 locked.push(volume.display_name(id));
             }
@@ -193,20 +201,30 @@ impl StopCheck<'_> {
         volume: &'s Volume,
         segment: &'s Segment,
     ) -> impl Iterator<Item = NodeId> + 's {
-        let report = move |node| self.view.report(node)?.volumes.get(&id);
-        let source = move |(replica_id, replica): (&ReplicaId, &Replica)| {
-            let node = self.view.state.node_of(replica.pool).filter(|node| self.remaining.contains(node))?;
-            // A broken replica leaves the in-sync set only after a delay, or when the volume is written.
-            let is_broken = report(node).is_some_and(|own| {
-                own.missing_replicas.contains(replica_id) || own.damaged_pools.contains(&replica.pool)
-            });
-            let primary = volume.primary.and_then(|primary| report(primary.node));
-            let is_blocking =
-                primary.is_some_and(|primary| primary.symptoms.blocking.contains(&replica.pool));
-            let is_in_sync = replica.in_sync == Some(self.view.state.nodes.get(&node)?.instance);
-            (is_in_sync && !is_broken && !is_blocking).then_some(node)
-        };
-        segment.replicas.iter().filter_map(source)
+        segment
+            .replicas
+            .iter()
+            .filter_map(move |(replica_id, replica)| self.source_node(id, volume, *replica_id, replica))
+    }
+
+    /// Returns the node of a replica if that node keeps running and the replica can serve the latest data.
+    fn source_node(
+        &self,
+        id: VolumeId,
+        volume: &Volume,
+        replica_id: ReplicaId,
+        replica: &Replica,
+    ) -> Option<NodeId> {
+        let report = |node| self.view.report(node)?.volumes.get(&id);
+        let node = self.view.state.node_of(replica.pool).filter(|node| self.remaining.contains(node))?;
+        // A broken replica leaves the in-sync set only after a delay, or when the volume is written.
+        let is_broken = report(node).is_some_and(|own| {
+            own.missing_replicas.contains(&replica_id) || own.damaged_pools.contains(&replica.pool)
+        });
+        let primary = volume.primary.and_then(|primary| report(primary.node));
+        let is_blocking = primary.is_some_and(|primary| primary.symptoms.blocking.contains(&replica.pool));
+        let is_in_sync = replica.in_sync == Some(self.view.state.nodes.get(&node)?.instance);
+        (is_in_sync && !is_broken && !is_blocking).then_some(node)
     }
 
     /// Describes the paths that hosts must connect before the nodes stop.

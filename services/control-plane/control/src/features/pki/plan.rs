@@ -133,11 +133,14 @@ impl Blocker {
 
 /// Lists members by the names of their nodes.
 pub(super) fn describe(state: &State, members: &[MemberId]) -> String {
-    let name = |id: &MemberId| match state.node_of_member(*id) {
+    Vec::from_iter(members.iter().map(|id| member_name(state, *id))).join(", ")
+}
+
+fn member_name(state: &State, id: MemberId) -> String {
+    match state.node_of_member(id) {
         Some((_, node)) => format!("node {}", node.name),
         None => format!("node number {id}"),
-    };
-    Vec::from_iter(members.iter().map(name)).join(", ")
+    }
 }
 
 /// What a member knows about itself.
@@ -235,12 +238,8 @@ impl PkiView<'_> {
     /// Returns what keeps the older CAs from being retired.
     pub fn blocker(self) -> Option<Blocker> {
         let (newest, _) = queries::current_ca(&self.state)?;
-        let is_awaited = |id: &MemberId| {
-            queries::holdings_of(&self.state, *id).is_none_or(|Holdings { certificate, ca_key }| {
-                self.is_up(*id) && (certificate < newest || (self.may_hold_key(*id) && ca_key < newest))
-            })
-        };
-        let members = Vec::from_iter(self.state.members.keys().copied().filter(is_awaited));
+        let members =
+            Vec::from_iter(self.state.members.keys().copied().filter(|id| self.is_awaited(*id, newest)));
         let pending = recovery::pending_nodes(&self.state);
         let holders = self.key_holders(newest);
         if !pending.is_empty() {
@@ -251,6 +250,13 @@ impl PkiView<'_> {
             let voting = holders.iter().filter(|id| self.voters.contains(id)).count();
             (voting * 2 <= self.voters.len()).then_some(Blocker::TooFewHolders)
         }
+    }
+
+    /// Whether a rotation to the CA `newest` has to wait for a member.
+    fn is_awaited(self, id: MemberId, newest: CaGeneration) -> bool {
+        queries::holdings_of(&self.state, id).is_none_or(|Holdings { certificate, ca_key }| {
+            self.is_up(id) && (certificate < newest || (self.may_hold_key(id) && ca_key < newest))
+        })
     }
 
     /// Returns the steps that a member should try, in order. After one has succeeded, the member must plan again.

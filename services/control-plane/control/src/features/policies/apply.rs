@@ -171,9 +171,8 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
     if !volume.is_writable() || volume.is_trashed() {
         return Vec::new();
     }
-    let has_label = |key: &str, value: &str| volume.spec.labels.get(key).is_some_and(|own| own == value);
     let [key, value] = OPT_OUT_LABEL;
-    let has_opted_out = has_label(key, value);
+    let has_opted_out = has_label(volume, key, value);
     let mut found = own;
     let mut defaults = Vec::<Arc<Policy>>::new();
     // Like a volume's, a project's policy takes the place of the cluster's with the same name and target.
@@ -184,7 +183,7 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
         let is_selected = match &policy.scope {
             PolicyScope::Volumes(names) => names.contains(&volume.name),
             _ if has_opted_out => false,
-            PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(key, value)),
+            PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(volume, key, value)),
             PolicyScope::Default => {
                 if !defaults.iter().any(is_namesake) {
                     defaults.push(Arc::clone(policy));
@@ -203,21 +202,28 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
     found
 }
 
+fn has_label(volume: &Volume, key: &str, value: &str) -> bool {
+    volume.spec.labels.get(key).is_some_and(|own| own == value)
+}
+
 fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {
     let Some(volume) = state.volumes.get(&id) else { return };
     let current = &volume.policies;
-    let assign = |policy: Arc<Policy>| match current
-        .iter()
-        .find(|old| old.policy.is(&policy.name, policy.target.as_deref()))
-    {
-        Some(old) => Assignment { policy, since_ms: old.since_ms, last_ms: old.last_ms },
-        None => Assignment { policy, since_ms: state.now_ms, last_ms: state.now_ms },
-    };
-    let wanted = Vec::from_iter(covering(state, volume, own).into_iter().map(assign));
+    let wanted = Vec::from_iter(
+        covering(state, volume, own).into_iter().map(|policy| assignment_for(policy, current, state.now_ms)),
+    );
     if wanted != *current
         && let Some(volume) = state.volumes.get_mut(&id)
     {
         volume.policies = wanted;
+    }
+}
+
+/// A policy that already covers the volume keeps its times, so that a change to it does not restart its schedule.
+fn assignment_for(policy: Arc<Policy>, current: &[Assignment], now_ms: u64) -> Assignment {
+    match current.iter().find(|old| old.policy.is(&policy.name, policy.target.as_deref())) {
+        Some(old) => Assignment { policy, since_ms: old.since_ms, last_ms: old.last_ms },
+        None => Assignment { policy, since_ms: now_ms, last_ms: now_ms },
     }
 }
 
@@ -280,23 +286,27 @@ pub(crate) fn on_rename(state: &mut State, old: &str, new: &str) {
 
 /// Deletes the policies for a target that is being removed, which needs `force`.
 pub(crate) fn remove_for_target(state: &mut State, target: &str, force: bool) -> Result<(), Rejection> {
-    let uses_target = |policy: &Policy| policy.target.as_deref() == Some(target);
     let users = state.volumes.iter().filter_map(|(id, volume)| {
-        let assignment = volume.policies.iter().find(|item| uses_target(&item.policy))?;
+        let assignment = volume.policies.iter().find(|item| uses_target(&item.policy, target))?;
         Some((*id, assignment.policy.full_name(&volume.name)))
     });
     let users = Vec::from_iter(users);
-    let shared = state.policies.values().find(|policy| uses_target(policy)).map(|policy| policy.key());
+    let shared =
+        state.policies.values().find(|policy| uses_target(policy, target)).map(|policy| policy.key());
     if !force && let Some(user) = shared.or_else(|| users.first().map(|(_, name)| name.clone())) {
         return Err(Rejection::InUse(format!(
             "policy {user} uses backup target {target}; delete that first, or use --force to delete all its policies"
         )));
     }
-    state.policies.retain(|_, policy| !uses_target(policy));
+    state.policies.retain(|_, policy| !uses_target(policy, target));
     for (id, _) in users {
-        volumes::find_mut(state, id)?.policies.retain(|item| !uses_target(&item.policy));
+        volumes::find_mut(state, id)?.policies.retain(|item| !uses_target(&item.policy, target));
     }
     Ok(())
+}
+
+fn uses_target(policy: &Policy, target: &str) -> bool {
+    policy.target.as_deref() == Some(target)
 }
 
 /// Takes the policies in the record of a volume that has just been adopted, unless the state has newer versions.

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use croner::CronError;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
-use jiff::Timestamp;
+use croner::{Cron, CronError};
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
 
 use super::{Policy, Timing};
 use crate::ids::VolumeId;
@@ -93,11 +93,7 @@ impl<'a> Calendar<'a> {
         let times = self.times(policy)?;
         let seed = policy.group_of(&volume.spec.labels).map_or(id.0.as_bytes().as_slice(), str::as_bytes);
         let hash = u64::from(crc32c::crc32c(seed));
-        // A run is never delayed beyond the policy's next time.
-        let run = |index: usize| {
-            let gap_s = times[index + 1].saturating_sub(times[index]) / 1000;
-            times[index].saturating_add(hash % gap_s.min(policy.window_s.into()).max(1) * 1000)
-        };
+        let run = |index| run_time_ms(&times, index, hash, policy);
         let latest = if run(2) <= self.now_ms { 2 } else { 1 };
         Ok(Runs { previous_ms: run(latest - 1), latest_ms: run(latest), next_ms: run(latest + 1) })
     }
@@ -132,9 +128,18 @@ impl<'a> Calendar<'a> {
         volumes: impl IntoIterator<Item = VolumeId>,
         target: &str,
     ) -> BTreeMap<VolumeId, u32> {
-        let interval = |id: VolumeId| Some((id, self.backup_interval_s(state.volumes.get(&id)?, target)?));
-        volumes.into_iter().filter_map(interval).collect()
+        volumes
+            .into_iter()
+            .filter_map(|id| Some((id, self.backup_interval_s(state.volumes.get(&id)?, target)?)))
+            .collect()
     }
+}
+
+/// Returns when the run for `times[index]` starts. `hash` spreads the runs of volumes over the policy's window.
+fn run_time_ms(times: &Times, index: usize, hash: u64, policy: &Policy) -> u64 {
+    // A run is never delayed beyond the policy's next time.
+    let gap_s = times[index + 1].saturating_sub(times[index]) / 1000;
+    times[index].saturating_add(hash % gap_s.min(policy.window_s.into()).max(1) * 1000)
 }
 
 /// Checks that a policy's time zone exists, and that it has times.
@@ -181,17 +186,19 @@ fn cron_times(expression: &str, zone_name: &str, now_ms: u64) -> Result<Times, C
         cause: error.to_string(),
     })?;
     let now = timestamp(now_ms).to_zoned_datetime(zone(zone_name)?);
-    let search = || {
-        let latest = cron.find_previous_occurrence(&now, true)?;
-        let previous = cron.find_previous_occurrence(&latest, false)?;
-        let earliest = cron.find_previous_occurrence(&previous, false)?;
-        let next = cron.find_next_occurrence(&now, false)?;
-        let second = cron.find_next_occurrence(&next, false)?;
-        let third = cron.find_next_occurrence(&second, false)?;
-        Ok::<_, CronError>([earliest, previous, latest, next, second, third])
-    };
-    let found = search().map_err(|_| CalendarError::NoMatch(expression.to_owned()))?;
+    let found = occurrences_around(&cron, &now).map_err(|_| CalendarError::NoMatch(expression.to_owned()))?;
     Ok(found.map(|time| u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)))
+}
+
+/// Returns the last three occurrences up to and including `now`, and the three after it.
+fn occurrences_around(cron: &Cron, now: &ZonedDateTime) -> Result<[ZonedDateTime; 6], CronError> {
+    let latest = cron.find_previous_occurrence(now, true)?;
+    let previous = cron.find_previous_occurrence(&latest, false)?;
+    let earliest = cron.find_previous_occurrence(&previous, false)?;
+    let next = cron.find_next_occurrence(now, false)?;
+    let second = cron.find_next_occurrence(&next, false)?;
+    let third = cron.find_next_occurrence(&second, false)?;
+    Ok([earliest, previous, latest, next, second, third])
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use super::{
     DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectChange, QualifiedName, SharedTable,
     queries, shares,
 };
+use crate::backups::Series;
 use crate::hosts::{self, is_attachment};
 use crate::ids::VolumeId;
 use crate::recovery;
@@ -116,9 +117,10 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
             "backup target {name} names it; run `ashlar backup target set {name} --projects`"
         ));
     }
-    let has_backups = |series| state.backups.all_of(series).next().is_some();
     let mut all_series = state.backups.series.values();
-    if let Some(series) = all_series.find(|series| is_own(series.display_name()) && has_backups(*series)) {
+    if let Some(series) =
+        all_series.find(|series| is_own(series.display_name()) && has_backups(state, series))
+    {
         return Some(format!("it has backups of volume {}; delete them", series.display_name()));
     }
     if !recovery::unreported_nodes(state).is_empty() {
@@ -127,6 +129,10 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
         );
     }
     None
+}
+
+fn has_backups(state: &State, series: &Series) -> bool {
+    state.backups.all_of(series).next().is_some()
 }
 
 /// Checks that a volume can leave its project.
@@ -145,11 +151,10 @@ pub(crate) fn check_move(volume: &Volume) -> Result<(), Rejection> {
 
 /// Completes the move of a volume that has been given the name `name` in another project.
 pub(crate) fn on_move(state: &mut State, id: VolumeId, name: &str) {
-    let is_copy = |volume: &Volume| {
+    let copies = state.volumes.iter().filter(|(_, volume)| {
         volume.is_snapshot_copy() && volume.source().is_some_and(|origin| origin.volume == id)
-    };
-    let copies = state.volumes.iter().filter(|(_, volume)| is_copy(volume)).map(|(copy, _)| *copy);
-    for copy in Vec::from_iter(copies) {
+    });
+    for copy in Vec::from_iter(copies.map(|(copy, _)| *copy)) {
         if let Some(volume) = state.volumes.get_mut(&copy) {
             name.clone_into(&mut volume.name);
         }

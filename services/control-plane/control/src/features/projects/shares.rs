@@ -119,16 +119,11 @@ impl Shares {
 /// Counts the rows of a table. Only the tables of hosts and credentials have to be scanned.
 pub(crate) fn table_shares(state: &State, table: SharedTable) -> Shares {
     let mut shares = Shares { rows_max: table.rows_max(), total: 0, used: BTreeMap::new() };
-    let mut add_usages = |rows: fn(ProjectUsage) -> u64| {
-        for (project, usage) in queries::usage_by_project(state) {
-            shares.add(&project, rows(usage));
-        }
-    };
     match table {
-        SharedTable::Volumes => add_usages(|usage| usage.volumes),
-        SharedTable::Segments => add_usages(|usage| usage.segments),
-        SharedTable::Snapshots => add_usages(|usage| usage.snapshots),
-        SharedTable::Grants => add_usages(|usage| usage.grants),
+        SharedTable::Volumes => add_usages(state, &mut shares, |usage| usage.volumes),
+        SharedTable::Segments => add_usages(state, &mut shares, |usage| usage.segments),
+        SharedTable::Snapshots => add_usages(state, &mut shares, |usage| usage.snapshots),
+        SharedTable::Grants => add_usages(state, &mut shares, |usage| usage.grants),
         SharedTable::Hosts => {
             for (_, host) in hosts::all_hosts(state) {
                 shares.add(&host.project, 1);
@@ -153,4 +148,10 @@ pub(crate) fn table_shares(state: &State, table: SharedTable) -> Shares {
         }
     }
     shares
+}
+
+fn add_usages(state: &State, shares: &mut Shares, rows: fn(ProjectUsage) -> u64) {
+    for (project, usage) in queries::usage_by_project(state) {
+        shares.add(&project, rows(usage));
+    }
 }

@@ -23,9 +23,8 @@ const NAME_BYTES_MAX: usize = 63;
 
 /// Returns whether a project can have this name: up to 63 lowercase letters, digits and inner hyphens.
 pub fn is_project_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(is_allowed)
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
         && !name.starts_with('-')
         && !name.ends_with('-')
 }

@@ -117,12 +117,7 @@ impl Backup {
             None => return Err(BackupError::Format),
         }
         let header: Header = serde_json::from_value(json).map_err(|_| BackupError::Format)?;
-        let row = |line: &[u8]| {
-            let tab = line.iter().position(|byte| *byte == b'\t')?;
-            let (key, value) = line.split_at(tab);
-            Some(Row { key: key.to_vec(), value: value.get(1..)?.to_vec() })
-        };
-        let rows = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(row);
+        let rows = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(decode_row);
         let rows: Vec<Row> = rows.collect::<Option<_>>().ok_or(BackupError::Corrupt)?;
         if crc32c::crc32c(lines) != header.checksum || rows.len() != header.rows {
             return Err(BackupError::Corrupt);
@@ -133,4 +128,10 @@ impl Backup {
         }
         Ok(Self { incarnation: header.incarnation, state })
     }
+}
+
+fn decode_row(line: &[u8]) -> Option<Row> {
+    let tab = line.iter().position(|byte| *byte == b'\t')?;
+    let (key, value) = line.split_at(tab);
+    Some(Row { key: key.to_vec(), value: value.get(1..)?.to_vec() })
 }

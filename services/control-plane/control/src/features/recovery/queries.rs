@@ -65,11 +65,16 @@ pub fn awaits_report(state: &State, node: NodeId) -> bool {
 /// Returns the names of the nodes that have not reported yet. They may hold volumes that are missing from the
 /// state.
 pub fn unreported_nodes(state: &State) -> BTreeSet<String> {
-    let has_pools = |id: &NodeId| state.pools.values().any(|pool| pool.node == *id);
-    // A node that has registered again and has no pools has nothing to report.
-    let may_know = |(id, node): &(&NodeId, &Node)| node.instance.0.is_nil() || has_pools(id);
-    let nodes = state.nodes.iter().filter(|(id, _)| awaits_report(state, **id)).filter(may_know);
+    let nodes = state
+        .nodes
+        .iter()
+        .filter(|(id, node)| awaits_report(state, **id) && may_have_records(state, **id, node));
     nodes.map(|(id, _)| state.node_name(*id)).collect()
+}
+
+/// A node that has registered again and has no pools has nothing to report.
+fn may_have_records(state: &State, id: NodeId, node: &Node) -> bool {
+    node.instance.0.is_nil() || state.pools.values().any(|pool| pool.node == id)
 }
 
 /// Returns whether `node` may have newer information about `volume` than this state, and so must not act on the

@@ -1,6 +1,6 @@
 //! Decides whether an operator may recover a volume, and which nodes and pools that gives up (PROTOCOL R32, R38).
 //!
-//! The request and the health conditions both use [`assess`], so a recovery is offered only if it is permitted.
+//! The request and the health conditions both use [`assess_recovery`], so only a permitted recovery is offered.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -10,6 +10,7 @@ use ashlar_io::Bug;
 use super::ReplicaCommand;
 use super::apply::data_loss::{Recovery, select_recovery};
 use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
 use crate::{ClusterView, Command, Rejection, integrity};
 
@@ -44,11 +45,10 @@ pub(crate) fn assess_recovery(
     let failed = failed_pools(view, id, volume, from);
     let is_usable = |replica: &Replica| view.is_pool_live(replica.pool) && !failed.contains(&replica.pool);
     // After a rollback, both sides have writes that the other lacks, so waiting helps neither (PROTOCOL R33).
-    let is_affected = |segment: &&Segment| {
+    let affected = Vec::from_iter(volume.segments.iter().filter(|segment| {
         !segment.replicas.values().any(|replica| volume.integrity.is_newer(replica))
             && select_recovery(state, volume, segment, is_usable) != Recovery::Unneeded
-    };
-    let affected = Vec::from_iter(volume.segments.iter().filter(is_affected));
+    }));
     if affected.is_empty() && volume.integrity.newer_pools.is_empty() {
         return Assessment::Unneeded;
     }
@@ -59,30 +59,50 @@ pub(crate) fn assess_recovery(
     if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
         return Assessment::Premature(integrity::describe_wait(state, &awaited, |node| view.is_live(node)));
     }
-    let is_complete = |replica: &Replica| replica.in_sync.is_some() || !replica.is_blank;
-    let has_replica = |node: NodeId, segment: &Segment| {
-        let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
-        local.any(|replica| is_usable(replica) && is_complete(replica))
-    };
-    // A segment that only stops waiting keeps its usable members, wherever they are.
-    let can_recover = |node: NodeId, segment: &Segment| {
-        has_replica(node, segment)
-            || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
-    };
-    let held = |node: &NodeId| affected.iter().filter(|segment| has_replica(*node, segment)).count();
-    let nodes = view.live_nodes.iter().copied();
-    let sources = nodes.filter(|node| affected.iter().all(|segment| can_recover(*node, segment)));
-    let may_be_used = |replica: &Replica| {
-        is_complete(replica) && (is_usable(replica) || !is_declared_lost(view, replica.pool))
-    };
-    let source = match sources.min_by_key(|node| Reverse(held(node))) {
-        Some(node) => Source::Node(node),
-        None if affected.iter().all(|segment| segment.replicas.values().any(may_be_used)) => {
-            Source::Unreachable
-        }
-        None => Source::Lost,
-    };
-    Assessment::Permitted(source)
+    Assessment::Permitted(choose_source(view, volume, &affected, is_usable))
+}
+
+/// Chooses the live node that can recover all `affected` segments and has replicas of the most of them.
+fn choose_source(
+    view: ClusterView<'_>,
+    volume: &Volume,
+    affected: &[&Segment],
+    is_usable: impl Fn(&Replica) -> bool + Copy,
+) -> Source {
+    let state = view.state;
+    let sources = view.live_nodes.iter().copied().filter(|node| {
+        // A segment that only stops waiting keeps its usable members, wherever they are.
+        affected.iter().all(|segment| {
+            has_source_on(state, segment, *node, is_usable)
+                || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
+        })
+    });
+    let best = sources.min_by_key(|node| {
+        Reverse(affected.iter().filter(|segment| has_source_on(state, segment, *node, is_usable)).count())
+    });
+    if let Some(node) = best {
+        return Source::Node(node);
+    }
+    let may_return = affected.iter().all(|segment| {
+        segment.replicas.values().any(|replica| {
+            is_complete(replica) && (is_usable(replica) || !is_declared_lost(view, replica.pool))
+        })
+    });
+    if may_return { Source::Unreachable } else { Source::Lost }
+}
+
+fn has_source_on(
+    state: &State,
+    segment: &Segment,
+    node: NodeId,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> bool {
+    let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
+    local.any(|replica| is_usable(replica) && is_complete(replica))
+}
+
+fn is_complete(replica: &Replica) -> bool {
+    replica.in_sync.is_some() || !replica.is_blank
 }
 
 /// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
@@ -136,16 +156,23 @@ fn failed_pools(
     }
     let mut failed = volume.pools();
     let is_chosen = |pool: &PoolId| from.is_some() && state.node_of(*pool) == from;
-    let is_degraded =
-        |pool: &PoolId| integrity::devices_in(state, *pool).any(|(_, device)| device.is_missing);
-    let has_device =
-        |pool: &PoolId| integrity::devices_in(state, *pool).any(|(_, device)| !device.is_missing);
     // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
     // that node has found shards to be missing and has another replica.
     let is_vouched_for = from.is_none_or(|from| !volume.blocked_nodes.contains(&from))
-        || failed.iter().filter(|pool| is_chosen(pool)).all(is_degraded);
-    failed.retain(|pool| is_degraded(pool) && !(is_chosen(pool) && is_vouched_for && has_device(pool)));
+        || failed.iter().filter(|pool| is_chosen(pool)).all(|pool| has_missing_device(state, *pool));
+    failed.retain(|pool| {
+        has_missing_device(state, *pool)
+            && !(is_chosen(pool) && is_vouched_for && has_present_device(state, *pool))
+    });
     failed
+}
+
+fn has_missing_device(state: &State, pool: PoolId) -> bool {
+    integrity::devices_in(state, pool).any(|(_, device)| device.is_missing)
+}
+
+fn has_present_device(state: &State, pool: PoolId) -> bool {
+    integrity::devices_in(state, pool).any(|(_, device)| !device.is_missing)
 }
 
 #[cfg(test)]

@@ -37,11 +37,17 @@ pub(crate) fn is_needed_by_primary(state: &State, volume: &Volume, segment: &Seg
 pub fn is_blocked_by_missing_device(state: &State, volume: &Volume) -> bool {
     let degraded: BTreeSet<PoolId> =
         state.devices.values().filter(|device| device.is_missing).map(|device| device.pool).collect();
-    let is_down = |pool| state.node_of(pool).is_none_or(|node| state.is_down(node));
-    let is_unusable = |replica: &Replica| {
-        replica.in_sync.is_none() || degraded.contains(&replica.pool) || is_down(replica.pool)
-    };
-    !degraded.is_empty() && volume.segments.iter().any(|segment| segment.replicas.values().all(is_unusable))
+    !degraded.is_empty()
+        && volume
+            .segments
+            .iter()
+            .any(|segment| segment.replicas.values().all(|replica| is_unusable(state, replica, &degraded)))
+}
+
+fn is_unusable(state: &State, replica: &Replica, degraded: &BTreeSet<PoolId>) -> bool {
+    replica.in_sync.is_none()
+        || degraded.contains(&replica.pool)
+        || state.node_of(replica.pool).is_none_or(|node| state.is_down(node))
 }
 
 /// Allows new takeover attempts for volumes with replicas on `node`, after the node or one of its devices has

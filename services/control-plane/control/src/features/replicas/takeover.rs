@@ -1,14 +1,14 @@
 //! In-sync set changes that a new primary commits while taking over a volume (PROTOCOL R3).
 //!
-//! 1. [`begin`] removes replicas that are unreachable or have restarted since they joined the set.
+//! 1. [`begin_takeover`] removes replicas that are unreachable or have restarted since they joined the set.
 //! 2. The primary opens the volume, which makes the remaining replicas identical.
-//! 3. If all replicas had restarted, [`confirm`] records their new instances. It also records that the segments added
+//! 3. If all replicas had restarted, [`confirm_takeover`] records their new instances. It also records that the segments added
 //!    by a resize may now hold data.
 //!
 //! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
 //!
 //! For example, a, b and c lose power with volatile write caches, and only a and b return. c may have kept writes that
-//! they lost, so [`begin`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R3), or
+//! they lost, so [`begin_takeover`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R3), or
 //! its wait expires (R31). Step 1 then removes c, and step 2 uses both a and b.
 
 use std::collections::BTreeMap;
@@ -62,25 +62,38 @@ fn best_standing(
     segment: &Segment,
     reached: &ReachedReplicas,
 ) -> Option<Standing> {
-    let standing = |(id, replica): (&ReplicaId, _)| {
-        latest_data::standing_under(state, volume, segment, replica, *reached.get(&(index, *id))?)
-    };
-    segment.replicas.iter().filter_map(standing).max()
+    segment
+        .replicas
+        .iter()
+        .filter_map(|(id, replica)| {
+            latest_data::standing_under(state, volume, segment, replica, *reached.get(&(index, *id))?)
+        })
+        .max()
 }
 
 /// Returns what the reached replicas have retained of a volume's writes, in the segment where that is least (PROTOCOL
 /// R36).
 pub fn retained_writes(state: &State, volume: &Volume, reached: &ReachedReplicas) -> Retained {
-    let best_of = |(index, segment): (u32, &Segment)| {
-        let retained = |(id, replica): (&ReplicaId, _)| {
-            latest_data::retained_under(state, replica, *reached.get(&(index, *id))?)
-        };
-        segment.replicas.iter().filter_map(retained).max()
-    };
     let at_risk = (0..)
         .zip(&volume.segments)
         .filter(|(_, segment)| latest_data::may_have_cached_writes(state, volume, segment));
-    at_risk.filter_map(best_of).min().unwrap_or(Retained::All)
+    at_risk
+        .filter_map(|(index, segment)| best_retained(state, index, segment, reached))
+        .min()
+        .unwrap_or(Retained::All)
+}
+
+fn best_retained(
+    state: &State,
+    index: u32,
+    segment: &Segment,
+    reached: &ReachedReplicas,
+) -> Option<Retained> {
+    segment
+        .replicas
+        .iter()
+        .filter_map(|(id, replica)| latest_data::retained_under(state, replica, *reached.get(&(index, *id))?))
+        .max()
 }
 
 /// Returns the removals to commit before opening the volume.
@@ -98,11 +111,11 @@ pub fn begin_takeover(
         let instance = |replica: &ReplicaId| reached.get(&(index, *replica)).copied();
         let members = || segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
         let any_unrestarted = members().any(|(id, replica)| replica.in_sync == instance(id));
-        let must_leave = |id: &ReplicaId, recorded| {
-            if any_unrestarted { recorded != instance(id) } else { instance(id).is_none() }
-        };
-        let leaving: Vec<ReplicaId> =
-            members().filter(|(id, replica)| must_leave(id, replica.in_sync)).map(|(id, _)| *id).collect();
+        // Replicas that have restarted stay only if all that were reached have.
+        let leaving = members().filter(|(id, replica)| {
+            if any_unrestarted { replica.in_sync != instance(id) } else { instance(id).is_none() }
+        });
+        let leaving: Vec<ReplicaId> = leaving.map(|(id, _)| *id).collect();
         if leaving.len() == members().count() {
             return Err(TakeoverBlocked::NoInSyncReplica(index));
         }

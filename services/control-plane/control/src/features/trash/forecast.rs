@@ -194,9 +194,9 @@ fn can_free(view: ClusterView<'_>, pool: PoolId) -> bool {
 
 /// Returns whether a primary can open a volume, and so reclaim its head.
 fn can_reclaim(view: ClusterView<'_>, volume: &Volume) -> bool {
-    let is_reachable =
-        |segment| replicas::latest_data(view.state, volume, segment).is_available(|node| view.is_live(node));
-    volume.segments.iter().all(is_reachable)
+    volume.segments.iter().all(|segment| {
+        replicas::latest_data(view.state, volume, segment).is_available(|node| view.is_live(node))
+    })
 }
 
 /// Returns the bytes that a trashed volume has allocated in a pool, once its node has reported them.

@@ -85,15 +85,19 @@ impl Trash {
 /// Returns the bytes that a pool must get back in order not to be nearly full, in its devices and in the space that
 /// volumes with thin snapshots share.
 fn excess_bytes(view: ClusterView<'_>, pool: PoolId) -> u64 {
-    let margin = |bytes: u64| bytes / 100 * NEAR_FULL_FREE_PERCENT;
     let physical = view.pool_usage(pool).map_or(0, |usage| {
-        margin(usage.used_bytes.saturating_add(usage.free_bytes)).saturating_sub(usage.free_bytes)
+        margin_bytes(usage.used_bytes.saturating_add(usage.free_bytes)).saturating_sub(usage.free_bytes)
     });
     let shared = snapshots::shared_space(view, pool).map_or(0, |space| {
-        let needed_bytes = space.used_bytes.saturating_add(margin(space.limit_bytes).max(EXTENT_BYTES));
+        let needed_bytes = space.used_bytes.saturating_add(margin_bytes(space.limit_bytes).max(EXTENT_BYTES));
         needed_bytes.saturating_sub(space.limit_bytes)
     });
     physical.saturating_add(shared)
+}
+
+/// Returns the free space below which a space of `bytes` is nearly full.
+fn margin_bytes(bytes: u64) -> u64 {
+    bytes / 100 * NEAR_FULL_FREE_PERCENT
 }
 
 /// Returns the purge that relieves the pools that are nearly full, if there is one.
@@ -106,13 +110,14 @@ fn plan_relief(view: ClusterView<'_>) -> Option<Command> {
     if pools.is_empty() {
         return None;
     }
-    let shortage = |view: ClusterView<'_>| -> u64 {
-        pools.iter().map(|pool| excess_bytes(view, *pool)).fold(0, u64::saturating_add)
-    };
-    match forecast::relief(view, PurgeCause::PoolNearFull, shortage) {
+    match forecast::relief(view, PurgeCause::PoolNearFull, |view| total_excess_bytes(view, &pools)) {
         Relief::Purge(command) => Some(*command),
         Relief::Pending | Relief::Impossible => None,
     }
+}
+
+fn total_excess_bytes(view: ClusterView<'_>, pools: &[PoolId]) -> u64 {
+    pools.iter().map(|pool| excess_bytes(view, *pool)).fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use ashlar_io::Bug;
 use super::{Replica, Segment, Volume, WriteCache};
 use crate::failover::{Failover, NO_CANDIDATE};
 use crate::health::{Condition, Kind, Object, Observation, Severity};
-use crate::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::nodes::{awaits_resources, read_only_remedy};
 use crate::rebuild::PendingRebuilds;
 use crate::reconcile::Reconciler as _;
@@ -33,15 +33,18 @@ pub enum VolumeHealth {
 impl VolumeHealth {
     /// Summarizes the conditions of one volume.
     pub fn from_conditions(conditions: &[Condition]) -> Self {
-        let health = |condition: &Condition| match condition.kind {
+        conditions.iter().map(Self::of).max().unwrap_or(Self::Healthy)
+    }
+
+    fn of(condition: &Condition) -> Self {
+        match condition.kind {
             Kind::VolumeUnavailable | Kind::VolumeLocked | Kind::VolumeStalled => Self::Unavailable,
             Kind::VolumeStatusUnknown | Kind::MemberFailed => Self::Unknown,
             Kind::VolumeDegraded | Kind::VolumeNoRedundancy | Kind::VolumeSlow => Self::Degraded,
             Kind::VolumeResyncing => Self::Resyncing,
             kind if kind.severity() == Severity::Critical => Self::Degraded,
             _ => Self::Healthy,
-        };
-        conditions.iter().map(health).max().unwrap_or(Self::Healthy)
+        }
     }
 
     /// Returns whether the volume is known to serve I/O.
@@ -195,11 +198,20 @@ impl<'a> VolumeCheck<'a> {
 
     /// Explains each pool by its failed node or device, or else by `symptom` and the error that the primary saw.
     fn faults(&self, pools: &BTreeSet<PoolId>, symptom: &str, symptoms: &VolumeSymptoms) -> Faults {
-        let reported = |pool: &PoolId| match symptoms.failures.get(pool) {
-            Some(reason) => (Object::Pool(*pool), format!("{symptom} ({reason}){}", self.location(*pool))),
-            None => (Object::Pool(*pool), format!("{symptom}{}", self.location(*pool))),
+        pools
+            .iter()
+            .map(|pool| self.fault(*pool).unwrap_or_else(|| self.reported_fault(*pool, symptom, symptoms)))
+            .collect()
+    }
+
+    /// Describes a pool for which only the primary's report shows a problem.
+    fn reported_fault(&self, pool: PoolId, symptom: &str, symptoms: &VolumeSymptoms) -> (Object, String) {
+        let location = self.location(pool);
+        let description = match symptoms.failures.get(&pool) {
+            Some(reason) => format!("{symptom} ({reason}){location}"),
+            None => format!("{symptom}{location}"),
         };
-        pools.iter().map(|pool| self.fault(*pool).unwrap_or_else(|| reported(pool))).collect()
+        (Object::Pool(pool), description)
     }
 
     /// Returns the symptoms of a volume that is being served, or else the reason that it is not.
@@ -208,16 +220,12 @@ impl<'a> VolumeCheck<'a> {
         let Some(primary) = volume.primary else {
             return Err(self.rollback().unwrap_or_else(|| self.unavailable(NO_CANDIDATE)));
         };
-        let about_primary =
-            |problem| format!("primary node {} {problem}", view.state.node_name(primary.node));
-        let unavailable =
-            |problem| self.unavailable(&about_primary(problem)).caused_by([Object::Node(primary.node)]);
         if !view.is_live(primary.node) {
-            return Err(unavailable("is unreachable"));
+            return Err(self.primary_unavailable(primary.node, "is unreachable"));
         }
         let is_fresh = |age| age < STALE_AFTER || view.state.has_bug(Bug::TrustStaleReport);
         let Some((report, _)) = view.reports.latest(primary.node).filter(|(_, age)| is_fresh(*age)) else {
-            let cause = about_primary("is not reporting");
+            let cause = self.describe_primary(primary.node, "is not reporting");
             let remedy = "run `ashlar cluster check` on that node";
             return Err(Kind::VolumeStatusUnknown
                 .on(Object::Volume(id), cause, remedy)
@@ -226,33 +234,37 @@ impl<'a> VolumeCheck<'a> {
         // Either the new instance's report or its registration may arrive first.
         let registered = view.state.nodes.get(&primary.node).map(|node| node.instance);
         if report.summary.instance != Some(primary.instance) || registered != Some(primary.instance) {
-            return Err(unavailable("has restarted"));
+            return Err(self.primary_unavailable(primary.node, "has restarted"));
         }
         let is_reachable = |segment| in_sync_pools(segment).any(|pool| view.is_pool_live(pool));
         match report.volumes.get(&id).filter(|report| report.open_epoch == Some(volume.primary_epoch)) {
-            None => Err(unavailable("is opening the volume")),
-            Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
+            None => Err(self.primary_unavailable(primary.node, "is opening the volume")),
+            Some(report) if report.symptoms.is_suspended => {
+                Err(self.primary_unavailable(primary.node, "has suspended the volume"))
+            }
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
             Some(_) => Err(self.unavailable("a segment of the volume has no reachable in-sync replica")),
         }
     }
 
+    fn describe_primary(&self, node: NodeId, problem: &str) -> String {
+        format!("primary node {} {problem}", self.view.state.node_name(node))
+    }
+
+    fn primary_unavailable(&self, node: NodeId, problem: &str) -> Condition {
+        self.unavailable(&self.describe_primary(node, problem)).caused_by([Object::Node(node)])
+    }
+
     /// Describes the choice that an operator has to make after a rollback (PROTOCOL R33).
     fn rollback(&self) -> Option<Condition> {
-        let state = self.view.state;
         let newer = &self.volume.integrity.newer_pools;
         let in_sync = BTreeSet::from_iter(self.volume.segments.iter().flat_map(in_sync_pools));
         let older = &in_sync - newer;
-        let command = |pool: Option<&PoolId>| {
-            let node = pool.and_then(|pool| state.node_of(*pool));
-            let node = node.map_or_else(|| "NODE".to_owned(), |node| state.node_name(node));
-            format!("`ashlar volume recover {} --from {node} --accept-data-loss`", state.volume_name(self.id))
-        };
         let remedy = format!(
             "stop the hosts, then either return to the data from before the rollback with {}, or keep what was served \
              since with {}",
-            command(Some(newer.first()?)),
-            command(older.first())
+            self.recovery_command(Some(newer.first()?)),
+            self.recovery_command(older.first())
         );
         let mut faults = Faults::new();
         faults.extend(older.iter().map(|pool| (Object::Pool(*pool), "has older contents".to_owned())));
@@ -260,6 +272,14 @@ impl<'a> VolumeCheck<'a> {
         let summary =
             "stopped because the in-sync replicas were rolled back, so hosts may have read outdated data";
         Some(self.condition(Kind::VolumeUnavailable, summary, faults, &remedy))
+    }
+
+    /// Returns the command that recovers the volume from the node of `pool`.
+    fn recovery_command(&self, pool: Option<&PoolId>) -> String {
+        let state = self.view.state;
+        let node = pool.and_then(|pool| state.node_of(*pool));
+        let node = node.map_or_else(|| "NODE".to_owned(), |node| state.node_name(node));
+        format!("`ashlar volume recover {} --from {node} --accept-data-loss`", state.volume_name(self.id))
     }
 
     fn unavailable(&self, summary: &str) -> Condition {
@@ -294,10 +314,7 @@ impl<'a> VolumeCheck<'a> {
         } else if let Some(wait) = self.replica_wait() {
             return Condition { cause: format!("{}; {wait}", condition.cause), ..condition };
         }
-        let is_reachable = |segment| {
-            replicas::latest_data(state, self.volume, segment).is_available(|node| self.view.is_live(node))
-        };
-        if self.has_leader || !self.volume.segments.iter().all(is_reachable) {
+        if self.has_leader || !self.is_latest_data_reachable() {
             condition.cause += &format!(
                 "; the latest data is on node {}",
                 replicas::describe_required_nodes(state, self.volume)
@@ -306,12 +323,20 @@ impl<'a> VolumeCheck<'a> {
         condition
     }
 
+    fn is_latest_data_reachable(&self) -> bool {
+        self.volume.segments.iter().all(|segment| {
+            replicas::latest_data(self.view.state, self.volume, segment)
+                .is_available(|node| self.view.is_live(node))
+        })
+    }
+
     /// Offers a recovery only if waiting cannot help (PROTOCOL R38).
     fn outage_remedy(&self) -> String {
         let state = self.view.state;
         match replicas::assess_recovery(self.view, self.id, self.volume, None) {
             Assessment::Unneeded => {
-                "wait for the failover; if it keeps failing, restore these nodes, their devices and their links".to_owned()
+                "wait for the failover; if it keeps failing, restore these nodes, their devices and their links"
+                    .to_owned()
             }
             Assessment::Premature(wait) => wait,
             Assessment::Permitted(Source::Node(source)) => format!(
@@ -408,10 +433,10 @@ impl<'a> VolumeCheck<'a> {
                 .filter(|replica| replica.in_sync.is_some() || symptoms.failures.contains_key(&replica.pool))
                 .map(|replica| replica.pool)
                 .collect();
-            let has_failed =
-                |pool: &PoolId| self.fault(*pool).is_some() || symptoms.failures.contains_key(pool);
-            let (failed, others): (BTreeSet<PoolId>, BTreeSet<PoolId>) =
-                pools.iter().copied().partition(has_failed);
+            let (failed, others): (BTreeSet<PoolId>, BTreeSet<PoolId>) = pools
+                .iter()
+                .copied()
+                .partition(|pool| self.fault(*pool).is_some() || symptoms.failures.contains_key(pool));
             let names =
                 Vec::from_iter(pools.iter().map(|pool| self.view.state.pool_name(*pool))).join(" and ");
             let mut faults = self.faults(&failed, "returned an error", symptoms);
@@ -437,17 +462,22 @@ impl<'a> VolumeCheck<'a> {
 
     /// The last in-sync replica is never evicted, so nothing else reveals the loss of its device while it is idle.
     fn missing_data(&self) -> Option<Condition> {
-        let is_usable = |(id, replica): (&ReplicaId, &Replica)| {
-            let node = self.view.state.node_of(replica.pool);
-            let report = node.and_then(|node| self.view.report(node)?.volumes.get(&self.id));
-            replica.in_sync.is_some() && report.is_none_or(|report| !report.missing_replicas.contains(id))
-        };
-        let affected = self.volume.segments.iter().filter(|segment| !segment.replicas.iter().any(is_usable));
+        let affected =
+            self.volume.segments.iter().filter(|segment| {
+                !segment.replicas.iter().any(|(id, replica)| self.has_all_data(*id, replica))
+            });
         let faults: Faults = affected.flat_map(in_sync_pools).filter_map(|pool| self.fault(pool)).collect();
         let summary =
             "a segment of the volume has no complete in-sync replica, so requests for its data can fail";
         let remedy = "reattach the device; if it is permanently lost, run `ashlar device remove` for it";
         (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
+    }
+
+    /// Whether a replica is in sync, and its node has not reported it as missing.
+    fn has_all_data(&self, id: ReplicaId, replica: &Replica) -> bool {
+        let node = self.view.state.node_of(replica.pool);
+        let report = node.and_then(|node| self.view.report(node)?.volumes.get(&self.id));
+        replica.in_sync.is_some() && report.is_none_or(|report| !report.missing_replicas.contains(&id))
     }
 
     /// A slow replica beside a good one serves no reads, so it is harmless while it delays no write (CONTROL C19).
@@ -471,12 +501,13 @@ impl<'a> VolumeCheck<'a> {
 
     /// Returns the pools of the in-sync replicas that have lost metadata.
     fn damaged_pools(&self) -> impl Iterator<Item = PoolId> {
-        let is_damaged = |pool: &PoolId| {
-            let report =
-                self.view.state.node_of(*pool).and_then(|node| self.view.report(node)?.volumes.get(&self.id));
-            report.is_some_and(|report| report.damaged_pools.contains(pool))
-        };
-        self.volume.segments.iter().flat_map(in_sync_pools).filter(is_damaged)
+        self.volume.segments.iter().flat_map(in_sync_pools).filter(|pool| self.is_damaged(*pool))
+    }
+
+    fn is_damaged(&self, pool: PoolId) -> bool {
+        let report =
+            self.view.state.node_of(pool).and_then(|node| self.view.report(node)?.volumes.get(&self.id));
+        report.is_some_and(|report| report.damaged_pools.contains(&pool))
     }
 
     /// A replica that has lost metadata stays in sync, but provides no redundancy until it is repaired (PROTOCOL S23).
@@ -495,33 +526,22 @@ impl<'a> VolumeCheck<'a> {
         symptoms: &VolumeSymptoms,
         pending: Option<&PendingRebuilds<'_>>,
     ) -> Option<Condition> {
-        let state = self.view.state;
         let placed = self.volume.spec.replica_count as usize;
         let desired = self.volume.next_placement().map_or(placed, |next| next.replica_count as usize);
-        // Without a quorum, the in-sync set still lists the replicas of nodes that are down.
-        let is_usable = |replica: &&Replica| {
-            let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));
-            node.and_then(|node| state.nodes.get(&node))
-                .is_some_and(|node| replica.in_sync == Some(node.instance))
-        };
         let is_resyncing = |pool: &PoolId| symptoms.resyncing.contains(pool) && self.fault(*pool).is_none();
         let mut fewest = desired;
         let mut is_recovering = true;
         let mut pools = BTreeSet::new();
         for segment in &self.volume.segments {
-            let usable = segment.replicas.values().filter(is_usable).count();
+            let usable =
+                segment.replicas.values().filter(|replica| self.is_live_and_in_sync(replica)).count();
             if usable < desired {
-                let others = || {
-                    segment
-                        .replicas
-                        .values()
-                        .filter(|replica| !is_usable(replica))
-                        .map(|replica| replica.pool)
-                };
+                let unusable = segment.replicas.values().filter(|replica| !self.is_live_and_in_sync(replica));
+                let others = unusable.map(|replica| replica.pool);
                 fewest = fewest.min(usable);
                 // The replicas beyond those that can be placed now follow when the flatten ends.
-                is_recovering &= usable + others().filter(is_resyncing).count() >= desired.min(placed);
-                pools.extend(others());
+                is_recovering &= usable + others.clone().filter(is_resyncing).count() >= desired.min(placed);
+                pools.extend(others);
             }
         }
         if fewest == desired {
@@ -546,5 +566,13 @@ impl<'a> VolumeCheck<'a> {
             condition.cause += &format!("; {start}");
         }
         Some(condition)
+    }
+
+    /// Without a quorum, the in-sync set still lists the replicas of nodes that are down.
+    fn is_live_and_in_sync(&self, replica: &Replica) -> bool {
+        let state = self.view.state;
+        let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));
+        node.and_then(|node| state.nodes.get(&node))
+            .is_some_and(|node| replica.in_sync == Some(node.instance))
     }
 }

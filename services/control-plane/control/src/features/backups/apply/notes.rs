@@ -79,7 +79,7 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
 
 /// Returns a policy of a volume whose target does not exist.
 fn stopped_policy(state: &State, volume: &Volume) -> Option<Arc<Policy>> {
-    let is_lost = |target: &String| !state.backups.targets.contains_key(target);
+    let targets = &state.backups.targets;
     let mut all = volume.policies.iter().map(|assignment| &assignment.policy);
-    all.find(|policy| policy.target.as_ref().is_some_and(is_lost)).cloned()
+    all.find(|policy| policy.target.as_ref().is_some_and(|target| !targets.contains_key(target))).cloned()
 }

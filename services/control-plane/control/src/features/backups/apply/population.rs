@@ -87,9 +87,11 @@ pub(super) fn update(
 
 /// Makes a restore or standby write its whole backup again, because the volume may have changed (BACKUP B15).
 pub(crate) fn restart_population(state: &mut State, id: VolumeId) {
-    let is_restoring =
-        |volume: &Volume| volume.contents.restore().is_some() && volume.contents.is_populating();
-    if !state.volumes.get(&id).is_some_and(is_restoring) || state.has_bug(Bug::KeepRestoreProgress) {
+    let is_restoring = state
+        .volumes
+        .get(&id)
+        .is_some_and(|volume| volume.contents.restore().is_some() && volume.contents.is_populating());
+    if !is_restoring || state.has_bug(Bug::KeepRestoreProgress) {
         return;
     }
     let Some(volume) = state.volumes.get_mut(&id) else { return };

@@ -56,9 +56,8 @@ pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries)
     let AdoptedSeries { id, term, .. } = *adopted;
     let name = volumes::find_visible(state, key.volume)?.name.clone();
     description::check_adoption(state, key, id, adopted.backups.len())?;
-    let is_earlier = |attempt: u64| attempt < term;
     let attempts = adopted.backups.values().filter_map(|backup| Some(backup.head()?.attempt));
-    if !attempts.chain(adopted.backups.keys().copied()).all(is_earlier) {
+    if !attempts.chain(adopted.backups.keys().copied()).all(|attempt| attempt < term) {
         return invalid(format!("backup series {id} has a backup that is newer than its objects"));
     }
     for backup in adopted.backups.values() {

@@ -152,9 +152,9 @@ pub(super) fn start(
         )));
     }
     // Standbys and restores take the last backup of a series for its newest.
-    let is_later = |(_, other): &(u64, &VolumeBackup)| other.created_ms > source.created_ms;
     if !source.name.starts_with(BACKUP_PREFIX)
-        && let Some((_, later)) = state.backups.all_of(&series).find(is_later)
+        && let Some((_, later)) =
+            state.backups.all_of(&series).find(|(_, other)| other.created_ms > source.created_ms)
     {
         return invalid(format!(
             "snapshot {0}@{1} is older than backup {0}@{2}; back up a clone of it, or use another target",
@@ -303,7 +303,6 @@ fn change_series(
     series: &mut Series,
     change: &SeriesChange,
 ) -> Result<(), Rejection> {
-    let not_found = |number| Rejection::NotFound(format!("backup number {number}"));
     match change {
         SeriesChange::Claim { attempt } => {
             abandon_attempt(series);
@@ -318,7 +317,7 @@ fn change_series(
         }
         SeriesChange::Complete { attempt } => complete(state, series, *attempt)?,
         SeriesChange::Fail { number, failure } => {
-            let backup = remove_pending(series, *number).ok_or_else(|| not_found(number))?;
+            let backup = remove_pending(series, *number).ok_or_else(|| backup_not_found(*number))?;
             series.failed = Some((*number, backup, failure.clone()));
         }
         SeriesChange::Delete { number, cause } => {
@@ -338,7 +337,8 @@ fn change_series(
             let is_deleted = series.failed.take_if(|(failed, ..)| failed == number).is_some()
                 || remove_pending(series, *number).is_some();
             if !is_deleted {
-                state.backups.complete.remove(&(series.id, *number)).ok_or_else(|| not_found(number))?;
+                let removed = state.backups.complete.remove(&(series.id, *number));
+                removed.ok_or_else(|| backup_not_found(*number))?;
             }
             series.garbage_revision.advance();
         }
@@ -388,21 +388,28 @@ fn change_series(
         series.damage_cause = None;
     }
     // A chain is not worth extending once all its backups are deleted.
-    let has_backup_in = |chain: u64| {
-        state.backups.all_of(series).any(|(_, backup)| backup.head().is_some_and(|head| head.chain == chain))
-    };
-    if series.parent.as_ref().is_some_and(|parent| !has_backup_in(parent.chain.head.chain)) {
+    if let Some(parent) = &series.parent
+        && !has_backup_in_chain(state, series, parent.chain.head.chain)
+    {
         series.parent = None;
         series.garbage_revision.advance();
     }
     Ok(())
 }
 
+fn backup_not_found(number: u64) -> Rejection {
+    Rejection::NotFound(format!("backup number {number}"))
+}
+
+fn has_backup_in_chain(state: &State, series: &Series, chain: u64) -> bool {
+    state.backups.all_of(series).any(|(_, backup)| backup.head().is_some_and(|head| head.chain == chain))
+}
+
 /// Checks that a newer backup takes the place of one that expires. Damage may have been found since it was chosen.
 fn check_successor(state: &State, series: &Series, number: u64) -> Result<(), Rejection> {
     let is_good = |number: u64| !series.damaged.contains(&number);
-    let is_successor = |other: u64| other > number && (is_good(other) || !is_good(number));
-    if !state.backups.of(series.id).any(|(other, _)| is_successor(other)) {
+    // A damaged backup can only replace one that is damaged too.
+    if !state.backups.of(series.id).any(|(other, _)| other > number && (is_good(other) || !is_good(number))) {
         return Err(Rejection::InUse(format!("no newer backup can take the place of number {number}")));
     }
     Ok(())

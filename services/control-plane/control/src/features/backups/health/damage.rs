@@ -9,7 +9,7 @@ use crate::state::State;
 /// A verification is overdue after this many intervals: one until it is due, and one for its downloads.
 const OVERDUE_INTERVALS: u64 = 2;
 
-fn object(state: &State, key: &SeriesKey) -> Object {
+pub(super) fn object(state: &State, key: &SeriesKey) -> Object {
     state.visible_volume(key.volume).map_or(Object::Cluster, |_| Object::Volume(key.volume))
 }
 

@@ -19,10 +19,6 @@ pub(crate) fn describe_age(age_s: u64) -> String {
 }
 
 fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: &mut Vec<Condition>) {
-    let object = || match view.state.visible_volume(key.volume) {
-        Some(_) => Object::Volume(key.volume),
-        None => Object::Cluster,
-    };
     let target = &key.target;
     let volume = series.display_name();
     if let Some((job, failure)) = series.failures.first_key_value() {
@@ -32,7 +28,7 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
         };
         let cause = format!("cannot {action} of {volume} in target {target}: {}", failure.message);
         found.push(Kind::BackupFailing.on(
-            object(),
+            damage::object(view.state, key),
             cause,
             "remove the cause; the job resumes automatically",
         ));
@@ -40,7 +36,7 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
         let cause =
             format!("backup {volume}@{} in target {target} has failed: {}", backup.name, failure.message);
         found.push(Kind::BackupFailing.on(
-            object(),
+            damage::object(view.state, key),
             cause,
             "remove the cause, and make another backup or delete this one",
         ));

@@ -77,11 +77,14 @@ impl HostProtection {
 /// Returns the grants of a volume by NQN, without its attachments.
 pub(crate) fn permanent_grants(state: &State, volume: &Volume) -> BTreeMap<String, SavedGrant> {
     let hosts = volume.grants.hosts().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
-    let grant = |nqn: &String| SavedGrant {
+    hosts.map(|nqn| (nqn.clone(), saved_grant(state, volume, nqn))).collect()
+}
+
+fn saved_grant(state: &State, volume: &Volume, nqn: &str) -> SavedGrant {
+    SavedGrant {
         is_read_only: volume.grants.is_read_only(nqn),
         keys: HostProtection::of(hosts::find_host(state, nqn)),
-    };
-    hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect()
+    }
 }
 
 /// Returns the current description of the volume of the series `key`.

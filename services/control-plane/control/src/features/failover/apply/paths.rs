@@ -58,10 +58,7 @@ pub(crate) fn await_reconnection(state: &mut State, node: NodeId) {
 /// Records the paths through `node` that are in the state `from` as disconnected since now.
 fn mark_disconnected(state: &mut State, node: NodeId, from: PathState) {
     let now_ms = state.now_ms;
-    let is_affected = |paths: &VolumePaths| {
-        paths.hosts.values().filter_map(|nodes| nodes.get(&node)).any(|path| path.state == from)
-    };
-    let affected = state.paths.iter().filter(|(_, paths)| is_affected(paths));
+    let affected = state.paths.iter().filter(|(_, paths)| has_path_in_state(paths, node, from));
     for volume in Vec::from_iter(affected.map(|(id, _)| *id)) {
         update(state, volume, |paths| {
             let through_node = paths.hosts.values_mut().filter_map(|nodes| nodes.get_mut(&node));
@@ -71,6 +68,10 @@ fn mark_disconnected(state: &mut State, node: NodeId, from: PathState) {
             }
         });
     }
+}
+
+fn has_path_in_state(paths: &VolumePaths, node: NodeId, state: PathState) -> bool {
+    paths.hosts.values().filter_map(|nodes| nodes.get(&node)).any(|path| path.state == state)
 }
 
 fn check_node(state: &State, node: NodeId) -> Result<(), Rejection> {

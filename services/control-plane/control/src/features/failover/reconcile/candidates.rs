@@ -71,7 +71,7 @@ pub(crate) struct Candidates<'a> {
     view: ClusterView<'a>,
     id: VolumeId,
     volume: &'a Volume,
-    /// See [`crate::State::followed_node`].
+    /// See [`rebalance::followed_node`].
     followed: Option<NodeId>,
     hosts: Connectivity<'a>,
     /// Number of segments whose latest data each candidate has. Empty if the data of any segment is unavailable.
@@ -158,12 +158,10 @@ impl<'a> Candidates<'a> {
 
     /// Selects destinations for a switchover, which never goes to a node that is shutting down or cut off.
     fn select(&self, is_selected: impl Fn(NodeId, Rank) -> bool) -> Vec<NodeId> {
-        let is_running =
-            |node: &NodeId| self.view.state.nodes.get(node).is_some_and(|node| !node.is_stopping);
         self.segments
             .keys()
             .copied()
-            .filter(is_running)
+            .filter(|node| self.view.state.nodes.get(node).is_some_and(|node| !node.is_stopping))
             .filter(|node| {
                 let rank = self.rank(*node);
                 !rank.is_cut_off && is_selected(*node, rank)
@@ -200,21 +198,21 @@ impl<'a> Candidates<'a> {
             }
         }
 
-        let has_replica = || self.volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(primary));
-        let better_nodes = |is_remedy: fn(Rank) -> bool| {
-            self.select(|node, rank| {
-                rank < current && !rank.is_leaving && is_remedy(rank) && self.is_safe(primary, node)
-            })
-        };
         if current.is_leaving {
-            Some((self.departure_cause(primary), better_nodes(|_| true)))
+            Some((self.departure_cause(primary), self.better_nodes(primary, current, |_| true)))
         } else if current.is_cut_off {
             // A node that has the data is better even if it is the one to blame.
-            Some((PrimaryChangeCause::Impaired, better_nodes(|_| true)))
+            Some((PrimaryChangeCause::Impaired, self.better_nodes(primary, current, |_| true)))
         } else if current.is_impaired {
-            Some((PrimaryChangeCause::Impaired, better_nodes(|rank| !rank.is_impaired)))
-        } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {
-            Some((PrimaryChangeCause::Locality, better_nodes(|rank| !rank.is_impaired && !rank.lacks_data)))
+            Some((
+                PrimaryChangeCause::Impaired,
+                self.better_nodes(primary, current, |rank| !rank.is_impaired),
+            ))
+        } else if current.lacks_data && !self.hosts.is_requested(primary) && !self.has_replica_on(primary) {
+            Some((
+                PrimaryChangeCause::Locality,
+                self.better_nodes(primary, current, |rank| !rank.is_impaired && !rank.lacks_data),
+            ))
         } else if current.unserved_hosts > 0 {
             Some((PrimaryChangeCause::HostPath, Vec::new()))
         } else if current.is_remote {
@@ -222,6 +220,17 @@ impl<'a> Candidates<'a> {
         } else {
             None
         }
+    }
+
+    fn has_replica_on(&self, node: NodeId) -> bool {
+        self.volume.pools().into_iter().any(|pool| self.view.state.node_of(pool) == Some(node))
+    }
+
+    /// Returns the nodes that outrank `current`, the rank of `primary`, and can safely take over from it.
+    fn better_nodes(&self, primary: NodeId, current: Rank, is_remedy: fn(Rank) -> bool) -> Vec<NodeId> {
+        self.select(|node, rank| {
+            rank < current && !rank.is_leaving && is_remedy(rank) && self.is_safe(primary, node)
+        })
     }
 
     /// Returns the switchover to the host's node, if that is better than `primary` (CONTROL C72). It has no destination

@@ -56,11 +56,15 @@ impl Attempts {
         elapsed: Duration,
     ) -> Option<Primary> {
         let is_due = elapsed >= self.last + backoff(Failover::INTERVAL, self.count);
-        let failed_at = |primary: &Primary| {
-            let &(at, earlier) = self.failed.get(primary)?;
-            (is_failover(cause) || !is_failover(earlier)).then_some(at)
-        };
-        candidates.min_by_key(failed_at).filter(|primary| is_due || failed_at(primary).is_none())
+        candidates
+            .min_by_key(|primary| self.failed_at(primary, cause))
+            .filter(|primary| is_due || self.failed_at(primary, cause).is_none())
+    }
+
+    /// Returns when the promotion of `primary` last failed. A failed failover does not count against a switchover.
+    fn failed_at(&self, primary: &Primary, cause: PrimaryChangeCause) -> Option<Duration> {
+        let &(at, earlier) = self.failed.get(primary)?;
+        (is_failover(cause) || !is_failover(earlier)).then_some(at)
     }
 }
 
@@ -120,11 +124,6 @@ impl Failover {
     ) -> (Vec<PrimaryChange>, Plan) {
         let state = view.state;
         let classifier = Classifier::new(view);
-        let instance_on = |node| Some(Primary { node, instance: state.nodes.get(&node)?.instance });
-        let is_serving = |primary: &Primary| {
-            view.is_live(primary.node)
-                && (instance_on(primary.node) == Some(*primary) || state.has_bug(Bug::KeepRestartedPrimary))
-        };
         let mut load = replicas::primary_counts(state);
         let mut moves = Vec::new();
         let mut plan = Plan::default();
@@ -135,7 +134,7 @@ impl Failover {
             let candidates = Candidates::new(&classifier, id, volume);
             let (cause, mut nodes) = match volume.primary {
                 None => (PrimaryChangeCause::Unassigned, candidates.failover_targets()),
-                Some(primary) if !is_serving(&primary) => {
+                Some(primary) if !is_serving(view, primary) => {
                     (PrimaryChangeCause::NodeDown, candidates.failover_targets())
                 }
                 Some(_) => match candidates.switchover() {
@@ -153,7 +152,7 @@ impl Failover {
                 plan.blocked.insert(id, format!("{NO_CANDIDATE}; its latest data is on {nodes}"));
             }
             candidates.sort(&mut nodes, &load);
-            let mut instances = nodes.into_iter().filter_map(instance_on);
+            let mut instances = nodes.into_iter().filter_map(|node| instance_on(state, node));
             let primary = match self.attempts.get(&id) {
                 None => instances.next(),
                 Some(attempts) => attempts.pick(instances, cause, elapsed),
@@ -170,6 +169,17 @@ impl Failover {
     }
 }
 
+fn instance_on(state: &State, node: NodeId) -> Option<Primary> {
+    Some(Primary { node, instance: state.nodes.get(&node)?.instance })
+}
+
+/// Whether the process that was promoted is still running.
+fn is_serving(view: ClusterView<'_>, primary: Primary) -> bool {
+    let state = view.state;
+    view.is_live(primary.node)
+        && (instance_on(state, primary.node) == Some(primary) || state.has_bug(Bug::KeepRestartedPrimary))
+}
+
 /// Plans the switchover of every volume of a primary that is shutting down. Propose the commands in order; a rejection
 /// means that a concurrent change superseded the command.
 ///
@@ -184,8 +194,8 @@ pub fn plan_shutdown(view: ClusterView<'_>, primary: Primary, durable: &BTreeSet
     for change in &mut moves {
         change.cause = PrimaryChangeCause::Shutdown;
         if durable.contains(&change.volume) {
-            let is_live = |node| view.is_live(node);
-            removals.extend(in_sync_removals(view.state, change.volume, primary.node, is_live));
+            removals
+                .extend(in_sync_removals(view.state, change.volume, primary.node, |node| view.is_live(node)));
         }
     }
     let removals = removals.chunks(ITEMS_MAX).map(|changes| {

@@ -106,12 +106,11 @@ impl<'a> Diagnosis<'a> {
         if !probe.is_poor(with_hysteresis(latency_limit_us(node), device.is_slow)) {
             return Verdict::Normal;
         }
-        let class = |id: &DeviceId| Some(&self.state.pools.get(&self.state.devices.get(id)?.pool)?.class);
         let probed = self.nodes.values().flat_map(|node| &node.devices);
         // Devices on record are probed even when no others are, and must not vouch for each other.
         let peers = probed.filter(|(peer, _)| {
             **peer != id
-                && class(peer) == class(&id)
+                && self.class_of(**peer) == self.class_of(id)
                 && self.state.devices.get(*peer).is_some_and(|peer| !peer.is_slow)
         });
         match median(peers.map(|(_, peer)| peer.rate)) {
@@ -119,6 +118,10 @@ impl<'a> Diagnosis<'a> {
             Some(_) => Verdict::Normal,
             None => Verdict::Unknown,
         }
+    }
+
+    fn class_of(&self, device: DeviceId) -> Option<&str> {
+        Some(&self.state.pools.get(&self.state.devices.get(&device)?.pool)?.class)
     }
 
     /// Compares a node's CPU and links with those of the other nodes.

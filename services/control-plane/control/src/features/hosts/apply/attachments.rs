@@ -52,10 +52,10 @@ fn check_other_hosts(volume: &Volume, host_nqn: &str, sharing: Sharing) -> Resul
             "a host is still being detached from volume {name}; try again"
         )));
     }
-    let conflicts = |other: &&String| {
-        *other != host_nqn && (sharing == Sharing::Exclusive || Sharing::of(other) == Sharing::Exclusive)
-    };
-    let Some(other) = volume.grants.hosts().find(conflicts) else { return Ok(()) };
+    let mut others = volume.grants.hosts().filter(|other| *other != host_nqn);
+    let conflict =
+        others.find(|other| sharing == Sharing::Exclusive || Sharing::of(other) == Sharing::Exclusive);
+    let Some(other) = conflict else { return Ok(()) };
     Err(Rejection::InUse(match HostAttachment::parse(other) {
         Some(HostAttachment { name: host, .. }) => format!(
             "volume {name} is attached to host {host}; detach it there, or attach it with `--shared` on both hosts. \

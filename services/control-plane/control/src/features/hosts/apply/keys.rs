@@ -131,8 +131,7 @@ fn record_revoked(state: &mut State, host: &Host) {
 }
 
 fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
-    let is_revoked = |hash: &str| state.revoked_host_keys.keys().any(|key| key.ends_with(hash));
-    let revoked = keys.iter().find(|(_, secret)| is_revoked(&fingerprint(secret)));
+    let revoked = keys.iter().find(|(_, secret)| is_revoked(state, &fingerprint(secret)));
     let name = match revoked {
         None => return Ok(()),
         Some((KeyType::Host, _)) => "host",
@@ -142,6 +141,10 @@ fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
     Err(Rejection::Invalid(format!(
         "the {name} key was revoked and cannot be imported again; import another key, or use `--generate`"
     )))
+}
+
+fn is_revoked(state: &State, hash: &str) -> bool {
+    state.revoked_host_keys.keys().any(|key| key.ends_with(hash))
 }
 
 /// Returns the rejection of an NQN that belongs to `holder`, which is not the project of the request.

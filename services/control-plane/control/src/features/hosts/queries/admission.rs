@@ -26,12 +26,14 @@ impl Volume {
         if self.grants.allows_any_host() {
             return BTreeMap::new();
         }
-        let entry = |(nqn, binding): (&String, &HostBinding)| match binding {
-            HostBinding::Unbound => Some((nqn.clone(), BTreeSet::new())),
-            HostBinding::Addresses(addresses) => Some((nqn.clone(), addresses.clone())),
-            HostBinding::AnyAddress => None,
-        };
-        self.grants.bindings().filter_map(entry).collect()
+        self.grants
+            .bindings()
+            .filter_map(|(nqn, binding)| match binding {
+                HostBinding::Unbound => Some((nqn.clone(), BTreeSet::new())),
+                HostBinding::Addresses(addresses) => Some((nqn.clone(), addresses.clone())),
+                HostBinding::AnyAddress => None,
+            })
+            .collect()
     }
 }
 

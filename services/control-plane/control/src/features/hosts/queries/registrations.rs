@@ -34,9 +34,9 @@ pub fn needs_registration(state: &State, node: QualifiedName<'_>, now_ms: u64) -
     if let Some(renewed_ms) = csi_node_renewed_ms(state, node) {
         return age_ms(renewed_ms) >= RENEWAL_MS;
     }
-    let has_expired = |registration: &Registration| match registration {
-        Registration::CsiNode(renewed_ms) => age_ms(*renewed_ms) >= REGISTRATION_EXPIRY_MS,
-        Registration::Keyed(_) => false,
-    };
-    !knows_csi_node(state, node) || state.registered_hosts.values().any(has_expired)
+    !knows_csi_node(state, node)
+        || state.registered_hosts.values().any(|registration| match registration {
+            Registration::CsiNode(renewed_ms) => age_ms(*renewed_ms) >= REGISTRATION_EXPIRY_MS,
+            Registration::Keyed(_) => false,
+        })
 }

@@ -2,7 +2,7 @@
 //! (BACKUP B15).
 //!
 //! Incremental backups, listings of changed ranges and standbys all assume that data changes only through writes. Each
-//! such remedy therefore calls [`record`], which withdraws whatever was derived from the previous contents.
+//! such remedy therefore calls [`record_alteration`], which withdraws what was derived from the previous contents.
 
 use ashlar_io::Bug;
 
@@ -14,16 +14,20 @@ use crate::{backups, snapshots};
 
 /// Records that the layers of a volume from `first` on may have changed, also in the clones that inherit them.
 pub(crate) fn record_alteration(state: &mut State, id: VolumeId, first: Layer) {
-    let inherits = |clone: &Volume| {
-        clone.ancestors().iter().any(|ancestor| ancestor.volume == id && ancestor.layer >= first)
-    };
-    let clones = snapshots::all_clones(state).filter(|(_, clone)| inherits(clone)).map(|(clone, _)| clone);
+    let clones = snapshots::all_clones(state)
+        .filter(|(_, clone)| inherits_from(clone, id, first))
+        .map(|(clone, _)| clone);
     for affected in Vec::from_iter(clones.chain([id])) {
         mark(state, affected);
         backups::restart_uploads(state, affected);
         backups::restart_population(state, affected);
         release_copies(state, affected);
     }
+}
+
+/// Whether `clone` reads from layer `first` of volume `id`, or from a later one.
+fn inherits_from(clone: &Volume, id: VolumeId, first: Layer) -> bool {
+    clone.ancestors().iter().any(|ancestor| ancestor.volume == id && ancestor.layer >= first)
 }
 
 fn mark(state: &mut State, id: VolumeId) {

@@ -70,14 +70,11 @@ fn stop_rolled_back(
     id: VolumeId,
     newer_pools: &BTreeSet<PoolId>,
 ) -> Result<(), Rejection> {
-    let is_affected = |clone: &Volume| {
-        let mut replicas = clone.segments.iter().flat_map(|segment| segment.replicas.values());
-        clone.ancestors().iter().any(|ancestor| ancestor.volume == id)
-            && replicas.any(|replica| {
-                replica.in_sync.is_none() && !replica.is_blank && newer_pools.contains(&replica.pool)
-            })
-    };
-    let clones = state.volumes.iter().filter(|(_, volume)| is_affected(volume)).map(|(id, _)| *id);
+    let clones = state
+        .volumes
+        .iter()
+        .filter(|(_, volume)| is_clone_with_newer_replica(volume, id, newer_pools))
+        .map(|(id, _)| *id);
     for volume in Vec::from_iter(clones.chain([id])) {
         let epoch = existing(state, volume)?.primary_epoch;
         let cause = PrimaryChangeCause::Failed;
@@ -85,6 +82,14 @@ fn stop_rolled_back(
         volumes::find_mut(state, volume)?.integrity.newer_pools.extend(newer_pools);
     }
     Ok(())
+}
+
+/// Whether `clone` descends from volume `id`, and has a stale but complete replica in one of `newer_pools`.
+fn is_clone_with_newer_replica(clone: &Volume, id: VolumeId, newer_pools: &BTreeSet<PoolId>) -> bool {
+    clone.ancestors().iter().any(|ancestor| ancestor.volume == id)
+        && clone.all_replicas().any(|replica| {
+            replica.in_sync.is_none() && !replica.is_blank && newer_pools.contains(&replica.pool)
+        })
 }
 
 fn existing(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {

@@ -152,11 +152,10 @@ pub(super) fn record_loss(
 
 /// Checks that nothing relies on the data of the replicas, and invalidates those of clones that inherit from them.
 fn release_data(state: &mut State, replicas: &[(SegmentId, ReplicaId)]) -> Result<(), Rejection> {
-    let is_in_sync = |(segment, replica): &&(SegmentId, ReplicaId)| {
-        state.replica(*segment, *replica).is_some_and(|replica| replica.in_sync.is_some())
-    };
-    if let Some((segment, replica)) = replicas.iter().find(is_in_sync) {
-        return Err(Rejection::InUse(format!("replica {replica} of segment {segment} is in sync")));
+    for &(segment, replica) in replicas {
+        if state.replica(segment, replica).is_some_and(|replica| replica.in_sync.is_some()) {
+            return Err(Rejection::InUse(format!("replica {replica} of segment {segment} is in sync")));
+        }
     }
     let pools = replicas.iter().filter_map(|(id, replica)| Some((*id, state.replica(*id, *replica)?.pool)));
     let pools = Vec::from_iter(pools);

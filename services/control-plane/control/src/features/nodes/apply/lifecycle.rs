@@ -9,7 +9,7 @@ use crate::nodes::{MaintenanceStart, NODES_MAX, Node, Pool, SchedulingState, que
 use crate::replicas::{self, CacheRecord, CacheReport, check_instance};
 use crate::size::Size;
 use crate::state::{EventKind, NodeChange, Rejection, State};
-use crate::volumes::{self, Replica, Volume};
+use crate::volumes::{self, Replica};
 use crate::{failover, gray_failure, integrity, recovery};
 
 /// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
@@ -36,9 +36,8 @@ pub(super) fn register(
             other.address, newer.name
         )));
     }
-    let is_free = |slot: &u16| state.nodes.values().all(|node| node.controller_slot != *slot);
     let Some(controller_slot) =
-        before.map(|node| node.controller_slot).or_else(|| (0..NODES_MAX).find(is_free))
+        before.map(|node| node.controller_slot).or_else(|| free_controller_slot(state))
     else {
         return Err(Rejection::Invalid(format!("limit of {NODES_MAX} nodes reached; remove unused ones")));
     };
@@ -82,6 +81,10 @@ pub(super) fn register(
         state.failures.retain(|key, _| key.node != Some(id));
     }
     Ok(())
+}
+
+fn free_controller_slot(state: &State) -> Option<u16> {
+    (0..NODES_MAX).find(|slot| state.nodes.values().all(|node| node.controller_slot != *slot))
 }
 
 pub(super) fn set_pool(
@@ -272,8 +275,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
             stranded.cause, stranded.remedy
         )));
     }
-    let serves = |volume: &Volume| volume.primary.is_some_and(|primary| primary.node == id);
-    if let Some((volume, _)) = state.volumes.iter().find(|(_, volume)| serves(volume)) {
+    if let Some((volume, _)) = state.volumes.iter().find(|(_, volume)| volume.has_primary_on(id)) {
         let volume = state.volume_name(*volume);
         return Err(Rejection::InUse(format!(
             "node {name} is still the primary of volume {volume}; run `ashlar node remove {name}` after the failover, \
@@ -281,9 +283,10 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         )));
     }
     // Without its pools, the node's report could no longer be attributed, and the volume would wait for it forever.
-    let is_on_node = |pool: &PoolId| state.node_of(*pool) == Some(id);
-    let pending =
-        state.adoptions.values().find(|adoption| adoption.newest.volume.pools().iter().any(is_on_node));
+    let pending = state
+        .adoptions
+        .values()
+        .find(|adoption| adoption.newest.volume.pools().iter().any(|pool| state.node_of(*pool) == Some(id)));
     if let Some(adoption) = pending {
         return Err(Rejection::InUse(format!(
             "volume {} is awaiting recovery and has a replica on node {name}; recover or delete the volume first",

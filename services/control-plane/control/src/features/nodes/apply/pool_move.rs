@@ -5,7 +5,6 @@ use uuid::Uuid;
 use crate::ids::{Instance, NodeId, PoolId};
 use crate::replicas::{self, PrimaryChange};
 use crate::state::{PrimaryChangeCause, Rejection, State};
-use crate::volumes::Volume;
 
 /// Changes no in-sync set. The pool's members count as restarted, so a takeover decides whether to trust them (R3).
 pub(super) fn apply(
@@ -26,13 +25,10 @@ pub(super) fn apply(
     pool.name = name.to_owned();
     pool.capacity_bytes = 0;
     pool.cache = None;
-    let has_member = |volume: &Volume| {
-        let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
-        replicas.any(|replica| replica.pool == id && replica.in_sync.is_some())
-    };
-    let affected =
-        Vec::from_iter(state.volumes.iter().filter(|(_, volume)| has_member(volume)).map(|(id, _)| *id));
-    for volume in affected {
+    let affected = state.volumes.iter().filter(|(_, volume)| {
+        volume.all_replicas().any(|replica| replica.pool == id && replica.in_sync.is_some())
+    });
+    for volume in Vec::from_iter(affected.map(|(id, _)| *id)) {
         let Some(record) = state.volumes.get_mut(&volume) else { continue };
         for index in 0..record.segments.len() {
             let Some(segment) = record.segments.get_mut(index) else { continue };

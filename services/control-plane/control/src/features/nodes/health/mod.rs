@@ -5,14 +5,18 @@ pub(super) mod storage;
 
 use self::storage::awaits_resources;
 use super::drain::{drain_progress, unpin_remedy};
-use super::{DrainBlocker, DrainProgress, SchedulingState};
+use super::{DrainBlocker, DrainProgress, Node, SchedulingState};
 use crate::cluster::ControlMember;
 use crate::health::{Condition, Diagnosis, Kind, Object, Observation};
 use crate::ids::NodeId;
+use crate::rebuild::RebuildOutlook;
 use crate::{ClusterView, MissingPath, State, integrity};
 
 const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, links and firewall; if the addresses of \
     the other nodes have changed, set `cluster.seeds` in its configuration";
+
+const RESOURCES_REMEDY: &str = "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or \
+    stop the process that exhausts the machine";
 
 fn describe_former_member(state: &State, node: NodeId) -> Diagnosis {
     let cause = "no longer in the control plane";
@@ -48,95 +52,96 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
     storage::check(view, found);
     let outlook = view.rebuild_outlook();
     for (&id, node) in &view.state.nodes {
-        let mut raise =
-            |kind: Kind, cause: &str, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
         let name = &node.name;
         if !view.state.members.contains_key(&node.member) {
             let Diagnosis { cause, remedy } = describe_former_member(view.state, id);
-            raise(Kind::NodeDown, &cause, &remedy);
+            found.push(Kind::NodeDown.on(Object::Node(id), cause, remedy));
         } else if !view.is_live(id) {
-            let addresses =
-                view.state.members.get(&node.member).into_iter().flat_map(ControlMember::addresses);
-            let addresses = Vec::from_iter(addresses.map(String::as_str)).join(" and ");
-            let mut cause = if addresses.is_empty() {
-                "unreachable".to_owned()
-            } else {
-                format!("unreachable at {addresses}")
-            };
-            if node.is_lost {
-                cause += ", and marked as lost";
-            }
-            let pending = outlook.into_iter().flat_map(|outlook| &outlook.pending);
-            let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
-            if let Some(start) = local.map(|(_, start)| start).min() {
-                cause += &format!("; for replicas that fit elsewhere, {start}");
-            }
-            let mut remedy = RESTART_REMEDY.to_owned();
-            // A removal needs a quorum.
-            if observation.has_leader {
-                remedy += &format!("; if it is permanently lost, run `ashlar cluster remove {name}`");
-            }
-            raise(Kind::NodeDown, &cause, &remedy);
+            found.push(unreachable_condition(observation, outlook, id, node));
         } else if let Some(report) = view.report(id) {
             if let Some(shortage) = &report.summary.resource_shortage {
-                raise(
-                    Kind::NodeResourcesLow,
-                    &describe_shortage(view, id, shortage),
-                    "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or stop the \
-                     process that exhausts the machine",
-                );
+                let cause = describe_shortage(view, id, shortage);
+                found.push(Kind::NodeResourcesLow.on(Object::Node(id), cause, RESOURCES_REMEDY));
             }
             let offset_ms = report.summary.clock_offset_ms;
             if offset_ms != 0 {
                 let cause = format!("clock differs from the cluster time by {offset_ms:+} ms");
-                raise(Kind::ClockSkew, &cause, "synchronize the clocks with NTP");
+                found.push(Kind::ClockSkew.on(Object::Node(id), cause, "synchronize the clocks with NTP"));
             }
         } else if observation.has_leader {
             let local = view.state.members.get(&observation.local);
             let at = local.map_or_else(String::new, |member| format!(" at {}", member.address));
             let remedy =
                 format!("check its log, its CPU load and that it can connect to the contacted node{at}");
-            raise(Kind::NodeStatusUnknown, "no current status report", &remedy);
+            found.push(Kind::NodeStatusUnknown.on(Object::Node(id), "no current status report", remedy));
         } else {
             // Without a leader, a live node is this one or one that is reporting, so its link is not the cause.
-            raise(
-                Kind::NodeStatusUnknown,
+            found.push(Kind::NodeStatusUnknown.on(
+                Object::Node(id),
                 "has restarted, and cannot register without a leader",
                 "resolve NoLeader first",
-            );
+            ));
         }
         if node.dropouts.is_held {
-            let count = node.dropouts.count + u32::from(node.dropouts.current.is_some());
-            let stable_s = node.dropouts.hold_time().as_secs();
-            raise(
-                Kind::NodeFlapping,
-                &format!(
-                    "has dropped out {count} times, and is held out until it has been stable for {stable_s} s"
-                ),
-                &format!(
-                    "check its cables, switch ports and load; after a repair, run `ashlar node release {name}`"
-                ),
-            );
+            found.push(flapping_condition(id, node));
         }
         if let Some(reason) = &node.maintenance {
             let remedy = format!(
                 "afterward, run `ashlar node end-maintenance {name}` (on Kubernetes, `kubectl uncordon`)"
             );
-            raise(Kind::NodeCordoned, &format!("in maintenance: {reason}"), &remedy);
+            found.push(Kind::NodeCordoned.on(Object::Node(id), format!("in maintenance: {reason}"), remedy));
         } else if node.scheduling != SchedulingState::Ready {
             let drain = view.state.is_draining(id).then(|| drain_progress(view, id));
             let Diagnosis { cause, remedy } = describe_cordon(name, drain);
-            raise(Kind::NodeCordoned, &cause, &remedy);
+            found.push(Kind::NodeCordoned.on(Object::Node(id), cause, remedy));
         }
         let failures = view.state.node_failures(id);
         if !failures.is_empty() {
-            raise(
-                Kind::ReconcileFailing,
-                &failures.join("; "),
+            found.push(Kind::ReconcileFailing.on(
+                Object::Node(id),
+                failures.join("; "),
                 "fix the cause; the task is retried automatically",
-            );
+            ));
         }
     }
+}
+
+fn flapping_condition(id: NodeId, node: &Node) -> Condition {
+    let name = &node.name;
+    let count = node.dropouts.count + u32::from(node.dropouts.current.is_some());
+    let stable_s = node.dropouts.hold_time().as_secs();
+    let cause =
+        format!("has dropped out {count} times, and is held out until it has been stable for {stable_s} s");
+    let remedy =
+        format!("check its cables, switch ports and load; after a repair, run `ashlar node release {name}`");
+    Kind::NodeFlapping.on(Object::Node(id), cause, remedy)
+}
+
+fn unreachable_condition(
+    observation: &Observation,
+    outlook: Option<&RebuildOutlook>,
+    id: NodeId,
+    node: &Node,
+) -> Condition {
+    let view = observation.view();
+    let addresses = view.state.members.get(&node.member).into_iter().flat_map(ControlMember::addresses);
+    let addresses = Vec::from_iter(addresses.map(String::as_str)).join(" and ");
+    let mut cause =
+        if addresses.is_empty() { "unreachable".to_owned() } else { format!("unreachable at {addresses}") };
+    if node.is_lost {
+        cause += ", and marked as lost";
+    }
+    let pending = outlook.into_iter().flat_map(|outlook| &outlook.pending);
+    let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
+    if let Some(start) = local.map(|(_, start)| start).min() {
+        cause += &format!("; for replicas that fit elsewhere, {start}");
+    }
+    let mut remedy = RESTART_REMEDY.to_owned();
+    // A removal needs a quorum.
+    if observation.has_leader {
+        remedy += &format!("; if it is permanently lost, run `ashlar cluster remove {}`", node.name);
+    }
+    Kind::NodeDown.on(Object::Node(id), cause, remedy)
 }
 
 /// Returns the cause and the remedy for a node that is cordoned, and possibly draining.

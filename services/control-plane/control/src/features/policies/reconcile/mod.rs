@@ -19,7 +19,7 @@ use super::calendar::compact_utc;
 use super::{Calendar, Policy, PolicyScope, queries};
 use crate::apply::execute;
 use crate::backups::{self, BACKUP_PREFIX, BackupCommand};
-use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
+use crate::ids::{IdGenerator, SeriesId, SnapshotId};
 use crate::reconcile::{Plan, Reconciler};
 use crate::snapshots::{self, Snapshot, SnapshotCommand, SnapshotError, SnapshotRef, SnapshotState};
 use crate::state::{SnapshotEvent, SnapshotKey, State};
@@ -152,18 +152,14 @@ impl<'a> Pass<'a> {
         {
             attempts.failure = Some(format!("the last attempt {}", SnapshotEvent::Aborted(cause)));
         }
-        let is_busy = |member: &Member<'_>| {
-            self.next.volumes.get(&member.id).is_some_and(|volume| volume.history.cut.is_some())
-                || queries::series_for(state, member.id, policy)
-                    .is_some_and(|series| !series.pending.is_empty())
-        };
-        if self.attempts_left > 0 && self.elapsed >= attempts.retry_at && !group.members.iter().any(is_busy) {
+        if self.attempts_left > 0
+            && self.elapsed >= attempts.retry_at
+            && !group.members.iter().any(|member| self.is_busy(policy, *member))
+        {
             self.attempts_left -= 1;
-            let awaits_seal =
-                |next: &State| group.members.iter().any(|member| snapshots::awaits_seal(next, member.volume));
             match self.request_snapshot(group) {
                 Ok(snapshot) => attempts.snapshot = Some(snapshot),
-                Err(Rejection::Snapshot(SnapshotError::NoSpace { .. })) if awaits_seal(&self.next) => {
+                Err(Rejection::Snapshot(SnapshotError::NoSpace { .. })) if awaits_seal(&self.next, group) => {
                     return Ok(());
                 }
                 Err(error) => {
@@ -175,6 +171,13 @@ impl<'a> Pass<'a> {
             attempts.retry_at = self.elapsed + attempts.backoff;
         }
         attempts.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether a snapshot of the member, or a backup in the policy's target, is still pending.
+    fn is_busy(&self, policy: &Policy, member: Member<'_>) -> bool {
+        self.next.volumes.get(&member.id).is_some_and(|volume| volume.history.cut.is_some())
+            || queries::series_for(self.view.state, member.id, policy)
+                .is_some_and(|series| !series.pending.is_empty())
     }
 
     fn request_snapshot(&mut self, group: &Group<'_>) -> Result<SnapshotId, Rejection> {
@@ -221,10 +224,12 @@ impl<'a> Pass<'a> {
         let state = self.view.state;
         let volumes =
             Vec::from_iter(snapshots::find_snapshots(state, SnapshotKey::Id(snapshot.id)).map(|(id, ..)| id));
-        let member = |volume: &VolumeId| {
-            (SnapshotRef { volume: *volume, snapshot: snapshot.id }, SeriesId(self.ids.generate()))
-        };
-        let members = volumes.iter().map(member).collect();
+        let members = volumes
+            .iter()
+            .map(|volume| {
+                (SnapshotRef { volume: *volume, snapshot: snapshot.id }, SeriesId(self.ids.generate()))
+            })
+            .collect();
         let change = BackupCommand::Start {
             target: target.to_owned(),
             name: format!("{policy}-{}", compact_utc(snapshot.created_ms)),
@@ -234,6 +239,10 @@ impl<'a> Pass<'a> {
         };
         self.propose(Command::Backup(Box::new(change)))
     }
+}
+
+fn awaits_seal(state: &State, group: &Group<'_>) -> bool {
+    group.members.iter().any(|member| snapshots::awaits_seal(state, member.volume))
 }
 
 /// Checks that the pools of a group have room for what hosts write after its snapshot.

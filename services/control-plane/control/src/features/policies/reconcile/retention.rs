@@ -141,21 +141,26 @@ fn awaits_restore(state: &State, group: &Group<'_>) -> bool {
 
 /// Returns the runs that the rules keep of `items`, which are ordered from the newest.
 fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone) -> Vec<SnapshotId> {
-    let last_of_each = |count: u32, period: fn(Date) -> [i16; 2]| {
-        let mut previous = None;
-        let lasts =
-            items.clone().filter(move |item| previous.replace(period(item.date)) != Some(period(item.date)));
-        lasts.take(count as usize)
-    };
     let all = items
         .clone()
         .take(retention.last as usize)
-        .chain(last_of_each(retention.daily, |date| [date.year(), date.day_of_year()]))
-        .chain(last_of_each(retention.weekly, |date| {
+        .chain(last_of_each(items.clone(), retention.daily, |date| [date.year(), date.day_of_year()]))
+        .chain(last_of_each(items.clone(), retention.weekly, |date| {
             [date.iso_week_date().year(), date.iso_week_date().week().into()]
         }))
-        .chain(last_of_each(retention.monthly, |date| [date.year(), date.month().into()]));
+        .chain(last_of_each(items.clone(), retention.monthly, |date| [date.year(), date.month().into()]));
     all.map(|item| item.run).collect()
+}
+
+/// Returns the first item of each of the first `count` periods. `items` are ordered from the newest to the oldest.
+fn last_of_each<'a>(
+    items: impl Iterator<Item = &'a Item>,
+    count: u32,
+    period: fn(Date) -> [i16; 2],
+) -> impl Iterator<Item = &'a Item> {
+    let mut previous = None;
+    let lasts = items.filter(move |item| previous.replace(period(item.date)) != Some(period(item.date)));
+    lasts.take(count as usize)
 }
 
 /// Returns the parts of each run that a group no longer keeps.
@@ -182,17 +187,22 @@ fn expired(
     }
     let find_whole =
         |item: &Item| partial.get(&item.run).copied().filter(|run| run.good_count >= item.group_size);
-    let is_whole = |item: &&Item| {
-        has_all_parts(item) || find_whole(item).is_some() || state.has_bug(Bug::RetainPartialGroupAsWhole)
-    };
-    let has_deleted_volume = |item: &&Item| find_whole(item).is_some_and(|run| run.has_deleted_volume);
     let retention = group.policy.retention;
     let mut keep = BTreeSet::new();
     for list in &lists {
         keep.extend(kept(retention, list.iter().rev()));
         keep.extend(kept(retention, list.iter().rev().filter(|item| item.is_good)));
-        keep.extend(kept(retention, list.iter().rev().filter(is_whole)));
-        keep.extend(list.iter().rfind(has_deleted_volume).map(|item| item.run));
+        keep.extend(kept(
+            retention,
+            list.iter().rev().filter(|item| {
+                has_all_parts(item)
+                    || find_whole(item).is_some()
+                    || state.has_bug(Bug::RetainPartialGroupAsWhole)
+            }),
+        ));
+        let last_with_deleted_volume =
+            list.iter().rfind(|item| find_whole(item).is_some_and(|run| run.has_deleted_volume));
+        keep.extend(last_with_deleted_volume.map(|item| item.run));
     }
     for (member, list) in group.members.iter().zip(lists) {
         for item in list.into_iter().filter(|item| !keep.contains(&item.run)) {

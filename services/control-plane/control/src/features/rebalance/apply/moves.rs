@@ -16,17 +16,18 @@ const CONCURRENCY_MAX: u32 = 8;
 const DELAY_S_MAX: u32 = 86_400;
 
 pub(crate) fn update_settings(state: &mut State, update: &RebalanceUpdate) -> Result<(), Rejection> {
-    let check = |name: &str, value: Option<u32>, current: u32, max: u32| match value.unwrap_or(current) {
-        value if (1..=max).contains(&value) => Ok(value),
-        value => Err(Rejection::Invalid(format!("invalid {name} {value}: must be between 1 and {max}"))),
-    };
     let before = state.rebalance;
     state.rebalance = RebalanceSettings {
         is_paused: update.is_paused.unwrap_or(before.is_paused),
-        threshold_percent: check("threshold", update.threshold_percent, before.threshold_percent, 100)?,
-        concurrency: check("concurrency", update.concurrency, before.concurrency, CONCURRENCY_MAX)?,
-        delay_s: check("delay in seconds", update.delay_s, before.delay_s, DELAY_S_MAX)?,
-        locality_delay_s: check(
+        threshold_percent: checked_setting(
+            "threshold",
+            update.threshold_percent,
+            before.threshold_percent,
+            100,
+        )?,
+        concurrency: checked_setting("concurrency", update.concurrency, before.concurrency, CONCURRENCY_MAX)?,
+        delay_s: checked_setting("delay in seconds", update.delay_s, before.delay_s, DELAY_S_MAX)?,
+        locality_delay_s: checked_setting(
             "locality delay in seconds",
             update.locality_delay_s,
             before.locality_delay_s,
@@ -44,6 +45,14 @@ pub(crate) fn update_settings(state: &mut State, update: &RebalanceUpdate) -> Re
         _ => {}
     }
     Ok(())
+}
+
+/// Returns the new value of a setting, or `current` if the update leaves it out.
+fn checked_setting(name: &str, value: Option<u32>, current: u32, max: u32) -> Result<u32, Rejection> {
+    match value.unwrap_or(current) {
+        value if (1..=max).contains(&value) => Ok(value),
+        value => Err(Rejection::Invalid(format!("invalid {name} {value}: must be between 1 and {max}"))),
+    }
 }
 
 pub(super) fn set_moves(state: &mut State, moves: &[(ReplicaId, ReplicaMove)]) -> Result<(), Rejection> {

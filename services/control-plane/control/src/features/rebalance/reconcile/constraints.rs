@@ -11,7 +11,7 @@ use crate::rebalance::MoveStage;
 use crate::rebalance::queries::{locality, moves};
 use crate::snapshots::FamilySize;
 use crate::state::State;
-use crate::volumes::{Replica, Segment, Volume};
+use crate::volumes::{Segment, Volume};
 use crate::{ClusterView, replicas};
 
 /// Returns the capacity of each pool that takes part. A pool that may not receive replicas gives up none either.
@@ -47,10 +47,12 @@ pub(super) fn is_filling(view: ClusterView<'_>, id: PoolId) -> bool {
 
 /// Returns whether a segment is served and has exactly the desired number of replicas, all of them in sync.
 pub(super) fn is_healthy(view: ClusterView<'_>, volume: &Volume, segment: &Segment) -> bool {
-    let is_in_sync = |replica: &Replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool);
     volume.primary.is_some()
         && segment.replicas.len() == volume.spec.replica_count as usize
-        && segment.replicas.values().all(is_in_sync)
+        && segment
+            .replicas
+            .values()
+            .all(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
 }
 
 /// The replicas that rebalancing leaves on their nodes, because hosts use them there, or to keep a spread group apart

@@ -21,6 +21,7 @@ use crate::rebalance::queries::locality;
 use crate::rebalance::{Home, Locality, MoveCause, MoveStatus, ReplicaMove};
 use crate::rebuild::Dependents;
 use crate::snapshots::{FamilySize, room_before_crowding};
+use crate::state::State;
 use crate::volumes::{Segment, Volume};
 use crate::{ClusterView, gray_failure, replicas};
 
@@ -179,13 +180,8 @@ impl<'a> Localities<'a> {
                 _ => LocalityStatus::Remote(RemoteCause::SeveralHosts),
             };
         };
-        let is_in_sync = |segment: &&Segment| {
-            let mut replicas = segment.replicas.values();
-            replicas.any(|replica| {
-                replica.in_sync.is_some() && view.state.node_of(replica.pool) == Some(home.node)
-            })
-        };
-        let segments = volume.segments.len() - volume.segments.iter().filter(is_in_sync).count();
+        let segments =
+            volume.segments.iter().filter(|segment| !is_in_sync_on(view.state, segment, home.node)).count();
         let is_primary = volume.primary.is_some_and(|primary| primary.node == home.node);
         if segments == 0 && is_primary && view.is_live(home.node) {
             return LocalityStatus::Local;
@@ -405,6 +401,13 @@ impl<'a> Localities<'a> {
         };
         self.eligibility.explain(&request, verdicts)
     }
+}
+
+fn is_in_sync_on(state: &State, segment: &Segment, node: NodeId) -> bool {
+    segment
+        .replicas
+        .values()
+        .any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
 }
 
 fn has_replica_on(view: ClusterView<'_>, segment: &Segment, node: NodeId) -> bool {

@@ -110,11 +110,13 @@ pub(super) fn plan(
             while planner.sweep(pools, threshold / 2) {}
         }
     }
-    let to_move = |replica: &ReplicaModel<'_>| {
-        let to = planner.pools[replica.pool].location.id;
-        (replica.id, ReplicaMove { segment: replica.segment, to, cause: MoveCause::Utilization })
-    };
-    planner.replicas.iter().filter(|replica| replica.pool != replica.origin).map(to_move).collect()
+    let moved = planner.replicas.iter().filter(|replica| replica.pool != replica.origin);
+    moved
+        .map(|replica| {
+            let to = planner.pools[replica.pool].location.id;
+            (replica.id, ReplicaMove { segment: replica.segment, to, cause: MoveCause::Utilization })
+        })
+        .collect()
 }
 
 impl<'a> Planner<'a> {
@@ -126,13 +128,16 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let state = view.state;
         let headroom = headroom(view);
-        let model = |location: &'a Location<'a>| PoolModel {
-            location,
-            provisioned_bytes: loads.get(&location.id).copied().unwrap_or(0),
-            headroom_bytes: headroom.get(&location.id).copied().unwrap_or(0),
-            replicas: Vec::new(),
-        };
-        let mut pools: Vec<_> = eligibility.locations().iter().map(model).collect();
+        let mut pools: Vec<_> = eligibility
+            .locations()
+            .iter()
+            .map(|location| PoolModel {
+                location,
+                provisioned_bytes: loads.get(&location.id).copied().unwrap_or(0),
+                headroom_bytes: headroom.get(&location.id).copied().unwrap_or(0),
+                replicas: Vec::new(),
+            })
+            .collect();
         let mut replicas = Vec::new();
         let dependents = Dependents::new(state);
         let local = LocalReplicas::new(view);
@@ -185,9 +190,10 @@ impl<'a> Planner<'a> {
             self.work.update(|work| work + pools.len() as u64);
             pools.sort_by_cached_key(|pool| self.pools[*pool].utilization());
             let Some(&from) = pools.iter().rfind(|pool| !exhausted.contains(*pool)) else { break };
-            let is_emptier =
-                |to: &&usize| self.pools[**to].utilization() + gap_min < self.pools[from].utilization();
-            match pools.iter().take_while(is_emptier).find_map(|to| self.best_step(from, *to)) {
+            let mut emptier = pools
+                .iter()
+                .take_while(|to| self.pools[**to].utilization() + gap_min < self.pools[from].utilization());
+            match emptier.find_map(|to| self.best_step(from, *to)) {
                 Some(Step { replica, to, returning }) => {
                     if let Some(sibling) = returning {
                         self.assign(sibling, self.replicas[sibling].origin);

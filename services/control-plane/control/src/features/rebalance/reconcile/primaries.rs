@@ -104,9 +104,11 @@ pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
             _ => {}
         }
     }
-    let was_tried =
-        |volume, to: Primary| tried.contains(&(volume, state.volume_name(volume), state.node_name(to.node)));
-    let switchovers = plan_moves(view, &nodes, load, was_tried).count();
+    // Only the leader knows its attempts, so this takes them from the events.
+    let switchovers = plan_moves(view, &nodes, load, |volume, to: Primary| {
+        tried.contains(&(volume, state.volume_name(volume), state.node_name(to.node)))
+    })
+    .count();
     let passes = u32::try_from(switchovers.div_ceil(SWITCHOVERS_MAX)).unwrap_or(u32::MAX);
     let remaining = if state.rebalance.is_paused {
         Err(Blocker::Paused)
@@ -140,9 +142,6 @@ fn plan_moves(
 ) -> impl Iterator<Item = PrimaryChange> {
     let state = view.state;
     let classifier = Classifier::new(view);
-    let gain = |load: &BTreeMap<NodeId, u32>, from, to| {
-        load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
-    };
     // Grouped by source and destination, so that the cost of a step does not depend on the number of volumes.
     let mut options = BTreeMap::<(NodeId, Primary), BTreeMap<VolumeId, PrimaryEpoch>>::new();
     for (&id, volume) in &state.volumes {
@@ -171,4 +170,9 @@ fn plan_moves(
         *load.get_mut(&to.node)? += 1;
         Some(PrimaryChange { volume, epoch, primary: Some(to), cause: PrimaryChangeCause::Rebalance })
     })
+}
+
+/// Returns how many more primaries `from` has than `to`, if moving one would make their numbers more even.
+fn gain(load: &BTreeMap<NodeId, u32>, from: NodeId, to: NodeId) -> Option<u32> {
+    load.get(&from)?.checked_sub(*load.get(&to)?).filter(|difference| *difference >= 2)
 }

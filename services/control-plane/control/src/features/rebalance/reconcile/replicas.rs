@@ -58,10 +58,12 @@ pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
     let remaining_bytes =
         moves::pending_moves(state).map(|status| status.bytes).reduce(u64::saturating_add)?;
     let is_idle = moves::pending_moves(state).all(|status| status.stage == MoveStage::Planned);
-    let pools = || eligible_pools(&Eligibility::new(view, Purpose::OptionalMove));
     let blocked = if state.rebalance.is_paused {
         Some(Blocker::Paused)
-    } else if is_idle && Observation::new(view, &pools()).free_slots == 0 {
+    } else if is_idle
+        && Observation::new(view, &eligible_pools(&Eligibility::new(view, Purpose::OptionalMove))).free_slots
+            == 0
+    {
         Some(Blocker::Recovery)
     } else {
         None

@@ -42,17 +42,8 @@ pub(super) fn report_volumes(
 
 /// Marks a node as permanently lost, so that adoption proceeds without its report, and remedies without its data.
 pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection> {
-    let involves_node = |adoption: &Adoption| {
-        adoption.primary() == Some(node)
-            || adoption
-                .newest
-                .volume
-                .pools()
-                .into_iter()
-                .any(|pool| queries::reporter_of(state, pool) == node)
-    };
     // An adoption can refer to a node that the restored state does not list.
-    let is_involved = state.adoptions.values().any(involves_node);
+    let is_involved = state.adoptions.values().any(|adoption| involves_node(state, adoption, node));
     if !state.nodes.contains_key(&node) && !is_involved {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
@@ -71,6 +62,11 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
         nodes::recompute_provisioned(state);
     }
     Ok(())
+}
+
+fn involves_node(state: &State, adoption: &Adoption, node: NodeId) -> bool {
+    adoption.primary() == Some(node)
+        || adoption.newest.volume.pools().into_iter().any(|pool| queries::reporter_of(state, pool) == node)
 }
 
 /// Deletes a volume that cannot be adopted because no complete replica remains. Reported replicas get tombstones.

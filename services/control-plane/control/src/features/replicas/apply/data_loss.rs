@@ -186,11 +186,12 @@ pub(crate) fn accept_data_loss(
         return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
     }
     // The next resync would stop the volume again.
-    let is_incomplete = |replica: &Replica| {
-        newer_pools.contains(&replica.pool) && state.node_of(replica.pool) == Some(from) && replica.is_blank
-    };
     if losses.discarded.is_empty()
-        && volume.segments.iter().flat_map(|segment| segment.replicas.values()).any(is_incomplete)
+        && volume.all_replicas().any(|replica| {
+            newer_pools.contains(&replica.pool)
+                && state.node_of(replica.pool) == Some(from)
+                && replica.is_blank
+        })
     {
         return Err(Rejection::Invalid(format!(
             "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"

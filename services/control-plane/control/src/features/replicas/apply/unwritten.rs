@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::PrimaryEpoch;
 
 use super::membership::check_instance;
-use crate::ids::{PoolId, SegmentId, VolumeId};
+use crate::ids::{SegmentId, VolumeId};
 use crate::replicas::UnwrittenSet;
 use crate::snapshots;
 use crate::state::{EventKind, Rejection, ReplicaChange, State};
@@ -25,8 +25,9 @@ fn check_set(state: &State, id: VolumeId, volume: &Volume, set: &UnwrittenSet) -
         if segment.membership_epoch != epoch {
             return Err(Rejection::StaleEpoch { epoch: segment.membership_epoch.0 });
         }
-        let is_unused = |pool: &&PoolId| segment.replicas.values().all(|replica| replica.pool != **pool);
-        if let Some(pool) = set.members.keys().find(is_unused) {
+        if let Some(pool) =
+            set.members.keys().find(|pool| segment.replicas.values().all(|replica| replica.pool != **pool))
+        {
             return Err(Rejection::NotFound(format!("replica of segment {index} in pool {pool}")));
         }
         for pool in set.members.keys().filter(|pool| !segment.is_in_sync_in(**pool)) {

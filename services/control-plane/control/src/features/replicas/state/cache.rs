@@ -80,18 +80,10 @@ impl CacheRecord {
     pub(crate) fn next(previous: Option<&Self>, report: &CacheReport, now_ms: u64) -> Self {
         let is_same_process = previous.is_some_and(|previous| previous.report.instance == report.instance);
         let is_provable = !report.devices.is_empty() && report.devices.values().all(Option::is_some);
-        // A device that a process adds has no earlier writes to lose.
-        let is_unchanged = |previous: &Self| {
-            let known = &previous.report.devices;
-            report
-                .devices
-                .iter()
-                .all(|(device, id)| known.get(device).map_or(is_same_process, |old| old == id))
-        };
         let mut kept = Vec::new();
         if is_provable {
             if let Some(previous) = previous
-                && is_unchanged(previous)
+                && previous.has_same_caches(report)
             {
                 kept.extend_from_slice(&previous.kept);
             }
@@ -114,6 +106,13 @@ impl CacheRecord {
             _ => now_ms,
         };
         Self { report: report.clone(), kept, uses, since_ms }
+    }
+
+    fn has_same_caches(&self, report: &CacheReport) -> bool {
+        // A device that a process adds has no earlier writes to lose.
+        let is_same_process = self.report.instance == report.instance;
+        let known = &self.report.devices;
+        report.devices.iter().all(|(device, id)| known.get(device).map_or(is_same_process, |old| old == id))
     }
 
     /// Returns what `instance` has reported, if the record covers it.

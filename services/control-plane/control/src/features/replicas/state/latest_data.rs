@@ -60,20 +60,22 @@ impl LatestData {
 
 /// Describes the nodes needed to serve a volume, for example `a or b, and c`.
 pub(crate) fn describe_required_nodes(state: &State, volume: &Volume) -> String {
-    let describe = |segment: &Segment| {
-        let LatestData { nodes, needs_all, fallback } = latest_data(state, volume, segment);
-        let (nodes, separator) = if !needs_all {
-            (&nodes | &fallback, " or ")
-        } else if fallback.is_empty() {
-            (nodes, " and ")
-        } else {
-            (fallback, " or ")
-        };
-        let names: BTreeSet<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
-        Vec::from_iter(names).join(separator)
-    };
-    let each: BTreeSet<String> = volume.segments.iter().map(describe).collect();
+    let each: BTreeSet<String> =
+        volume.segments.iter().map(|segment| describe_segment_nodes(state, volume, segment)).collect();
     Vec::from_iter(each).join(", and ")
+}
+
+fn describe_segment_nodes(state: &State, volume: &Volume, segment: &Segment) -> String {
+    let LatestData { nodes, needs_all, fallback } = latest_data(state, volume, segment);
+    let (nodes, separator) = if !needs_all {
+        (&nodes | &fallback, " or ")
+    } else if fallback.is_empty() {
+        (nodes, " and ")
+    } else {
+        (fallback, " or ")
+    };
+    let names: BTreeSet<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
+    Vec::from_iter(names).join(separator)
 }
 
 /// Locates a segment's latest data. Any in-sync replica that has not restarted has all of it. If all have
@@ -90,10 +92,9 @@ pub fn latest_data(state: &State, volume: &Volume, segment: &Segment) -> LatestD
         .filter(|(_, same_instance)| *same_instance || !any_unrestarted)
         .map(|(node, ..)| node)
         .collect();
-    let is_fallback = |replica: &&Replica| {
+    let fallback = segment.replicas.values().filter(|replica| {
         matches!(standing_of(state, volume, segment, replica), Some(Standing::Expired | Standing::Intact))
-    };
-    let fallback = segment.replicas.values().filter(is_fallback);
+    });
     LatestData {
         nodes,
         needs_all: !any_unrestarted && may_diverge_on_restart(state, volume, segment),
@@ -154,21 +155,29 @@ pub(crate) fn retained_under(state: &State, replica: &Replica, instance: Instanc
 /// Returns whether acknowledged writes of a segment may be only in volatile caches. A drive whose power-loss
 /// protection has failed is never flushed, so it can hold those of any volume.
 pub(crate) fn may_have_cached_writes(state: &State, volume: &Volume, segment: &Segment) -> bool {
-    let cache_use =
-        |replica: &Replica| state.pools.get(&replica.pool)?.cache.as_ref()?.cache_use(replica.in_sync?);
     volume.may_have_unflushed_writes()
-        || segment.replicas.values().any(|replica| cache_use(replica) == Some(CacheUse::Unprotected))
+        || segment
+            .replicas
+            .values()
+            .any(|replica| cache_use_of(state, replica) == Some(CacheUse::Unprotected))
+}
+
+/// Returns how the process with which a replica is in sync has used the caches of its pool.
+fn cache_use_of(state: &State, replica: &Replica) -> Option<CacheUse> {
+    state.pools.get(&replica.pool)?.cache.as_ref()?.cache_use(replica.in_sync?)
 }
 
 /// Returns whether the in-sync replicas of a segment may all have lost acknowledged writes (PROTOCOL R36).
 pub(crate) fn may_have_lost_writes(state: &State, id: SegmentId) -> bool {
     let Some(volume) = state.volumes.get(&id.volume) else { return false };
     let Some(segment) = state.segment(id) else { return false };
-    let retained = |replica: &Replica| {
-        retained_under(state, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
-    };
     may_have_cached_writes(state, volume, segment)
-        && segment.replicas.values().all(|replica| retained(replica) != Some(Retained::All))
+        && segment.replicas.values().all(|replica| retained_now(state, replica) != Some(Retained::All))
+}
+
+/// Like [`retained_under`], for the instance that the replica's node has registered.
+fn retained_now(state: &State, replica: &Replica) -> Option<Retained> {
+    retained_under(state, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
 }
 
 /// Returns whether a restarted in-sync replica may have lost writes that another one still has. Replicas on one

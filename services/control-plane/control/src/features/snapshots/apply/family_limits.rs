@@ -77,13 +77,10 @@ pub(crate) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
     if volume.is_plain() {
         return Ok(());
     }
-    let grows = |index: u64| {
-        let old = state.volumes.get(&id).filter(|old| index < old.segments.len() as u64);
-        old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
-    };
     let relatives = LazyCell::new(|| relatives(state, id, volume));
     let limits = LazyCell::new(|| family_size::device_limits(state));
-    for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
+    for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(state, id, volume, *index))
+    {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };
             let members = relatives.iter().filter_map(|&(other, member)| {
@@ -105,4 +102,10 @@ pub(crate) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
         }
     }
     Ok(())
+}
+
+/// Whether a segment of `volume` is new, or needs more space than in the stored record.
+fn grows(state: &State, id: VolumeId, volume: &Volume, index: u64) -> bool {
+    let old = state.volumes.get(&id).filter(|old| index < old.segments.len() as u64);
+    old.is_none_or(|old| old.segment_space(index) < volume.segment_space(index))
 }

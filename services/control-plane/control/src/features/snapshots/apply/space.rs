@@ -25,7 +25,7 @@ pub(crate) fn update_space(state: &mut State, id: VolumeId, change: impl FnOnce(
     }
 }
 
-/// Like [`update`], but changes nothing if a pool is too full or its devices are too small.
+/// Like [`update_space`], but changes nothing if a pool is too full or its devices are too small.
 pub(super) fn try_update(
     state: &mut State,
     id: VolumeId,
@@ -68,11 +68,15 @@ pub(super) fn hold(volume: &mut Volume, bytes: impl Fn(&Volume, u64) -> u64) {
 pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsage>) -> Result<(), Rejection> {
     // Deleted snapshots hold space until they are reclaimed.
     let max = volume.packed_space(volume.segment_bytes).saturating_mul(4 * SNAPSHOTS_MAX as u64);
-    let is_invalid = |(index, usage): &(&u32, &SnapshotUsage)| {
-        **index as usize >= volume.segments.len() || usage.held_bytes.max(usage.allocated_bytes) > max
-    };
-    let Some((index, _)) = segments.iter().find(is_invalid) else { return Ok(()) };
-    Err(Rejection::Invalid(format!("invalid usage of segment {index} of volume {}", volume.name)))
+    for (&index, usage) in segments {
+        if index as usize >= volume.segments.len() || usage.held_bytes.max(usage.allocated_bytes) > max {
+            return Err(Rejection::Invalid(format!(
+                "invalid usage of segment {index} of volume {}",
+                volume.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUsage>) {

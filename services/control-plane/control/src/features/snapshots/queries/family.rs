@@ -66,8 +66,9 @@ pub(crate) fn dependents_of(state: &State, id: SegmentId) -> Vec<(VolumeId, &Vol
         .known_volumes_with([VolumeKey::Ancestor(id.volume)])
         .filter(|(_, volume)| volume.origin.is_some())
         .filter_map(|(clone, volume)| Some((clone, volume, volume.segments.get(id.index as usize)?)));
-    let is_ancestor = |ancestor: &Ancestor| ancestor.volume == id.volume;
-    segments.filter(|(.., segment)| segment.history.ancestors.iter().any(is_ancestor)).collect()
+    segments
+        .filter(|(.., segment)| segment.history.ancestors.iter().any(|ancestor| ancestor.volume == id.volume))
+        .collect()
 }
 
 /// Returns the layers of a volume's snapshots that are ancestors, each with one of its clones.

@@ -172,8 +172,8 @@ pub(super) fn plan(
             }
         }
     }
-    let is_due = |image: &Image<'_>| image.supply().is_lt() && image.unused_copies().next().is_none();
-    let due = images.iter().filter(|(_, image)| is_due(image));
+    let due =
+        images.iter().filter(|(_, image)| image.supply().is_lt() && image.unused_copies().next().is_none());
     let mut next = state.clone();
     let commands = due.filter_map(|(source, image)| start(view, &mut next, *source, image, ids));
     let slots = if state.rebalance.is_paused { 0 } else { RUNNING_MAX.saturating_sub(running) };

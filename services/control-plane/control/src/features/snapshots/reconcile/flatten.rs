@@ -90,9 +90,11 @@ impl<'a> Crowding<'a> {
 
     /// Returns the families of a clone in crowded pools, and its bytes in each.
     fn memberships(&self, clone: &Volume) -> Vec<((SegmentId, PoolId), u64)> {
-        let is_crowded =
-            |pool: &PoolId| self.pools.get(pool).is_some_and(|(_, share)| *share >= CROWDED_PERCENT);
-        memberships(clone).filter(|((_, pool), _)| is_crowded(pool)).collect()
+        memberships(clone).filter(|((_, pool), _)| self.is_crowded(*pool)).collect()
+    }
+
+    fn is_crowded(&self, pool: PoolId) -> bool {
+        self.pools.get(&pool).is_some_and(|(_, share)| *share >= CROWDED_PERCENT)
     }
 
     /// Returns whether a clone is part of a family that is too large, in a pool that it could leave for an emptier one.
@@ -136,14 +138,15 @@ impl<'a> Crowding<'a> {
 
 /// Returns whether a volume's ancestors exist only for its sake, so that a flatten frees as much as it copies.
 fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> bool {
-    let is_deleted = |source: &Volume| {
-        !source.has_head() && source.history.listed().next().is_none() && !source.is_snapshot_copy()
-    };
-    sources.iter().all(|source| state.volumes.get(source).is_some_and(is_deleted))
+    sources.iter().all(|source| state.volumes.get(source).is_some_and(is_kept_only_for_clones))
         && sources.iter().all(|source| {
             let mut dependents = state.known_volumes_with([VolumeKey::Ancestor(*source)]);
             dependents.all(|(other, _)| other == id || sources.contains(&other))
         })
+}
+
+fn is_kept_only_for_clones(source: &Volume) -> bool {
+    !source.has_head() && source.history.listed().next().is_none() && !source.is_snapshot_copy()
 }
 
 /// Returns whether clones may be flattened and snapshots copied without an operator.
@@ -179,9 +182,7 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     let mut next = state.clone();
     let mut commands = Vec::new();
     let mut crowding = Crowding::new(view);
-    let is_candidate =
-        |volume: &Volume| volume.is_writable() && !volume.is_flattening() && !volume.is_hidden();
-    for (id, volume) in family::all_clones(state).filter(|(_, volume)| is_candidate(volume)) {
+    for (id, volume) in family::all_clones(state).filter(|(_, volume)| may_flatten(volume)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
         let is_due = match volume.depth() {
             0 => false,
@@ -200,4 +201,8 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
         }
     }
     commands
+}
+
+fn may_flatten(volume: &Volume) -> bool {
+    volume.is_writable() && !volume.is_flattening() && !volume.is_hidden()
 }

@@ -67,10 +67,12 @@ impl Snapshots {
         let temporary = Vec::from_iter(temporary.chain(unused_backup_snapshots(state)));
         plan.is_waiting |= !temporary.is_empty();
         let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
-        let delete =
-            |SnapshotRef { volume, snapshot }| SnapshotCommand::Delete { snapshot, volume: Some(volume) };
-        let changes = aborts.chain(abandoned.map(delete)).take(DELETIONS_MAX);
-        plan.commands.extend(changes.map(|change| Command::Snapshot(change)));
+        let deletions = abandoned.map(|SnapshotRef { volume, snapshot }| SnapshotCommand::Delete {
+            snapshot,
+            volume: Some(volume),
+        });
+        let changes = aborts.chain(deletions).take(DELETIONS_MAX);
+        plan.commands.extend(changes.map(Command::Snapshot));
     }
 }
 

@@ -111,8 +111,7 @@ pub(super) fn add_segments(
                     "segment {index} has two replicas in pool {pool} or a duplicate replica ID"
                 ));
             }
-            let unknown = || Rejection::NotFound(format!("pool {pool}"));
-            let node = state.pools.get(pool).ok_or_else(unknown)?.node;
+            let node = state.pools.get(pool).ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?.node;
             let is_online = !demand.offline_pools.contains_key(pool);
             let in_sync = if is_online { state.nodes.get(&node).map(|node| node.instance) } else { None };
             replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0 });

@@ -132,11 +132,11 @@ fn place_replicas(
             bound.push(None);
             continue;
         };
-        let pools = choose(ClusterView { state: &reserved, ..view }, &eligibility, draft, parent, bytes);
-        let is_full = |pool: &&PoolId| {
-            placement::available_bytes(ClusterView { state: &reserved, ..view }, **pool) < bytes
-        };
-        if let Some(&full) = pools.iter().find(is_full) {
+        let reserved_view = ClusterView { state: &reserved, ..view };
+        let pools = choose(reserved_view, &eligibility, draft, parent, bytes);
+        if let Some(&full) =
+            pools.iter().find(|pool| placement::available_bytes(reserved_view, **pool) < bytes)
+        {
             return Err(no_space(view, draft, full).into());
         }
         for id in &pools {
@@ -144,8 +144,8 @@ fn place_replicas(
                 pool.provisioned_bytes += bytes;
             }
         }
-        let placement = |pool| Placement { replica: ReplicaId(ids.generate()), pool };
-        bound.push(Some(Vec::from_iter(pools.into_iter().map(placement))));
+        let placements = pools.into_iter().map(|pool| Placement { replica: ReplicaId(ids.generate()), pool });
+        bound.push(Some(Vec::from_iter(placements)));
     }
     let request = PlacementRequest {
         replica_count: draft.spec.replica_count,

@@ -137,8 +137,8 @@ pub(super) fn segment_sizes(bytes: u64, segment_bytes: u64) -> Result<impl Itera
             max >> 40
         )));
     }
-    let size = move |index: u64| round_up_to_extents((bytes - index * segment_bytes).min(segment_bytes));
-    Ok((0..Volume::segment_count(bytes, segment_bytes)).map(size))
+    let indexes = 0..Volume::segment_count(bytes, segment_bytes);
+    Ok(indexes.map(move |index| round_up_to_extents((bytes - index * segment_bytes).min(segment_bytes))))
 }
 
 /// Chooses pools and IDs for the replicas of new segments.

@@ -11,7 +11,7 @@ use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::integrity::Integrity;
 use crate::policies::Assignment;
 use crate::replicas::Unflushed;
-use crate::snapshots::{History, Origin, SegmentHistory, Snapshot, SnapshotState};
+use crate::snapshots::{History, Origin, SegmentHistory, SnapshotState};
 use crate::state::{List, is_default};
 use crate::volumes::{Contents, Format, PlacementSettings, Presence, ReservationRecord, VolumeSpec};
 
@@ -216,10 +216,19 @@ impl Volume {
             return None;
         }
         let first_missed = segment.history.missed.get(&replica);
-        let has_snapshot = |(layer, snapshot): &(&Layer, &Snapshot)| {
+        let (layer, _) = self.history.snapshots.iter().rfind(|(layer, snapshot)| {
             snapshot.state != SnapshotState::Pending && first_missed.is_none_or(|missed| *layer < missed)
-        };
-        self.history.snapshots.iter().rfind(has_snapshot).map(|(layer, _)| *layer)
+        })?;
+        Some(*layer)
+    }
+
+    /// The replicas of all segments.
+    pub(crate) fn all_replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.segments.iter().flat_map(|segment| segment.replicas.values())
+    }
+
+    pub(crate) fn has_primary_on(&self, node: NodeId) -> bool {
+        self.primary.is_some_and(|primary| primary.node == node)
     }
 
     /// Returns the pools that hold replicas of the volume.
