@@ -6,13 +6,12 @@ mod error;
 
 use std::collections::BTreeSet;
 
-use crate::failover::{Connectivity, FailoverCommand, PathPolicy};
+use crate::failover::{self, PathPolicy};
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::nodes::{self, DrainBlocker, NodeCommand, SchedulingState};
 use crate::rebuild::DrainSet;
-use crate::replicas::{self, PrimaryChange, ReplicaCommand};
-use crate::state::PrimaryChangeCause;
-use crate::volumes::{self, Deletion, NewVolume, Primary, Volume, VolumeCommand, VolumePatch};
+use crate::replicas;
+use crate::volumes::{self, Deletion, NewVolume, Volume, VolumeCommand, VolumePatch};
 use crate::{ClusterView, Command, Rejection, State};
 
 pub use error::PlanError;
@@ -82,7 +81,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         Request::CreateVolume { volume, ref new } => volumes::plan_create(view, volume, new, ids)?,
         Request::UpdateVolume { volume, ref patch } => volumes::plan_update(view, volume, patch, ids)?,
         Request::MoveVolume { volume, to, paths } => {
-            plan_move(view, volume, find_volume(state, volume)?, to, paths)?
+            failover::plan_move(view, volume, find_volume(state, volume)?, to, paths)?
         }
         Request::RecoverVolume { volume, from } => {
             replicas::plan_recovery(view, volume, find_volume(state, volume)?, from)?
@@ -115,53 +114,6 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
 
 fn find_volume(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
     state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))
-}
-
-fn set_primary(id: VolumeId, volume: &Volume, primary: Option<Primary>) -> Command {
-    let cause = PrimaryChangeCause::Requested;
-    Command::Replica(ReplicaCommand::ChangePrimaries {
-        moves: vec![PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause }],
-    })
-}
-
-fn plan_move(
-    view: ClusterView<'_>,
-    id: VolumeId,
-    volume: &Volume,
-    to: NodeId,
-    paths: PathPolicy,
-) -> Result<Command, PlanError> {
-    let state = view.state;
-    let node = state.nodes.get(&to).ok_or_else(|| Rejection::NotFound(format!("node {to}")))?;
-    if state.is_leaving(to) {
-        return Err(PlanError::NodeDraining(node.name.clone()));
-    }
-    if !view.is_live(to) {
-        return Err(PlanError::NodeDown(node.name.clone()));
-    }
-    if view.can_unlock(to, volume) == Some(false) {
-        return Err(PlanError::KeyMissing(node.name.clone()));
-    }
-    if !volume
-        .segments
-        .iter()
-        .all(|segment| replicas::latest_data(state, volume, segment).is_available(|node| view.is_live(node)))
-    {
-        return Err(PlanError::NotInSync(replicas::describe_required_nodes(state, volume)));
-    }
-    let request = Command::Failover(FailoverCommand::RequestPrimary { volume: id, node: to, paths });
-    let primary = Some(Primary { node: to, instance: node.instance });
-    if volume.primary == primary {
-        return Ok(request);
-    }
-    if paths == PathPolicy::Preserve
-        && let Some(from) = volume.primary
-        && let Some(path) = Connectivity::new(view, id, volume).missing_path(from.node, to)
-    {
-        return Err(PlanError::MissingPath(Box::new(path)));
-    }
-    // Unlike a bare primary change, a batch is deduplicated, so a retry does not fail on the epoch that it raised.
-    Ok(Command::Batch { commands: vec![request, set_primary(id, volume, primary)] })
 }
 
 #[cfg(test)]

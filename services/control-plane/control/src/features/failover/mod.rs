@@ -6,6 +6,7 @@
 mod apply;
 mod command;
 mod connectivity;
+mod plan;
 mod queries;
 pub(crate) mod reconcile;
 mod state;
@@ -20,6 +21,7 @@ pub(crate) use connectivity::{
     Connectivity, MissingStandby, STANDBY_DELAY_MS, black_hole, map_stranded_hosts, replacement_paths,
 };
 pub use connectivity::{MissingPath, stranded_hosts};
+pub(crate) use plan::plan_move;
 pub(crate) use queries::host_paths;
 pub use queries::{advertised_nodes, exporting_nodes};
 pub(crate) use reconcile::candidates::Candidates;

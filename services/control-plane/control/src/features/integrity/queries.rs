@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use ashlar_io::Bug;
 
 use super::{Integrity, LostRange};
-use crate::ids::{DeviceId, Layer, NodeId, PoolId, VolumeId};
-use crate::nodes::Device;
+use crate::ids::{Layer, NodeId, PoolId, VolumeId};
+use crate::nodes;
 use crate::snapshots::Snapshot;
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
@@ -62,18 +62,9 @@ pub(crate) fn may_return(state: &State, replica: &Replica) -> bool {
     if replica.in_sync.is_some() {
         return false;
     }
-    let mut devices = devices_in(state, replica.pool).peekable();
+    let mut devices = nodes::devices_in(state, replica.pool).peekable();
     let are_devices_lost = devices.peek().is_some() && devices.all(|(_, device)| device.is_lost);
-    !are_devices_lost && state.node_of(replica.pool).is_some_and(|node| !is_marked_lost(state, node))
-}
-
-/// See [`crate::nodes::Node::is_lost`].
-pub(crate) fn is_marked_lost(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.is_lost)
-}
-
-pub(crate) fn devices_in(state: &State, pool: PoolId) -> impl Iterator<Item = (&DeviceId, &Device)> {
-    state.devices.iter().filter(move |(_, device)| device.pool == pool)
+    !are_devices_lost && state.node_of(replica.pool).is_some_and(|node| !nodes::is_marked_lost(state, node))
 }
 
 /// Says how to get the replicas in `pools` back, or else how to declare them lost.
@@ -85,7 +76,7 @@ pub(crate) fn describe_wait(
     let mut steps = BTreeSet::new();
     for &pool in pools {
         let name = state.pool_name(pool);
-        let missing = devices_in(state, pool).filter(|(_, device)| device.is_missing);
+        let missing = nodes::devices_in(state, pool).filter(|(_, device)| device.is_missing);
         let down_node = state.node_of(pool).filter(|node| !is_up(*node)).map(|node| state.node_name(node));
         steps.insert(match (down_node, missing.min_by_key(|(_, device)| device.is_lost)) {
             (Some(node), _) => format!(

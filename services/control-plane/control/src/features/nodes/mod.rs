@@ -21,7 +21,8 @@ pub(crate) use health::storage::{
 };
 pub use pinned_volumes::PinnedVolumes;
 pub(crate) use queries::{
-    draining_replicas, is_given_up, is_undersized, offline_pools, provisioned, recompute_provisioned,
+    devices_in, draining_replicas, has_missing_device, is_given_up, is_marked_lost, is_undersized,
+    offline_pools, provisioned, recompute_provisioned,
 };
 pub use queries::{nodes_in_maintenance, nonempty_pools, undersized_pools};
 pub use state::{Device, NODES_MAX, Node, Pool, SchedulingState};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Pool;
-use crate::ids::{NodeId, PoolId, ReplicaId};
+use super::{Device, Pool};
+use crate::ids::{DeviceId, NodeId, PoolId, ReplicaId};
 use crate::volumes::Volume;
 use crate::{State, rebalance};
 
@@ -15,12 +15,21 @@ pub fn nonempty_pools(state: &State, node: NodeId) -> impl Iterator<Item = (&Poo
     })
 }
 
-fn has_device(state: &State, pool: PoolId) -> bool {
-    state.devices.values().any(|device| device.pool == pool)
+/// See [`Node::is_lost`](super::Node::is_lost).
+pub(crate) fn is_marked_lost(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.is_lost)
 }
 
-pub(super) fn has_missing_device(state: &State, pool: PoolId) -> bool {
-    state.devices.values().any(|device| device.pool == pool && device.is_missing)
+pub(crate) fn devices_in(state: &State, pool: PoolId) -> impl Iterator<Item = (&DeviceId, &Device)> {
+    state.devices.iter().filter(move |(_, device)| device.pool == pool)
+}
+
+fn has_device(state: &State, pool: PoolId) -> bool {
+    devices_in(state, pool).next().is_some()
+}
+
+pub(crate) fn has_missing_device(state: &State, pool: PoolId) -> bool {
+    devices_in(state, pool).any(|(_, device)| device.is_missing)
 }
 
 pub fn nodes_in_maintenance(state: &State) -> BTreeSet<NodeId> {

@@ -12,7 +12,7 @@ use super::apply::data_loss::{Recovery, select_recovery};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
-use crate::{ClusterView, Command, Rejection, integrity};
+use crate::{ClusterView, Command, Rejection, integrity, nodes};
 
 /// What a recovery could do for a volume.
 pub(crate) enum Assessment {
@@ -108,8 +108,8 @@ fn is_complete(replica: &Replica) -> bool {
 /// Returns whether an operator has declared what makes a pool unusable to be permanently lost.
 fn is_declared_lost(view: ClusterView<'_>, pool: PoolId) -> bool {
     match view.state.node_of(pool) {
-        Some(node) if !view.is_live(node) => integrity::is_marked_lost(view.state, node),
-        _ => integrity::devices_in(view.state, pool).all(|(_, device)| device.is_lost || !device.is_missing),
+        Some(node) if !view.is_live(node) => nodes::is_marked_lost(view.state, node),
+        _ => nodes::devices_in(view.state, pool).all(|(_, device)| device.is_lost || !device.is_missing),
     }
 }
 
@@ -159,20 +159,16 @@ fn failed_pools(
     // The state does not show which replicas use a missing device. The operator vouches for those on `from`, unless
     // that node has found shards to be missing and has another replica.
     let is_vouched_for = from.is_none_or(|from| !volume.blocked_nodes.contains(&from))
-        || failed.iter().filter(|pool| is_chosen(pool)).all(|pool| has_missing_device(state, *pool));
+        || failed.iter().filter(|pool| is_chosen(pool)).all(|pool| nodes::has_missing_device(state, *pool));
     failed.retain(|pool| {
-        has_missing_device(state, *pool)
+        nodes::has_missing_device(state, *pool)
             && !(is_chosen(pool) && is_vouched_for && has_present_device(state, *pool))
     });
     failed
 }
 
-fn has_missing_device(state: &State, pool: PoolId) -> bool {
-    integrity::devices_in(state, pool).any(|(_, device)| device.is_missing)
-}
-
 fn has_present_device(state: &State, pool: PoolId) -> bool {
-    integrity::devices_in(state, pool).any(|(_, device)| !device.is_missing)
+    nodes::devices_in(state, pool).any(|(_, device)| !device.is_missing)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use super::{Replica, Segment, Volume, WriteCache};
 use crate::failover::{Failover, NO_CANDIDATE};
 use crate::health::{Condition, Kind, Object, Observation, Severity};
 use crate::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
-use crate::nodes::{awaits_resources, read_only_remedy};
+use crate::nodes::{self, awaits_resources, read_only_remedy};
 use crate::rebuild::PendingRebuilds;
 use crate::reconcile::Reconciler as _;
 use crate::replicas::{self, Assessment, Source, Standing};
@@ -456,7 +456,7 @@ impl<'a> VolumeCheck<'a> {
     }
 
     fn read_only_devices(&self, pools: impl Iterator<Item = PoolId>) -> BTreeSet<DeviceId> {
-        let devices = pools.flat_map(|pool| integrity::devices_in(self.view.state, pool));
+        let devices = pools.flat_map(|pool| nodes::devices_in(self.view.state, pool));
         devices.filter(|(_, device)| device.is_read_only).map(|(id, _)| *id).collect()
     }
 
