@@ -149,7 +149,6 @@ impl Entry {
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

@@ -4,8 +4,8 @@
 //! (CONTROL C8). The proposer makes all choices, such as IDs and placement; applying a command only validates its
 //! preconditions. This crate uses no clock, random source or network.
 //!
-//! Most of the code is in `features`, such as [`volumes`], [`snapshots`] and [`backups`]. The other modules are the core
-//! that they share:
+//! Most of the code is in `features`, such as [`volumes`], [`snapshots`] and [`backups`]. The other modules are the
+//! core that they share:
 //!
 //! | module | contents |
 //! |---|---|

@@ -106,7 +106,6 @@ impl Priority {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn envelope(kind: MessageType, context: &[u8]) -> Envelope {

@@ -122,7 +122,6 @@ impl ReportExchange {
 
 #[cfg(test)]
 mod tests {
-
     use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 

@@ -39,7 +39,6 @@ impl SilentPeers {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, nodes};
     use crate::report::NodeReport;

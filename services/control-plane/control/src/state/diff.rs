@@ -27,7 +27,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-
     use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 

@@ -568,7 +568,6 @@ pub enum PrimaryChangeCause {
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

@@ -79,7 +79,6 @@ impl RequestCache {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::ids::VolumeId;
     use crate::volumes::{Deletion, VolumeCommand};

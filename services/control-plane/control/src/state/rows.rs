@@ -380,7 +380,6 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::command::{Command, Entry};
     use crate::ids::{Instance, NodeId};

@@ -285,7 +285,6 @@ impl VolumeIndex {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id};
     use crate::{State, projects};

@@ -107,7 +107,7 @@ pub enum BackupCommand {
 }
 
 impl BackupCommand {
-    /// See [`Command::is_idempotent`](crate::command::Command::is_idempotent).
+    /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,

@@ -2,9 +2,10 @@
 //!
 //! The state holds the progress of each job, so that any node can continue it. The data moves in `ashlar-workflows`.
 //!
-//! A volume has one [`Series`] in each target. [`BackupCommand::Start`] adds a pending backup of a snapshot to it. A node
-//! claims the series, advances it after each run of objects, and completes the backup once its manifest is stored. These
-//! are the [`SeriesChange`]s in `apply::series`. A restore is a volume whose contents are incomplete: `apply::population`.
+//! A volume has one [`Series`] in each target. [`BackupCommand::Start`] adds a pending backup of a snapshot to it. A
+//! node claims the series, advances it after each run of objects, and completes the backup once its manifest is stored.
+//! These are the [`SeriesChange`]s in `apply::series`. A restore is a volume whose contents are incomplete:
+//! `apply::population`.
 
 mod apply;
 mod command;

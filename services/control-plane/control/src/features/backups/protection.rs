@@ -135,7 +135,6 @@ pub fn check_backup_protection(state: &State, volume: &Volume, target: &str) -> 
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn strict() -> Protection {

@@ -193,7 +193,6 @@ pub fn next_removal_step<S: Storage>(
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     use crate::cluster::{ClusterCommand, ControlMember};

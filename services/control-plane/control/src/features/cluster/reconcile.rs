@@ -150,7 +150,6 @@ fn choose(state: &State, candidates: Candidates) -> Option<BTreeSet<MemberId>> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::cluster::ControlMember;
     use crate::fixture::{id, start};

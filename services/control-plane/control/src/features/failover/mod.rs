@@ -1,7 +1,7 @@
 //! The choice of each volume's primary (CONTROL C17, C18).
 //!
-//! Nodes report the paths of hosts, `connectivity` derives whom each node can serve, and the reconciler promotes the best
-//! candidate.
+//! Nodes report the paths of hosts, `connectivity` derives whom each node can serve, and the reconciler promotes the
+//! best candidate.
 
 mod apply;
 mod command;

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::NodeId;
 use crate::rebalance::Home;
 
-/// The paths to one volume. They are kept apart from [`Volume`], which nodes persist on every change.
+/// The paths to one volume. They are kept apart from [`Volume`](crate::volumes::Volume), which nodes persist on every
+/// change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumePaths {

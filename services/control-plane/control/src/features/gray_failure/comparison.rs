@@ -7,10 +7,10 @@
 //! | step | where |
 //! |---|---|
 //! | sample counters, run probes, report [`Measurements`] | the agent's `gray_monitor` |
-//! | find links that stay poor, whatever their peers do | [`LinkHistory`] |
+//! | find links that stay poor, whatever their peers do | [`LinkHistory`](super::LinkHistory) |
 //! | compare one round of measurements | `reconcile::diagnosis` |
 //! | apply hysteresis and commit the result | `reconcile::impairments` |
-//! | move primaries and the leadership | `reconcile::failover`, `reconcile::impairments` |
+//! | move primaries and the leadership | [`failover`](crate::failover), `reconcile::impairments` |
 //! | take replicas out of the I/O path | the agent's `slow_replicas` |
 
 use std::collections::{BTreeMap, BTreeSet};

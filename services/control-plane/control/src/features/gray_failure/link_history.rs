@@ -66,7 +66,6 @@ impl LinkHistory {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     const PEER: NodeId = NodeId(uuid::Uuid::from_u128(2));

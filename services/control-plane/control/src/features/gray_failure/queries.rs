@@ -60,7 +60,6 @@ pub fn avoidance_reason(state: &State, pool: PoolId) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id};
     use crate::gray_failure::queries;

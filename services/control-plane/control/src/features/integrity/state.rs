@@ -280,7 +280,6 @@ impl IntegrityEvent {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn block(layer: u32, start: u64) -> LostRange {

@@ -129,7 +129,6 @@ fn others_lack_key(view: ClusterView<'_>, volume: &Volume, node: NodeId) -> bool
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, nodes, set_scheduling, view};
     use crate::ids::ReplicaId;

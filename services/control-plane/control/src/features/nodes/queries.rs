@@ -1,4 +1,4 @@
-//! Questions about nodes, and about the capacity of their pools.
+//! Queries about nodes, and about the capacity of their pools.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Decides where replicas go (CONTROL C11).
 //!
-//! `eligibility` has all rules on whether a replica may go to a pool, and gives a reason for each refusal. Every planner
-//! asks it. `scheduler` chooses among the eligible pools for new segments, and `tracker` for further replicas.
+//! `eligibility` has all rules on whether a replica may go to a pool, and gives a reason for each refusal. Every
+//! planner asks it. `scheduler` chooses among the eligible pools for new segments, and `tracker` for further replicas.
 
 mod eligibility;
 mod scheduler;

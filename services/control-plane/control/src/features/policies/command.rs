@@ -26,7 +26,7 @@ impl PolicyRef {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum PolicyCommand {
-    /// Creates or replaces a policy. The proposer has checked it with [`crate::policies::calendar::check_timing`].
+    /// Creates or replaces a policy. The proposer has checked it with [`check_timing`](super::check_timing).
     Set {
         policy: Policy,
         /// The volume that the policy belongs to, unless it is shared.
@@ -41,7 +41,7 @@ pub enum PolicyCommand {
 }
 
 impl PolicyCommand {
-    /// See [`Command::is_idempotent`](crate::command::Command::is_idempotent).
+    /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
     pub(crate) fn is_idempotent(&self) -> bool {
         !matches!(self, Self::Delete { .. })
     }

@@ -111,7 +111,6 @@ impl Volume {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

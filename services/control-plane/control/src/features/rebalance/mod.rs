@@ -8,11 +8,11 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `constraints` | the space for moves, and the replicas that stay near their hosts |
-//! | `planner` | the choice of moves that even out the pools |
-//! | `locality` | the choice of moves to the node of a volume's host (CONTROL C73) |
-//! | `replicas` | when to plan, start and cancel moves |
-//! | `primaries` | switchovers that even out the number of primaries |
+//! | `reconcile::constraints` | the space for moves, and the replicas that stay near their hosts |
+//! | `reconcile::planner` | the choice of moves that even out the pools |
+//! | `reconcile::locality` | the choice of moves to the node of a volume's host (CONTROL C73) |
+//! | `reconcile::replicas` | when to plan, start and cancel moves |
+//! | `reconcile::primaries` | switchovers that even out the number of primaries |
 
 mod apply;
 mod command;

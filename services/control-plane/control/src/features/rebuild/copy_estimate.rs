@@ -85,7 +85,6 @@ pub fn estimate_copy(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resync
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::Command;
     use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, nodes, report_usage, view};

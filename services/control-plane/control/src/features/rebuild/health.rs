@@ -170,7 +170,6 @@ fn waiting_bytes(view: ClusterView<'_>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, nodes, report_usage, view};
     use crate::ids::NodeId;

@@ -196,7 +196,6 @@ fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeM
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{SEGMENT_BYTES, cluster, id, nodes, view};
     use crate::ids::VolumeId;

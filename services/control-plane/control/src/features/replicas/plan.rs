@@ -173,7 +173,6 @@ fn has_present_device(state: &State, pool: PoolId) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, nodes, start, view};
     use crate::volumes::WriteCache;

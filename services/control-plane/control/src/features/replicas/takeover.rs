@@ -2,14 +2,14 @@
 //!
 //! 1. [`begin_takeover`] removes replicas that are unreachable or have restarted since they joined the set.
 //! 2. The primary opens the volume, which makes the remaining replicas identical.
-//! 3. If all replicas had restarted, [`confirm_takeover`] records their new instances. It also records that the segments added
-//!    by a resize may now hold data.
+//! 3. If all replicas had restarted, [`confirm_takeover`] records their new instances. It also records that the
+//!    segments added by a resize may now hold data.
 //!
 //! Confirming earlier would allow the removal of a replica that holds the only copy of a write.
 //!
 //! For example, a, b and c lose power with volatile write caches, and only a and b return. c may have kept writes that
-//! they lost, so [`begin_takeover`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache (R3), or
-//! its wait expires (R31). Step 1 then removes c, and step 2 uses both a and b.
+//! they lost, so [`begin_takeover`] fails until the [`Standing`] of a or b improves: it proves that it kept its cache
+//! (R3), or its wait expires (R31). Step 1 then removes c, and step 2 uses both a and b.
 
 use std::collections::BTreeMap;
 

@@ -109,7 +109,7 @@ pub enum SnapshotError {
         /// The most bytes that can be provisioned on one device of the pool.
         device_bytes: u64,
     },
-    /// A pool would exceed [`crate::snapshots::state::snapshot::clone_shards_max`].
+    /// A pool would exceed [`clone_shards_max`](super::clone_shards_max).
     #[error(
         "cannot create volume {volume}: the clones in pool {pool} would have {shards} shards (normally 32 \
          per 32 GiB), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones"

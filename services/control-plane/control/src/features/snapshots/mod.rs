@@ -1,7 +1,7 @@
 //! Snapshots, clones and reverts (CONTROL C32–C37, C48).
 //!
-//! A snapshot is pending until its primary has sealed it. A clone inherits blocks from the pools of its ancestors, so such
-//! a *family* moves together until the clone is flattened.
+//! A snapshot is pending until its primary has sealed it. A clone inherits blocks from the pools of its ancestors, so
+//! such a *family* moves together until the clone is flattened.
 
 mod apply;
 mod command;

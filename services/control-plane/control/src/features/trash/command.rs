@@ -22,7 +22,7 @@ pub enum TrashCommand {
 }
 
 impl TrashCommand {
-    /// See [`crate::command::Command::is_idempotent`].
+    /// See [`crate::Command::is_idempotent`].
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Self::Undelete { .. } => false,

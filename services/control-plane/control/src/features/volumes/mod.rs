@@ -1,8 +1,8 @@
 //! Volumes: their record and settings, and their creation, update and deletion.
 //!
 //! A request is planned on any member, and becomes one atomic command. `plan::create` resolves the settings and chooses
-//! the pools, and `apply::create` checks that choice against the current state and adds the record. An update takes the same
-//! two steps. `state::spec` has the settings, the rules for changing them, and what a copy inherits.
+//! the pools, and `apply::create` checks that choice against the current state and adds the record. An update takes the
+//! same two steps. `state::spec` has the settings, the rules for changing them, and what a copy inherits.
 
 mod apply;
 mod command;

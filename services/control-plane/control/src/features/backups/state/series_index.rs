@@ -64,7 +64,6 @@ fn changed_key<'a>(item: &DiffItem<'a, 'a, SeriesKey, Series>) -> &'a SeriesKey 
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::id;
 

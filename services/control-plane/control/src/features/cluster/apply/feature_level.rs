@@ -18,7 +18,6 @@ pub(super) fn set(state: &mut State, level: FeatureLevel) -> Result<(), Rejectio
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

@@ -60,7 +60,6 @@ pub(super) fn set_address(
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

@@ -90,7 +90,6 @@ pub(super) fn remove(state: &mut State, name: &str) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

@@ -1,5 +1,5 @@
-//! Failover and switchover: the leader assigns each volume a live primary that its hosts can reach (PROTOCOL R1, R5,
-//! R1; CONTROL C1, C18).
+//! Failover and switchover: the leader assigns each volume a live primary that its hosts can reach (PROTOCOL R1, R5;
+//! CONTROL C1, C18).
 //!
 //! A node counts as down once the failure detector times out. Leases need no handling here: replicas refuse the new
 //! primary's fence until the old primary's lease has expired (R13).

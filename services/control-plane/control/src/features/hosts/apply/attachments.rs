@@ -118,7 +118,6 @@ pub(super) fn check_new_grants(volume: &Volume, grants: &Grants) -> Result<(), R
 
 #[cfg(test)]
 mod tests {
-
     use ashlar_io::Bugs;
 
     use super::*;

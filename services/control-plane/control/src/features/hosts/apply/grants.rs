@@ -145,7 +145,6 @@ fn release<'a>(state: &mut State, nqns: impl IntoIterator<Item = &'a String>) {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id};
     use crate::hosts::ANY_HOST;

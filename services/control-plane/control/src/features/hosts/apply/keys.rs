@@ -262,7 +262,6 @@ pub(crate) fn share_if_foreign(state: &mut State, nqn: &str, project: &str) {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id};
     use crate::hosts::apply::{grants, registry};

@@ -41,7 +41,6 @@ pub(super) fn register(state: &mut State, name: &str) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-
     use uuid::Uuid;
 
     use super::*;

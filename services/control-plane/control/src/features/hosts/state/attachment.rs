@@ -128,7 +128,6 @@ impl Volume {
 
 #[cfg(test)]
 mod tests {
-
     use ashlar_nvme::{Nqn, redact_host_nqn};
 
     use super::*;

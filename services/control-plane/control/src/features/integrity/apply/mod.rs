@@ -207,7 +207,6 @@ fn check_sources(
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::Command;
     use crate::fixture::{apply_ok, cluster, id};

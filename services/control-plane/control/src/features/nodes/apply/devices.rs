@@ -170,7 +170,6 @@ fn release_data(state: &mut State, replicas: &[(SegmentId, ReplicaId)]) -> Resul
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id};
 

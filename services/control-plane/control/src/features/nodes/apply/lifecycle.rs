@@ -314,7 +314,6 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, nodes, start};
     use crate::nodes::queries;

@@ -185,7 +185,6 @@ pub(crate) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagn
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, view};
     use crate::ids::VolumeId;

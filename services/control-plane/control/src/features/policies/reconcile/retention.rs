@@ -234,7 +234,6 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{apply_ok, cluster, id, minutely_policy};
     use crate::policies::reconcile::groups;

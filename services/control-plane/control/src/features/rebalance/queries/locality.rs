@@ -105,7 +105,6 @@ pub(crate) fn local_node(state: &State, id: VolumeId, volume: &Volume) -> Option
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{cluster, id, start};
 

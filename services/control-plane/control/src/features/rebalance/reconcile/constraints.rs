@@ -1,4 +1,4 @@
-//! The conditions for moving a replica, beyond the scheduler's placement rules. They are checked when a move is
+//! The conditions for moving a replica, beyond the placement rules. They are checked when a move is
 //! planned, and again when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};

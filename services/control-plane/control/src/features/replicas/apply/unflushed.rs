@@ -87,7 +87,6 @@ fn resume(record: &mut Unflushed, epoch: PrimaryEpoch) {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::Command;
     use crate::fixture::{apply_ok, cluster, id};

@@ -135,7 +135,6 @@ impl CacheRecord {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::id;
 

@@ -1,4 +1,4 @@
-//! Questions about snapshots, families and the space that they share.
+//! Queries about snapshots, families and the space that they share.
 
 pub(super) mod family;
 pub(super) mod family_size;

@@ -72,7 +72,7 @@ pub(crate) fn check_new_replicas(state: &State, ids: &BTreeSet<ReplicaId>) -> Re
 pub(crate) struct CapacityDemand {
     /// Additional bytes to provision, by pool.
     pub(super) bytes: BTreeMap<PoolId, u64>,
-    /// Offline pools that may be used; see `nodes::offline_pools`.
+    /// Offline pools that may be used; see [`crate::nodes::offline_pools`].
     pub(super) offline_pools: BTreeMap<PoolId, u64>,
 }
 

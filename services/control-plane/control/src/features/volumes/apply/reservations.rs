@@ -37,7 +37,6 @@ pub(super) fn clear(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
-
     use ashlar_nvme::HostId;
     use ashlar_nvme::reservation::{Change, Registration};
 

@@ -148,7 +148,6 @@ fn with_replica_count(request: &Request, count: u32) -> Request {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::fixture::{SEGMENT_BYTES, cluster, id, new_volume, nodes, view};
     use crate::ids::{PoolId, VolumeId};
