@@ -6,7 +6,7 @@ use ashlar_cipher::KeyId;
 use ashlar_control::Command;
 use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_proto::v1::MasterKeyState;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 
 use crate::operator::Operator;
 
@@ -26,13 +26,16 @@ impl Operator {
     }
 
     pub(crate) async fn activate(&self, key: KeyId) -> bool {
-        self.outcome(Workflows(self).activate_master_key(key).await).is_some()
+        self.outcome(workflows::encryption::activate_master_key(self, key).await).is_some()
     }
 
     /// Returns whether the cluster calls all other keys unused.
     pub(crate) async fn needs_only(&self, key: KeyId) -> bool {
         let incarnation = self.cluster.versioned_state().revision.incarnation;
-        let keys = Workflows(self).list_master_keys().await.expect("the operator waits for a leader").keys;
+        let keys = workflows::encryption::list_master_keys(self)
+            .await
+            .expect("the operator waits for a leader")
+            .keys;
         let expected =
             |id: &str| if id == key.to_string() { MasterKeyState::Current } else { MasterKeyState::Unused };
         keys.iter().any(|listed| listed.state() == MasterKeyState::Current)

@@ -27,7 +27,7 @@ use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::Random;
 use ashlar_volume::OnOtherPool;
 use ashlar_volume::task::until;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 use tonic::Status;
 
 use crate::cluster::{Cluster, Machine, SimEnvironment};
@@ -310,7 +310,7 @@ impl Operator {
             let to = *random.pick(&Vec::from_iter(state.nodes.keys().copied()));
             let paths = PathPolicy::Preserve;
             self.spawn(format!("move volume {volume} to {to}"), async move |operator| {
-                operator.outcome(Workflows(operator).switch_over(volume, to, paths).await);
+                operator.outcome(workflows::failover::switch_over(operator, volume, to, paths).await);
             });
         }
     }
@@ -360,11 +360,11 @@ impl Operator {
 
     /// Plans and proposes a request. Returns whether it is known to have succeeded.
     pub(crate) async fn execute(&self, request: &Request) -> bool {
-        self.outcome(Workflows(self).execute(request.clone()).await).is_some()
+        self.outcome(workflows::execute(self, request.clone()).await).is_some()
     }
 
     pub(crate) async fn propose(&self, command: Command) -> bool {
-        Workflows(self).submit(command).await.is_ok()
+        workflows::submit(self, command).await.is_ok()
     }
 
     pub(crate) async fn update_rebalance(&self, update: RebalanceUpdate) -> bool {

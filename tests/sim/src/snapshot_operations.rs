@@ -20,9 +20,9 @@ use ashlar_proto::v1::{
 };
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 use ashlar_workflows::scope::Scope;
-use ashlar_workflows::snapshot_catalog::Selector;
+use ashlar_workflows::snapshots::catalog::Selector;
 use futures_util::future::{join, join_all};
 
 use crate::host;
@@ -139,7 +139,7 @@ impl Operator {
             request.source = format!("volumes/{}", source.volume);
         }
         self.spawn(format!("clone {}", request.source), async move |operator| {
-            operator.outcome(Workflows(operator).create_clone(&request, Authority::Cluster).await);
+            operator.outcome(workflows::volumes::create_clone(operator, &request, Authority::Cluster).await);
         });
     }
 
@@ -183,7 +183,9 @@ impl Operator {
     /// Gives each writable volume a policy that keeps one snapshot.
     pub(crate) async fn add_snapshot_policies(&self) {
         for (&volume, _) in self.cluster.state().volumes.iter().filter(|(_, volume)| !volume.is_hidden()) {
-            self.outcome(Workflows(self).set_policy(minutely_policy(&volume.to_string(), "")).await);
+            self.outcome(
+                workflows::policies::set_policy(self, minutely_policy(&volume.to_string(), "")).await,
+            );
         }
     }
 
@@ -230,7 +232,7 @@ impl Operator {
             self.wait_for_primaries().await;
             host::write_in_order(cluster, group, writes, &is_pending).await;
         };
-        let (created, ()) = join(Workflows(self).create_snapshot(&name, &volumes), race).await;
+        let (created, ()) = join(workflows::snapshots::create_snapshot(self, &name, &volumes), race).await;
         self.outcome(created);
         while is_pending() {
             self.wait_for_volume_change().await;
@@ -243,7 +245,7 @@ impl Operator {
         let volume = only.map(|id| id.to_string());
         let snapshot = snapshot.to_string();
         let selector = Selector { volume: volume.as_deref(), snapshot: Some(&snapshot) };
-        self.outcome(Workflows(self).delete_selected(selector).await).is_some()
+        self.outcome(workflows::snapshots::delete_selected(self, selector).await).is_some()
     }
 
     pub(crate) async fn delete_volume(&self, volume: VolumeId) -> bool {
@@ -265,7 +267,7 @@ impl Operator {
     pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
         let request =
             CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
-        Some(self.outcome(Workflows(self).create_clone(&request, Authority::Cluster).await)?.id)
+        Some(self.outcome(workflows::volumes::create_clone(self, &request, Authority::Cluster).await)?.id)
     }
 
     /// Starts a copy of a snapshot, as the leader does when it has many clones. `leaving` replicas of each segment are
@@ -304,7 +306,8 @@ impl Operator {
             VolumePatch { hosts: Some(BTreeSet::new()), ..VolumePatch::default() },
         ))
         .await;
-        let result = Workflows(self).revert(&volume.to_string(), &source.snapshot.to_string()).await;
+        let result =
+            workflows::volumes::revert(self, &volume.to_string(), &source.snapshot.to_string()).await;
         let has_started = self.outcome(result).is_some();
         let is_reverting = |state: State| {
             state.volumes.get(&volume).is_some_and(|record| record.contents.revert().is_some())
@@ -327,7 +330,7 @@ impl Operator {
         let mut request = ListChangedRangesRequest { name, base, ..Default::default() };
         let mut ranges = Vec::new();
         loop {
-            let page = self.outcome(Workflows(self).changed_ranges(&request).await)?;
+            let page = self.outcome(workflows::snapshots::list_changed_ranges(self, &request).await)?;
             ranges.extend(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
             let Some(offset) = page.next_offset else { break };
             request.start_offset = offset;

@@ -15,7 +15,7 @@ use ashlar_volume::DataRange;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::backup::BackupLimits;
+use crate::backups::BackupLimits;
 use crate::scope::Scope;
 
 /// A node's view of the cluster. A request fails if the node is not in a cluster or finds no quorum.
@@ -91,9 +91,6 @@ pub trait DataClient: Client {
     }
 }
 
-/// The workflows, as run by one client.
-pub struct Workflows<'a, C>(pub &'a C);
-
 /// The parts of a [`ClusterView`] that are not replicated, as read at one moment.
 pub(crate) struct Observation {
     live_nodes: BTreeSet<NodeId>,
@@ -107,10 +104,8 @@ impl Observation {
     }
 }
 
-impl<C: Client> Workflows<'_, C> {
-    /// Reads the reports and the time. `live_nodes` is empty for a decision that does not depend on liveness.
-    pub(crate) async fn observe(&self, live_nodes: BTreeSet<NodeId>) -> Observation {
-        let reports = self.0.reports().await;
-        Observation { live_nodes, reports, now_ms: self.0.now_ms() }
-    }
+/// Reads the reports and the time. `live_nodes` is empty for a decision that does not depend on liveness.
+pub(crate) async fn observe(client: &impl Client, live_nodes: BTreeSet<NodeId>) -> Observation {
+    let reports = client.reports().await;
+    Observation { live_nodes, reports, now_ms: client.now_ms() }
 }

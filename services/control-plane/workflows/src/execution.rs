@@ -12,9 +12,10 @@ use ashlar_control::{ClusterView, Command, Entry, volumes};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
-use crate::client::{Client, Workflows};
+use crate::client::{Client, observe};
+use crate::encryption::add_data_key;
 use crate::scope::Scope;
-use crate::trash::Trial;
+use crate::trash::{Trial, assume_room, make_room};
 
 /// Maximum number of attempts when a proposal loses a race.
 const ATTEMPTS_MAX: u32 = 10;
@@ -126,129 +127,130 @@ pub(crate) fn extend(first: Command, more: &[Command]) -> Command {
     Command::Batch { commands: [first].into_iter().chain(more.iter().cloned()).collect() }
 }
 
-impl<C: Client> Workflows<'_, C> {
-    async fn plan(
-        &self,
-        state: &State,
-        live_nodes: &BTreeSet<NodeId>,
-        request: &Request,
-    ) -> Result<Command, PlanError> {
-        let observation = self.observe(live_nodes.clone()).await;
-        let view = observation.view(state);
-        let (high, low) = self.0.new_id().as_u64_pair();
-        operator::plan(view, request, &mut IdGenerator::new(high ^ low))
-    }
+async fn plan(
+    client: &impl Client,
+    state: &State,
+    live_nodes: &BTreeSet<NodeId>,
+    request: &Request,
+) -> Result<Command, PlanError> {
+    let observation = observe(client, live_nodes.clone()).await;
+    let view = observation.view(state);
+    let (high, low) = client.new_id().as_u64_pair();
+    operator::plan(view, request, &mut IdGenerator::new(high ^ low))
+}
 
-    /// Converts the refusal of a request.
-    async fn refusal(
-        &self,
-        state: &State,
-        live_nodes: &BTreeSet<NodeId>,
-        request: &Request,
-        error: PlanError,
-    ) -> Status {
-        let observation = self.observe(live_nodes.clone()).await;
-        let view = observation.view(state);
-        let status = match error {
-            PlanError::Rejected(rejection) => scoped_status(self.0.scope(), &rejection),
-            error => plan_status(error),
+/// Converts the refusal of a request.
+async fn describe_refusal(
+    client: &impl Client,
+    state: &State,
+    live_nodes: &BTreeSet<NodeId>,
+    request: &Request,
+    error: PlanError,
+) -> Status {
+    let observation = observe(client, live_nodes.clone()).await;
+    let view = observation.view(state);
+    let status = match error {
+        PlanError::Rejected(rejection) => scoped_status(client.scope(), &rejection),
+        error => plan_status(error),
+    };
+    add_what_fits(view, request, status)
+}
+
+/// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. The
+/// trash is purged as far as the request needs it.
+///
+/// # Errors
+/// Fails if the request is refused or there is no quorum.
+pub async fn execute(client: &impl Client, request: Request) -> Result<(), Status> {
+    execute_with(client, request, &[]).await
+}
+
+/// Like [`execute`], but atomically applies `more` commands to the volume that the request creates.
+pub(crate) async fn execute_with(
+    client: &impl Client,
+    request: Request,
+    more: &[Command],
+) -> Result<(), Status> {
+    let mut attempt = 0;
+    let started = client.now();
+    let trial = Trial::Request { request: &request, more };
+    let mut waiting_since = None;
+    loop {
+        let live_nodes = if request.needs_liveness() { client.live_nodes().await? } else { BTreeSet::new() };
+        let state = client.read().await?;
+        let command = match plan(client, &state, &live_nodes, &request).await {
+            Ok(command) => extend(add_data_key(client, &state, &request, command)?, more),
+            Err(error) if client.now().since(started) < retry_timeout(&error) => {
+                client.sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            Err(error) => {
+                let refusal = describe_refusal(client, &state, &live_nodes, &request, error).await;
+                make_room(client, &state, trial, refusal, &mut waiting_since).await?;
+                continue;
+            }
         };
-        add_what_fits(view, request, status)
-    }
-
-    /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. The
-    /// trash is purged as far as the request needs it.
-    ///
-    /// # Errors
-    /// Fails if the request is refused or there is no quorum.
-    pub async fn execute(&self, request: Request) -> Result<(), Status> {
-        self.execute_with(request, &[]).await
-    }
-
-    /// Like [`Self::execute`], but atomically applies `more` commands to the volume that the request creates.
-    pub(crate) async fn execute_with(&self, request: Request, more: &[Command]) -> Result<(), Status> {
-        let mut attempt = 0;
-        let started = self.0.now();
-        let trial = Trial::Request { request: &request, more };
-        let mut waiting_since = None;
-        loop {
-            let live_nodes =
-                if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
-            let state = self.0.read().await?;
-            let command = match self.plan(&state, &live_nodes, &request).await {
-                Ok(command) => extend(self.add_data_key(&state, &request, command)?, more),
-                Err(error) if self.0.now().since(started) < retry_timeout(&error) => {
-                    self.0.sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-                Err(error) => {
-                    let refusal = self.refusal(&state, &live_nodes, &request, error).await;
-                    self.make_room(&state, trial, refusal, &mut waiting_since).await?;
-                    continue;
-                }
-            };
-            attempt += 1;
-            match self.0.propose(command).await? {
-                Ok(_) => return Ok(()),
-                Err(
-                    Rejection::NoSpace { .. }
-                    | Rejection::StaleEpoch { .. }
-                    | Rejection::Snapshot(SnapshotError::Flattening(_)),
-                ) if attempt < ATTEMPTS_MAX => {}
-                Err(rejection) => {
-                    let refusal = self.refusal(&state, &live_nodes, &request, rejection.into()).await;
-                    self.make_room(&state, trial, refusal, &mut waiting_since).await?;
-                }
+        attempt += 1;
+        match client.propose(command).await? {
+            Ok(_) => return Ok(()),
+            Err(
+                Rejection::NoSpace { .. }
+                | Rejection::StaleEpoch { .. }
+                | Rejection::Snapshot(SnapshotError::Flattening(_)),
+            ) if attempt < ATTEMPTS_MAX => {}
+            Err(rejection) => {
+                let refusal = describe_refusal(client, &state, &live_nodes, &request, rejection.into()).await;
+                make_room(client, &state, trial, refusal, &mut waiting_since).await?;
             }
         }
     }
+}
 
-    /// Commits a command that needs no planning.
-    ///
-    /// # Errors
-    /// Fails if the command is rejected or there is no quorum.
-    pub async fn submit(&self, command: Command) -> Result<(), Status> {
-        self.0
-            .propose(command)
-            .await?
-            .map(drop)
-            .map_err(|rejection| scoped_status(self.0.scope(), &rejection))
-    }
+/// Commits a command that needs no planning.
+///
+/// # Errors
+/// Fails if the command is rejected or there is no quorum.
+pub async fn submit(client: &impl Client, command: Command) -> Result<(), Status> {
+    client.propose(command).await?.map(drop).map_err(|rejection| scoped_status(client.scope(), &rejection))
+}
 
-    /// Returns the state that would result from a request that does not depend on node liveness.
-    ///
-    /// # Errors
-    /// Same as [`Self::execute`].
-    pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
-        let mut state = self.0.read().await?;
-        self.simulate(&mut state, &request, &[]).await?;
-        Ok(state)
-    }
+/// Returns the state that would result from a request that does not depend on node liveness.
+///
+/// # Errors
+/// Same as [`execute`].
+pub async fn dry_run(client: &impl Client, request: Request) -> Result<State, Status> {
+    let mut state = client.read().await?;
+    simulate(client, &mut state, &request, &[]).await?;
+    Ok(state)
+}
 
-    /// Applies to a copy of the state what [`Self::execute_with`] would commit. If that needs the space of the trash,
-    /// the copy loses all of it.
-    pub(crate) async fn simulate(
-        &self,
-        state: &mut State,
-        request: &Request,
-        more: &[Command],
-    ) -> Result<(), Status> {
-        let live_nodes = BTreeSet::new();
-        let planned = match self.plan(state, &live_nodes, request).await {
-            Ok(command) => self.add_data_key(state, request, command).map(|command| extend(command, more)),
-            Err(error) => Err(self.refusal(state, &live_nodes, request, error).await),
-        };
-        if let Err(refusal) = planned.and_then(|command| self.simulate_command(state, command)) {
-            *state = self.assume_room(state, Trial::Request { request, more }, refusal).await?;
-        }
-        Ok(())
+/// Applies to a copy of the state what `execute_with` would commit. If that needs the space of the trash,
+/// the copy loses all of it.
+pub(crate) async fn simulate(
+    client: &impl Client,
+    state: &mut State,
+    request: &Request,
+    more: &[Command],
+) -> Result<(), Status> {
+    let live_nodes = BTreeSet::new();
+    let planned = match plan(client, state, &live_nodes, request).await {
+        Ok(command) => add_data_key(client, state, request, command).map(|command| extend(command, more)),
+        Err(error) => Err(describe_refusal(client, state, &live_nodes, request, error).await),
+    };
+    if let Err(refusal) = planned.and_then(|command| simulate_command(client, state, command)) {
+        *state = assume_room(client, state, Trial::Request { request, more }, refusal).await?;
     }
+    Ok(())
+}
 
-    /// Applies a command to a copy of the state.
-    pub(crate) fn simulate_command(&self, state: &mut State, command: Command) -> Result<(), Status> {
-        let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
-        apply(state, &entry).map(drop).map_err(|rejection| scoped_status(self.0.scope(), &rejection))
-    }
+/// Applies a command to a copy of the state.
+pub(crate) fn simulate_command(
+    client: &impl Client,
+    state: &mut State,
+    command: Command,
+) -> Result<(), Status> {
+    let entry = Entry { now_ms: client.now_ms(), request: None, command };
+    apply(state, &entry).map(drop).map_err(|rejection| scoped_status(client.scope(), &rejection))
 }
 
 #[cfg(test)]

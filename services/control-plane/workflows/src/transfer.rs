@@ -17,8 +17,9 @@ use ashlar_volume::data_core::IoError;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use tonic::Status;
 
-use crate::client::{DataClient, Workflows};
-use crate::snapshot_catalog::Selector;
+use crate::client::DataClient;
+use crate::snapshots::catalog::Selector;
+use crate::snapshots::list_changed_ranges;
 
 /// Number of requests that a transfer has in flight.
 pub(crate) const REQUESTS_MAX: usize = 8;
@@ -143,100 +144,99 @@ fn split_page(page: RangePage) -> Vec<BatchRequest> {
     requests
 }
 
-impl<C: DataClient> Workflows<'_, C> {
-    /// Retries `call` with a newer state while it fails for lack of a primary or a leader.
-    pub(crate) async fn with_retries<T>(
-        &self,
-        cached: &RefCell<State>,
-        call: impl AsyncFn(&State) -> Result<T, Status>,
-    ) -> Result<T, Status> {
-        let deadline = self.0.now() + RETRY_TIMEOUT;
-        loop {
-            let state = cached.borrow().clone();
-            match call(&state).await {
-                Err(status)
-                    if matches!(Reason::from_status(&status), Some(Reason::NotReady | Reason::NoLeader))
-                        && self.0.now() < deadline =>
-                {
-                    self.0.sleep(RETRY_INTERVAL).await;
-                    cached.replace(self.0.read().await.unwrap_or(state));
-                }
-                result => return result,
+/// Retries `call` with a newer state while it fails for lack of a primary or a leader.
+pub(crate) async fn with_retries<T>(
+    client: &impl DataClient,
+    cached: &RefCell<State>,
+    call: impl AsyncFn(&State) -> Result<T, Status>,
+) -> Result<T, Status> {
+    let deadline = client.now() + RETRY_TIMEOUT;
+    loop {
+        let state = cached.borrow().clone();
+        match call(&state).await {
+            Err(status)
+                if matches!(Reason::from_status(&status), Some(Reason::NotReady | Reason::NoLeader))
+                    && client.now() < deadline =>
+            {
+                client.sleep(RETRY_INTERVAL).await;
+                cached.replace(client.read().await.unwrap_or(state));
             }
+            result => return result,
         }
     }
+}
 
-    /// Executes the request that `request` builds for the current primary epoch of a volume that is being populated.
-    pub(crate) async fn populate(
-        &self,
-        cached: &RefCell<State>,
-        id: VolumeId,
-        request: impl Fn(PrimaryEpoch) -> DataRequest,
-    ) -> Result<Vec<DataRange>, Status> {
-        let call = async |state: &State| {
-            let volume = state.known_volume(id).filter(|volume| volume.contents.is_populating());
-            let volume =
-                volume.ok_or_else(|| Reason::NoSuchResource.status("the volume was deleted or promoted"))?;
-            self.0.transfer(state, id, request(volume.primary_epoch)).await
-        };
-        self.with_retries(cached, call).await
-    }
+/// Executes the request that `request` builds for the current primary epoch of a volume that is being populated.
+pub(crate) async fn populate(
+    client: &impl DataClient,
+    cached: &RefCell<State>,
+    id: VolumeId,
+    request: impl Fn(PrimaryEpoch) -> DataRequest,
+) -> Result<Vec<DataRange>, Status> {
+    let call = async |state: &State| {
+        let volume = state.known_volume(id).filter(|volume| volume.contents.is_populating());
+        let volume =
+            volume.ok_or_else(|| Reason::NoSuchResource.status("the volume was deleted or promoted"))?;
+        client.transfer(state, id, request(volume.primary_epoch)).await
+    };
+    with_retries(client, cached, call).await
+}
 
-    /// Lists the ranges from `start` on in which a snapshot may differ from `base`, or from zeroes.
-    pub(crate) fn list_ranges(
-        &self,
-        state: &State,
-        snapshot: SnapshotRef,
-        base: Option<SnapshotRef>,
-        start: u64,
-    ) -> impl Stream<Item = Result<RangePage, Status>> {
-        let request = ListChangedRangesRequest {
-            name: resource_name(snapshot),
-            base: base.map(resource_name).unwrap_or_default(),
-            start_offset: start,
-            page_size: 0,
-        };
-        let first = Some((RefCell::new(state.clone()), request));
-        stream::try_unfold(first, move |next| async move {
-            let Some((cached, request)) = next else { return Ok::<_, Status>(None) };
-            let page = self.with_retries(&cached, async |_| self.changed_ranges(&request).await).await?;
+/// Lists the ranges from `start` on in which a snapshot may differ from `base`, or from zeroes.
+pub(crate) fn list_ranges(
+    client: &impl DataClient,
+    state: &State,
+    snapshot: SnapshotRef,
+    base: Option<SnapshotRef>,
+    start: u64,
+) -> impl Stream<Item = Result<RangePage, Status>> {
+    let request = ListChangedRangesRequest {
+        name: resource_name(snapshot),
+        base: base.map(resource_name).unwrap_or_default(),
+        start_offset: start,
+        page_size: 0,
+    };
+    let first = Some((RefCell::new(state.clone()), request));
+    stream::try_unfold(first, move |next| async move {
+        let Some((cached, request)) = next else { return Ok::<_, Status>(None) };
+        let page =
+            with_retries(client, &cached, async |_| list_changed_ranges(client, &request).await).await?;
+        let ranges =
+            Vec::from_iter(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
+        let end = page.next_offset.unwrap_or(page.size_bytes);
+        let next = page
+            .next_offset
+            .map(|start_offset| (cached, ListChangedRangesRequest { start_offset, ..request }));
+        Ok(Some((RangePage { ranges, end }, next)))
+    })
+}
+
+/// Reads the ranges of [`list_ranges`]. The last batch ends at the size of the snapshot.
+pub(crate) fn read_ranges(
+    client: &impl DataClient,
+    state: &State,
+    snapshot: SnapshotRef,
+    base: Option<SnapshotRef>,
+    start: u64,
+) -> impl Stream<Item = Result<Batch, Status>> {
+    let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
+    let pages = list_ranges(client, state, snapshot, base, start);
+    let requests = pages.map_ok(|page| stream::iter(split_page(page).into_iter().map(Ok::<_, Status>)));
+    let reads = requests.try_flatten().map_ok(move |BatchRequest { ranges, end }: BatchRequest| {
+        let source = Rc::clone(&source);
+        async move {
+            let (cached, name) = &*source;
+            let read = async |state: &State| {
+                let entry = Selector::parse(name)?.one(state, client.scope())?;
+                let request = DataRequest::ReadSnapshot(entry.layer, ranges.clone());
+                client.transfer(state, entry.volume_id, request).await
+            };
             let ranges =
-                Vec::from_iter(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
-            let end = page.next_offset.unwrap_or(page.size_bytes);
-            let next = page
-                .next_offset
-                .map(|start_offset| (cached, ListChangedRangesRequest { start_offset, ..request }));
-            Ok(Some((RangePage { ranges, end }, next)))
-        })
-    }
-
-    /// Reads the ranges of [`Self::list_ranges`]. The last batch ends at the size of the snapshot.
-    pub(crate) fn read_ranges(
-        &self,
-        state: &State,
-        snapshot: SnapshotRef,
-        base: Option<SnapshotRef>,
-        start: u64,
-    ) -> impl Stream<Item = Result<Batch, Status>> {
-        let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
-        let pages = self.list_ranges(state, snapshot, base, start);
-        let requests = pages.map_ok(|page| stream::iter(split_page(page).into_iter().map(Ok::<_, Status>)));
-        let reads = requests.try_flatten().map_ok(move |BatchRequest { ranges, end }: BatchRequest| {
-            let source = Rc::clone(&source);
-            async move {
-                let (cached, name) = &*source;
-                let read = async |state: &State| {
-                    let entry = Selector::parse(name)?.one(state, self.0.scope())?;
-                    let request = DataRequest::ReadSnapshot(entry.layer, ranges.clone());
-                    self.0.transfer(state, entry.volume_id, request).await
-                };
-                let ranges =
-                    if ranges.is_empty() { Vec::new() } else { self.with_retries(cached, read).await? };
-                Ok(Batch { ranges, end })
-            }
-        });
-        reads.try_buffered(REQUESTS_MAX)
-    }
+                if ranges.is_empty() { Vec::new() } else { with_retries(client, cached, read).await? };
+            Ok(Batch { ranges, end })
+        }
+    });
+    reads.try_buffered(REQUESTS_MAX)
 }
 
 #[cfg(test)]

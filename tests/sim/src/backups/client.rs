@@ -15,10 +15,11 @@ use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
-use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows as workflows;
+use ashlar_workflows::backups::BackupLimits;
 use ashlar_workflows::scope::Scope;
 use ashlar_workflows::transfer::transfer_status;
-use ashlar_workflows::{Client, DataClient, Workflows};
+use ashlar_workflows::{Client, DataClient};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -35,7 +36,7 @@ pub(super) struct NodeClient {
 pub(crate) fn run_jobs(cluster: &Rc<Cluster>, process: &Rc<Process>, node: NodeId) {
     if cluster.backups.limits.get().is_some() {
         let client = NodeClient { cluster: Rc::clone(cluster), process: Rc::clone(process) };
-        process.world.spawn(async move { Workflows(&client).run_backup_jobs(node).await });
+        process.world.spawn(async move { workflows::backups::run_backup_jobs(&client, node).await });
     }
 }
 

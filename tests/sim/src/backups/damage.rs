@@ -17,7 +17,8 @@ use ashlar_proto::v1::RestoreBackupRequest;
 use ashlar_sim::Random;
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
-use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows as workflows;
+use ashlar_workflows::backups::BackupLimits;
 
 use super::TARGET;
 use super::model::BackupModel;
@@ -168,7 +169,10 @@ impl Operator {
             skip_damaged: true,
             ..Default::default()
         };
-        self.on_node(async |workflows| workflows.restore_backup(request, Authority::Cluster).await).await
+        self.on_node(async |client| {
+            workflows::backups::restore_backup(client, request, Authority::Cluster).await
+        })
+        .await
     }
 
     async fn set_verify_interval(&self, interval_s: u32) {

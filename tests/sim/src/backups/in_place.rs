@@ -11,6 +11,7 @@ use ashlar_control::snapshots::SnapshotRef;
 use ashlar_control::volumes::VolumePatch;
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use ashlar_sim::Random;
+use ashlar_workflows as workflows;
 
 use super::operations::resource_name;
 use crate::operator::Operator;
@@ -36,7 +37,9 @@ impl Operator {
             volume: format!("volumes/{volume}"),
             skip_damaged: false,
         };
-        let started = self.on_node(async move |workflows| workflows.restore_in_place(&request).await).await;
+        let started = self
+            .on_node(async move |client| workflows::backups::restore_in_place(client, &request).await)
+            .await;
         let world = &self.cluster.world;
         timeout(world, patience, wait_until(world, || self.before_restore(volume).is_none())).await;
         if let Some(previous) = self.before_restore(volume) {

@@ -29,7 +29,7 @@ mod store;
 use std::cell::{Cell, RefCell};
 
 use ashlar_backup::Key;
-use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows::backups::BackupLimits;
 
 pub(crate) use self::client::run_jobs;
 pub(crate) use self::damage::Harm;

@@ -18,8 +18,8 @@ use ashlar_proto::v1::{
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
 use ashlar_volume::DataRange;
-use ashlar_workflows::Workflows;
-use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows as workflows;
+use ashlar_workflows::backups::BackupLimits;
 use ashlar_workflows::transfer::Batch;
 use futures_util::stream;
 use tonic::Status;
@@ -76,18 +76,18 @@ impl Operator {
     /// Runs a request on a random node. Returns its result if it is known to have succeeded.
     pub(super) async fn on_node<T: 'static>(
         &self,
-        request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
+        request: impl AsyncFnOnce(&NodeClient) -> Result<T, Status> + 'static,
     ) -> Option<T> {
         let processes = self.cluster.processes();
         let process = processes.get(self.cluster.simulation.random().index(processes.len().max(1)))?;
         let client = NodeClient { cluster: Rc::clone(&self.cluster), process: Rc::clone(process) };
-        self.outcome(run_in(&process.world, async move { request(Workflows(&client)).await }).await?)
+        self.outcome(run_in(&process.world, async move { request(&client).await }).await?)
     }
 
     fn spawn_on_node<T: 'static>(
         self: &Rc<Self>,
         description: String,
-        request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
+        request: impl AsyncFnOnce(&NodeClient) -> Result<T, Status> + 'static,
     ) {
         self.spawn(description, async move |operator| {
             operator.on_node(request).await;
@@ -100,7 +100,7 @@ impl Operator {
         let encryption_key = self.cluster.backups.key.borrow().clone();
         let secrets = Some(BackupSecrets { encryption_key, ..Default::default() });
         let request = SetBackupTargetRequest { target, secrets, replace: false };
-        let added = self.on_node(async |workflows| workflows.set_target(request).await).await;
+        let added = self.on_node(async |client| workflows::backups::set_target(client, request).await).await;
         added.map(drop).ok_or_else(|| "failed to add the backup target".to_owned())
     }
 
@@ -124,8 +124,8 @@ impl Operator {
                 let uid = random.pick(&own);
                 self.cluster.backups.model.borrow_mut().unwanted.insert(uid.clone());
                 let name = resource_name(uid);
-                self.spawn_on_node(format!("delete {name}"), async move |workflows| {
-                    workflows.delete_backup(&name).await
+                self.spawn_on_node(format!("delete {name}"), async move |client| {
+                    workflows::backups::delete_backup(client, &name).await
                 });
             }
             3..7 if may_add && !existing.is_empty() => {
@@ -133,27 +133,27 @@ impl Operator {
                 let volume = Some(new_volume(random));
                 let poll_seconds = u32::from(!random.one_in(3));
                 let request = RestoreBackupRequest { source, volume, poll_seconds, skip_damaged: false };
-                self.spawn_on_node(format!("restore {}", request.source), async |workflows| {
-                    workflows.restore_backup(request, Authority::Cluster).await
+                self.spawn_on_node(format!("restore {}", request.source), async |client| {
+                    workflows::backups::restore_backup(client, request, Authority::Cluster).await
                 });
             }
             7 if !existing.is_empty() => {
                 let name = resource_name(&random.pick(&existing).uid());
                 let request = VerifyBackupRequest { name, page_token: String::new() };
-                self.spawn_on_node(format!("verify {}", request.name), async move |workflows| {
-                    workflows.verify_backup(&request).await
+                self.spawn_on_node(format!("verify {}", request.name), async move |client| {
+                    workflows::backups::verify_backup(client, &request).await
                 });
             }
             8 => {
                 let force = random.coin();
-                self.spawn_on_node(format!("promote {volume}, force: {force}"), async move |workflows| {
-                    workflows.promote_standby(&volume, force).await
+                self.spawn_on_node(format!("promote {volume}, force: {force}"), async move |client| {
+                    workflows::backups::promote_standby(client, &volume, force).await
                 });
             }
             9 => {
                 let policy = minutely_policy(volume.trim_start_matches("volumes/"), &target);
-                self.spawn_on_node(format!("set a backup policy for {volume}"), async move |workflows| {
-                    workflows.set_policy(policy).await
+                self.spawn_on_node(format!("set a backup policy for {volume}"), async move |client| {
+                    workflows::policies::set_policy(client, policy).await
                 });
             }
             10 if may_add => self.import_image(random),
@@ -183,8 +183,8 @@ impl Operator {
                             Vec::from_iter(BTreeSet::from([volume, random.pick(&volumes).clone()]))
                     }
                 }
-                self.spawn_on_node(format!("{request:?}"), async move |workflows| {
-                    workflows.create_backup(&request).await
+                self.spawn_on_node(format!("{request:?}"), async move |client| {
+                    workflows::backups::create_backup(client, &request).await
                 });
             }
         }
@@ -226,17 +226,17 @@ impl Operator {
         let spec = Some(VolumeSpec { replica_count, ..VolumeSpec::default() });
         let request = CreateVolumeRequest { size_bytes, spec, ..new_volume(random) };
         self.cluster.backups.model.borrow_mut().imports.insert(request.display_name.clone(), image);
-        self.spawn_on_node(format!("import {}", request.display_name), async |workflows| {
-            workflows.import(request, stream::iter(batches)).await
+        self.spawn_on_node(format!("import {}", request.display_name), async |client| {
+            workflows::volumes::import_image(client, request, stream::iter(batches)).await
         });
     }
 
     fn export_image(self: &Rc<Self>, source: SnapshotRef) {
         let name = self.resource_name(source);
-        self.spawn_on_node(format!("export {name}"), async move |workflows| {
+        self.spawn_on_node(format!("export {name}"), async move |client| {
             let mut image = Image::default();
             let mut bytes = 0;
-            let cluster = &workflows.0.cluster;
+            let cluster = &client.cluster;
             let receive = async |size, batch: Batch| {
                 for part in batch.ranges {
                     image.apply(part.range, &part.data);
@@ -244,7 +244,7 @@ impl Operator {
                 bytes = size;
                 Ok(())
             };
-            workflows.export(&name, Authority::Cluster, receive).await?;
+            workflows::volumes::export_image(client, &name, Authority::Cluster, receive).await?;
             cluster.simulation.cover("exports");
             if let Err(error) = cluster.check_image(source, bytes, &image) {
                 cluster.simulation.fail(error);
@@ -254,7 +254,7 @@ impl Operator {
     }
 
     pub(super) async fn change_backups(&self, change: BackupCommand) {
-        self.outcome(Workflows(self).change_backups(change).await);
+        self.outcome(workflows::backups::change_backups(self, change).await);
     }
 
     /// Ends one standby, policy or unwanted backup. Returns a description of the first unfinished job, if any.
@@ -359,8 +359,10 @@ impl Harness {
         let foreign = if has_disowned { &stored - &own } else { BTreeSet::new() };
         for id in foreign {
             let name = format!("backupTargets/{TARGET}/series/{id}");
-            let deleted =
-                self.operator.on_node(async move |workflows| workflows.delete_series(&name).await).await;
+            let deleted = self
+                .operator
+                .on_node(async move |client| workflows::backups::delete_series(client, &name).await)
+                .await;
             deleted.ok_or_else(|| format!("failed to delete the foreign series {id}"))?;
         }
         let requests = backups.store.requests.get();

@@ -8,7 +8,7 @@ use ashlar_control::state::State;
 use ashlar_control::volumes::SpecPatch;
 use ashlar_proto::v1::{Policy, Retention};
 use ashlar_sim::Random;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 
 use super::TARGET;
 use crate::operator::Operator;
@@ -47,12 +47,12 @@ impl Operator {
         } else {
             policy.interval_seconds = POLICY_INTERVAL_S;
         }
-        self.outcome(Workflows(self).set_policy(policy).await);
+        self.outcome(workflows::policies::set_policy(self, policy).await);
         self.wait_for_policies().await;
     }
 
     pub(crate) async fn delete_policy(&self, policy: PolicyRef) {
-        self.outcome(Workflows(self).change_policies(PolicyCommand::Delete { policy }).await);
+        self.outcome(workflows::policies::change_policies(self, PolicyCommand::Delete { policy }).await);
     }
 
     /// Deletes one shared policy or one backup policy of a volume, and returns its description, if there is any.

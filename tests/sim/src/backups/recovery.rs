@@ -1,6 +1,7 @@
 //! The adoption of the series that a recovered control plane has forgotten, and descriptions (BACKUP B5, B20).
 
 use ashlar_proto::v1::{ApplyRecoveryRequest, PlanRecoveryRequest, RecoveryAction};
+use ashlar_workflows as workflows;
 
 use super::TARGET;
 use crate::harness::Harness;
@@ -25,8 +26,10 @@ impl Harness {
     pub(super) async fn adopt_series(&self) {
         let target = format!("backupTargets/{TARGET}");
         let request = PlanRecoveryRequest { target, skip_policies: true, ..Default::default() };
-        let plan =
-            self.operator.on_node(async move |workflows| workflows.plan_recovery(&request).await).await;
+        let plan = self
+            .operator
+            .on_node(async move |client| workflows::backups::plan_recovery(client, &request).await)
+            .await;
         let Some(plan) = plan else { return };
         for entry in plan.volumes {
             // The model would take the backup of a series that is given up for one that retention has deleted.
@@ -49,7 +52,9 @@ impl Harness {
                 recovery: Some(entry),
                 old_cluster_gone: true,
             };
-            let applied = self.operator.on_node(async |workflows| workflows.apply_recovery(request).await);
+            let applied = self
+                .operator
+                .on_node(async |client| workflows::backups::apply_recovery(client, request).await);
             if applied.await.is_some() {
                 self.cluster.simulation.cover("adopted backup series");
             }

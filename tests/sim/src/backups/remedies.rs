@@ -19,6 +19,7 @@ use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRe
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
+use ashlar_workflows as workflows;
 use ashlar_workflows::transfer::Batch;
 
 use super::TARGET;
@@ -66,7 +67,8 @@ impl Operator {
         };
         let find = || self.existing_backups().into_iter().find(|backup| backup.name == name);
         let completed = async {
-            self.on_node(async move |workflows| workflows.create_backup(&request).await).await?;
+            self.on_node(async move |client| workflows::backups::create_backup(client, &request).await)
+                .await?;
             wait_until(world, || find().is_some()).await;
             find()
         };
@@ -83,14 +85,19 @@ impl Operator {
             poll_seconds,
             skip_damaged: false,
         };
-        self.on_node(async |workflows| workflows.restore_backup(request, Authority::Cluster).await).await
+        self.on_node(async |client| {
+            workflows::backups::restore_backup(client, request, Authority::Cluster).await
+        })
+        .await
     }
 
     /// Returns whether a backup is known to have been deleted.
     pub(crate) async fn delete_backup(&self, backup: &BackupName) -> bool {
         let name = resource_name(&backup.uid());
         self.cluster.backups.model.borrow_mut().unwanted.insert(backup.uid());
-        self.on_node(async move |workflows| workflows.delete_backup(&name).await).await.is_some()
+        self.on_node(async move |client| workflows::backups::delete_backup(client, &name).await)
+            .await
+            .is_some()
     }
 
     /// Promotes a standby, which must then have the newest backup of its series. Uses force only if that is refused.
@@ -101,7 +108,10 @@ impl Operator {
         }
         let before = self.existing_backups();
         let name = format!("volumes/{volume}");
-        if self.on_node(async move |workflows| workflows.promote_standby(&name, false).await).await.is_none()
+        if self
+            .on_node(async move |client| workflows::backups::promote_standby(client, &name, false).await)
+            .await
+            .is_none()
         {
             return self.change_backups(BackupCommand::Promote { volume, must_be_idle: false }).await;
         }
@@ -270,7 +280,7 @@ impl Harness {
             let Some(backup) = self.operator.back_up(volume, STEP_TIMEOUT).await else { continue };
             let source = cluster.backups.model.borrow().sources[&(backup.series.id, backup.number)];
             let name = self.operator.resource_name(source);
-            let exported = self.operator.on_node(async move |workflows| {
+            let exported = self.operator.on_node(async move |client| {
                 let mut image = Image::default();
                 let receive = async |_, batch: Batch| {
                     for part in batch.ranges {
@@ -278,7 +288,7 @@ impl Harness {
                     }
                     Ok(())
                 };
-                workflows.export(&name, Authority::Cluster, receive).await?;
+                workflows::volumes::export_image(client, &name, Authority::Cluster, receive).await?;
                 Ok(image)
             });
             // A scheduled backup may have replaced the snapshot.

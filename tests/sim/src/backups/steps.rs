@@ -3,6 +3,7 @@
 use ashlar_control::ids::VolumeId;
 use ashlar_io::World;
 use ashlar_proto::v1::CreateBackupRequest;
+use ashlar_workflows as workflows;
 
 use super::{TARGET, run_jobs};
 use crate::harness::Harness;
@@ -30,8 +31,10 @@ impl Harness {
             volumes: vec![format!("volumes/{volume}")],
             ..Default::default()
         };
-        let created =
-            self.operator.on_node(async move |workflows| workflows.create_backup(&request).await).await;
+        let created = self
+            .operator
+            .on_node(async move |client| workflows::backups::create_backup(client, &request).await)
+            .await;
         let uid = created.expect("a cluster without faults starts the backup").backups.remove(0).uid;
         let is_complete =
             || self.cluster.backups.model.borrow().completed.keys().any(|name| name.uid() == uid);

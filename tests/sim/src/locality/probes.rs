@@ -13,7 +13,7 @@ use ashlar_control::rebalance::{self, Locality, MoveCause};
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{EXTENT_BYTES, EventKind, PrimaryChangeCause, State};
 use ashlar_io::World;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 
 use super::checker::Checker;
 use super::pod::Pod;
@@ -162,7 +162,7 @@ impl<'a> Probes<'a> {
         let to = self.node(machine);
         // The request overtakes the host's first connections otherwise.
         operator.pause().await;
-        let moved = Workflows(&**operator).switch_over(pod.volume, to, PathPolicy::Preserve).await;
+        let moved = workflows::failover::switch_over(&**operator, pod.volume, to, PathPolicy::Preserve).await;
         operator.outcome(moved).ok_or_else(|| self.violation(pod, "failed to move the volume"))?;
         self.check_data_stays(pod, "against an operator's choice").await?;
         if !self.is_served_on(pod.volume, machine) {

@@ -28,7 +28,7 @@ use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::task::until;
-use ashlar_workflows::Workflows;
+use ashlar_workflows as workflows;
 
 use self::checker::Checker;
 use crate::fault_classes::{FaultClass, FaultSelection};
@@ -97,14 +97,14 @@ impl Operator {
             cluster.state().volumes.get(&volume).is_some_and(|record| record.spec.is_protected);
         cluster.history(volume).may_be_deleted |= !is_protected;
         host::submit(cluster, 8, &mut cluster.simulation.random());
-        self.outcome(Workflows(self).delete_volume(volume, Deletion::ToTrash).await).is_some()
+        self.outcome(workflows::trash::delete_volume(self, volume, Deletion::ToTrash).await).is_some()
     }
 
     /// Undeletes a volume, under a new name if its own is taken, and reads it.
     async fn undelete(&self, volume: VolumeId) -> Result<(), String> {
         let key = volume.to_string();
         for name in [String::new(), format!("u{}", self.cluster.world.random())] {
-            if self.outcome(Workflows(self).undelete_volume(&key, &name).await).is_some() {
+            if self.outcome(workflows::trash::undelete_volume(self, &key, &name).await).is_some() {
                 let is_gone = || self.cluster.state().volumes.get(&volume).is_none_or(Volume::is_hidden);
                 let read = until(wait_until(&self.cluster.world, is_gone), self.read_volume(volume));
                 let outcome = timeout(&self.cluster.world, STEP_TIMEOUT, read).await;
@@ -300,7 +300,7 @@ impl Run {
                 let volume = *random.pick(&trashed);
                 operator.spawn(format!("purge {volume}"), async move |operator| {
                     if let Some(trashed) = trash::trashed_volume(&state, volume) {
-                        operator.outcome(Workflows(operator).purge(trashed).await);
+                        operator.outcome(workflows::trash::purge(operator, trashed).await);
                     }
                 });
             }

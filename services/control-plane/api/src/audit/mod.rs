@@ -22,7 +22,7 @@ use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo, UdsConnectInfo};
 use tonic::{Code, Status};
 
-use crate::roles;
+use crate::authorization::roles;
 
 /// The log target of audit records. They are written at every log level.
 pub const AUDIT_TARGET: &str = "audit";

@@ -24,7 +24,7 @@ mod interval;
 pub(crate) mod rates;
 mod reader;
 mod recent;
-mod requests;
+pub(crate) mod requests;
 mod sample;
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::recent::Recent;
 use super::sample::{PayloadCounts, Sample, VolumeTimings};
-use crate::target_view::TargetView;
+use crate::context::target_view::TargetView;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 

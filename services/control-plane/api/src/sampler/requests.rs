@@ -70,23 +70,20 @@ impl Sampler {
     }
 }
 
-impl Api {
-    /// Returns what the sampler of a node has measured, or `None` if that fails or takes longer than `timeout`.
-    pub(crate) async fn fetch_load(
-        &self,
-        state: &State,
-        node: NodeId,
-        period: Period,
-        timeout: Duration,
-    ) -> Option<DescribeLoadResponse> {
-        if node == self.agent.local().node {
-            return tokio::time::timeout(timeout, self.sampler.describe(period)).await.ok()?.ok();
-        }
-        let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
-        let call =
-            client.describe_load(self.plane.peer_request(DescribeLoadRequest { period: Some(period) }));
-        Some(tokio::time::timeout(timeout, call).await.ok()?.ok()?.into_inner())
+/// Returns what the sampler of a node has measured, or `None` if that fails or takes longer than `timeout`.
+pub(crate) async fn fetch_load(
+    api: &Api,
+    state: &State,
+    node: NodeId,
+    period: Period,
+    timeout: Duration,
+) -> Option<DescribeLoadResponse> {
+    if node == api.agent.local().node {
+        return tokio::time::timeout(timeout, api.sampler.describe(period)).await.ok()?.ok();
     }
+    let mut client = ReplicaServiceClient::new(api.plane.channel(&state.address(node)?)?);
+    let call = client.describe_load(api.plane.peer_request(DescribeLoadRequest { period: Some(period) }));
+    Some(tokio::time::timeout(timeout, call).await.ok()?.ok()?.into_inner())
 }
 
 #[cfg(test)]

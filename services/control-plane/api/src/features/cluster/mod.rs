@@ -1,0 +1,5 @@
+//! Creating, joining and recovering a cluster, and the service that its members call on each other.
+
+mod member;
+mod service;
+mod stored_clusters;

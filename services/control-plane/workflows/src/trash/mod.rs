@@ -1,0 +1,295 @@
+//! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
+use ashlar_control::operator::{self, Request};
+use ashlar_control::snapshots::{SnapshotCommand, assume_sealed};
+use ashlar_control::state::State;
+use ashlar_control::trash::{self, PurgeCause, Relief, TrashCommand, TrashedVolume};
+use ashlar_control::volumes::{Deletion, VolumeCommand};
+use ashlar_control::{ClusterView, Command};
+use ashlar_io::Instant;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::short_id;
+use tonic::Status;
+use uuid::Uuid;
+
+use crate::client::{Client, observe};
+use crate::encryption::add_data_key;
+use crate::execution::{
+    POLL_INTERVAL, SPACE_TIMEOUT, add_what_fits, extend, plan_status, simulate_command, submit,
+};
+use crate::lookup::{check_adopted, check_all_reported};
+use crate::scope::Scope;
+use crate::snapshots::check_space;
+use crate::volumes::spec::parse_name;
+
+/// A request starts no purge later than this, so that it can still see the space before its [`SPACE_TIMEOUT`].
+const PURGE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of volumes that an error lists.
+const LISTED_MAX: usize = 8;
+
+/// The ID of the snapshot in a [`Trial::Snapshot`].
+pub(crate) const TRIAL_SNAPSHOT: SnapshotId = SnapshotId(Uuid::nil());
+
+/// A refused request, in a form that can be tried on a forecast of the cluster.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Trial<'a> {
+    /// See `execute_with`.
+    Request {
+        request: &'a Request,
+        more: &'a [Command],
+    },
+    Command(&'a Command),
+    Snapshot {
+        name: &'a str,
+        volumes: &'a BTreeSet<VolumeId>,
+        /// The clone of [`TRIAL_SNAPSHOT`] for which the snapshot is taken, if any.
+        clone: Option<&'a Request>,
+    },
+}
+
+/// Returns the volumes in the trash that the caller may see, oldest first.
+pub fn trashed_in<'a>(state: &'a State, scope: &Scope) -> Vec<TrashedVolume<'a>> {
+    let mut trash = trash::trashed(state);
+    trash.retain(|trashed| scope.contains(trashed.volume.project()));
+    trash
+}
+
+/// Returns the volumes in the trash whose UID, display name or former name is `key`.
+pub fn trashed_with_key<'a>(state: &'a State, scope: &Scope, key: &str) -> Vec<TrashedVolume<'a>> {
+    let name = scope.stored_name(state, key);
+    let mut matches = trashed_in(state, scope);
+    matches.retain(|trashed| {
+        trashed.volume.name == name
+            || trashed.volume.display_name(trashed.id) == name
+            || trashed.id.to_string() == key
+    });
+    matches
+}
+
+/// Returns the volume in the trash that has this UID, short ID, display name or former name.
+///
+/// # Errors
+/// Fails if there is none, or if several have the name.
+pub fn find_trashed<'a>(state: &'a State, scope: &Scope, key: &str) -> Result<TrashedVolume<'a>, Status> {
+    let matches = trashed_with_key(state, scope, key);
+    if let [only] = matches[..] {
+        return Ok(only);
+    }
+    if !matches.is_empty() {
+        let newest = matches.iter().rev().take(LISTED_MAX);
+        let names = Vec::from_iter(newest.map(|trashed| trashed.volume.display_name(trashed.id)));
+        return Err(Reason::InvalidField.status(format!(
+            "the trash has {} volumes named {key}; specify one of {} (newest first), or see `ashlar trash list`",
+            matches.len(),
+            names.join(", ")
+        )));
+    }
+    let whole = short_id::expand(key, trashed_in(state, scope).iter().map(|trashed| trashed.id))?;
+    if let Some(trashed) = whole.and_then(|id| trash::trashed_volume(state, id)) {
+        return Ok(trashed);
+    }
+    check_all_reported(state, &format!("deleted volume {key}"))?;
+    Err(Reason::NoSuchResource.status(format!(
+        "volume {key} is not in the trash; see `ashlar trash list`, and `ashlar events` for what has been purged"
+    )))
+}
+
+/// Checks that a volume's hosts can be changed.
+///
+/// # Errors
+/// Fails if it is in the trash. Its list is empty there, so a revocation would seem to succeed until an undelete.
+pub fn check_hosts_can_change(state: &State, id: VolumeId) -> Result<(), Status> {
+    let Some(trashed) = trash::trashed_volume(state, id) else { return Ok(()) };
+    Err(Reason::NoSuchResource.status(format!(
+        "volume {} is in the trash, and gets its former hosts back if it is undeleted; change them after that",
+        trashed.volume.display_name(id)
+    )))
+}
+
+/// Returns whether the volumes in the trash could be the cause of a refusal.
+fn may_blame_trash(state: &State, refusal: &Status) -> bool {
+    let reasons = [Reason::NoSpace, Reason::SnapshotLimit, Reason::CloneDependency];
+    Reason::from_status(refusal).is_some_and(|reason| reasons.contains(&reason))
+        && trash::has_deleted_data(state)
+}
+
+/// Deletes a volume, or purges one that is in the trash. Returns its name in the trash, unless it is gone for good.
+///
+/// # Errors
+/// Fails if the volume is protected or has been deleted already.
+pub async fn delete_volume(
+    client: &impl Client,
+    volume: VolumeId,
+    deletion: Deletion,
+) -> Result<Option<String>, Status> {
+    let state = client.read().await?;
+    if let Some(trashed) = trash::trashed_volume(&state, volume) {
+        if deletion == Deletion::ToTrash {
+            let text = "the volume is in the trash already; use --purge to delete it permanently";
+            return Err(Reason::NoSuchResource.status(text));
+        }
+        return purge(client, trashed).await.map(|()| None);
+    }
+    if state.volumes.get(&volume).is_some_and(|record| !record.has_head()) {
+        return Err(Reason::CloneDependency.status(
+            "the volume is hidden and remains only for its snapshots; delete them, and flatten or delete their \
+             clones",
+        ));
+    }
+    submit(client, Command::Volume(VolumeCommand::Delete { volume, deletion })).await?;
+    let state = client.read().await?;
+    Ok(trash::trashed_volume(&state, volume).map(|trashed| trashed.volume.display_name(volume)))
+}
+
+/// Takes a volume out of the trash, and returns its ID. An empty `new_name` stands for its former one.
+///
+/// # Errors
+/// Fails if `key` selects no single volume in the trash, or another volume has the name.
+pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) -> Result<VolumeId, Status> {
+    let state = client.read().await?;
+    let trashed = find_trashed(&state, client.scope(), key)?;
+    let volume = trashed.id;
+    check_adopted(&state, volume)?;
+    let name = if new_name.is_empty() {
+        trashed.volume.name.clone()
+    } else {
+        parse_name(trashed.volume.project(), new_name)?
+    };
+    if state.find_volume(&name).is_some() {
+        return Err(Reason::NameTaken
+            .status(format!("another volume is named {name}; choose a different name with --name")));
+    }
+    change_trash(client, TrashCommand::Undelete { volume, name }).await?;
+    Ok(volume)
+}
+
+/// Permanently deletes a volume in the trash.
+///
+/// # Errors
+/// Fails if it has left the trash meanwhile.
+pub async fn purge(client: &impl Client, trashed: TrashedVolume<'_>) -> Result<(), Status> {
+    let volumes = vec![trashed.reference()];
+    change_trash(client, TrashCommand::Purge { volumes, cause: PurgeCause::Requested }).await
+}
+
+async fn change_trash(client: &impl Client, change: TrashCommand) -> Result<(), Status> {
+    submit(client, Command::Trash(change)).await
+}
+
+/// Starts to flatten a clone.
+///
+/// # Errors
+/// Fails if the volume has clones, or its pools lack the space.
+pub async fn flatten(client: &impl Client, volume: VolumeId) -> Result<(), Status> {
+    let command = Command::Snapshot(SnapshotCommand::Flatten { volume });
+    let mut waiting_since = None;
+    loop {
+        let Err(refusal) = submit(client, command.clone()).await else { return Ok(()) };
+        let state = client.read().await?;
+        make_room(client, &state, Trial::Command(&command), refusal, &mut waiting_since).await?;
+    }
+}
+
+/// Purges as much of the trash as a request needs that was refused in `state`, and pauses while nodes free the
+/// space. The caller then repeats the request with the same `waiting_since`, which is `None` at first.
+///
+/// # Errors
+/// Returns the refusal, or the one that would remain with an empty trash. Nothing is purged in that case.
+pub(crate) async fn make_room(
+    client: &impl Client,
+    state: &State,
+    trial: Trial<'_>,
+    refusal: Status,
+    waiting_since: &mut Option<Instant>,
+) -> Result<(), Status> {
+    if !may_blame_trash(state, &refusal) {
+        return Err(refusal);
+    }
+    let observation = observe(client, client.live_nodes().await?).await;
+    let view = observation.view(state);
+    let now = client.now();
+    let waited = now.since(*waiting_since.get_or_insert(now));
+    let relief = trash::relief_for_project(view, client.scope().project(), |view| {
+        try_out(client, view, trial).is_ok()
+    });
+    match relief {
+        // A report may have arrived since the refusal.
+        Relief::Impossible if waited < SPACE_TIMEOUT && try_out(client, view, trial).is_ok() => {}
+        Relief::Impossible => {
+            return Err(try_without_trash(client, view, trial).err().unwrap_or(refusal));
+        }
+        Relief::Purge(command) if waited < PURGE_TIME_MAX => {
+            // If a volume has left the trash meanwhile, the next round chooses again.
+            drop(client.propose(*command).await?);
+        }
+        Relief::Pending if waited < SPACE_TIMEOUT => {}
+        Relief::Purge(_) | Relief::Pending => {
+            let text = "the space of deleted volumes is still being freed; try again";
+            return Err(Reason::NoSpace.status(text));
+        }
+    }
+    client.sleep(POLL_INTERVAL).await;
+    Ok(())
+}
+
+/// Returns `state` with an empty trash, if a request that it has refused would succeed then. Purges nothing.
+pub(crate) async fn assume_room(
+    client: &impl Client,
+    state: &State,
+    trial: Trial<'_>,
+    refusal: Status,
+) -> Result<State, Status> {
+    if !may_blame_trash(state, &refusal) {
+        return Err(refusal);
+    }
+    let observation = observe(client, client.live_nodes().await?).await;
+    let view = observation.view(state);
+    try_without_trash(client, view, trial)
+}
+
+/// Like [`try_out`] with an empty trash, so that a refusal says how much a purge would make room for.
+fn try_without_trash(client: &impl Client, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
+    let forecast = trash::without_trash(view);
+    try_out(client, forecast.view(), trial).map_err(|refusal| match trial {
+        Trial::Request { request, .. } => add_what_fits(forecast.view(), request, refusal),
+        Trial::Command(_) | Trial::Snapshot { .. } => refusal,
+    })
+}
+
+/// Returns the state after a request, with all checks that it would have to pass.
+fn try_out(client: &impl Client, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
+    let mut state = view.state.clone();
+    match trial {
+        Trial::Request { request, more } => {
+            let (high, low) = client.new_id().as_u64_pair();
+            let plan =
+                operator::plan(view, request, &mut IdGenerator::new(high ^ low)).map_err(plan_status)?;
+            let command = extend(add_data_key(client, view.state, request, plan)?, more);
+            simulate_command(client, &mut state, command)?;
+        }
+        Trial::Command(command) => simulate_command(client, &mut state, command.clone())?,
+        Trial::Snapshot { name, volumes, clone } => {
+            check_space(view, name, volumes)?;
+            let change = SnapshotCommand::Create {
+                snapshot: TRIAL_SNAPSHOT,
+                name: name.to_owned(),
+                volumes: volumes.clone(),
+                policy: None,
+            };
+            simulate_command(client, &mut state, Command::Snapshot(change))?;
+            if let Some(request) = clone {
+                for volume in volumes {
+                    assume_sealed(&mut state, *volume);
+                }
+                let sealed = ClusterView { state: &state, ..view };
+                return try_out(client, sealed, Trial::Request { request, more: &[] });
+            }
+        }
+    }
+    Ok(state)
+}
