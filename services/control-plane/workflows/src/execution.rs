@@ -176,16 +176,20 @@ pub(crate) async fn execute_with(
     let trial = Trial::Request { request: &request, more };
     let mut waiting_since = None;
     loop {
+        // Each round plans anew, because other requests and the purges of this one change the state.
         let live_nodes = if request.needs_liveness() { client.live_nodes().await? } else { BTreeSet::new() };
         let state = client.read().await?;
         let command = match plan(client, &state, &live_nodes, &request).await {
+            // The control plane has neither master keys nor randomness, so the key is added to its plan here.
             Ok(command) => extend(add_data_key(client, &state, &request, command)?, more),
+            // The cause passes by itself, for example once freed space has been reported.
             Err(error) if client.now().since(started) < retry_timeout(&error) => {
                 client.sleep(POLL_INTERVAL).await;
                 continue;
             }
             Err(error) => {
                 let refusal = describe_refusal(client, &state, &live_nodes, &request, error).await;
+                // Returns the refusal as an error, unless purging the trash can help.
                 make_room(client, &state, trial, refusal, &mut waiting_since).await?;
                 continue;
             }
@@ -193,6 +197,7 @@ pub(crate) async fn execute_with(
         attempt += 1;
         match client.propose(command).await? {
             Ok(_) => return Ok(()),
+            // Another command was committed between the read and the proposal.
             Err(
                 Rejection::NoSpace { .. }
                 | Rejection::StaleEpoch { .. }

@@ -46,12 +46,11 @@ pub fn transfer_status(error: &AgentError) -> Status {
 
 /// Converts ranges to their API form.
 pub fn ranges_to_proto(ranges: Vec<DataRange>) -> Vec<v1::DataRange> {
-    let convert = |DataRange { range, data }| v1::DataRange {
-        offset: range.start,
-        length: range.end - range.start,
-        data,
-    };
-    ranges.into_iter().map(convert).collect()
+    ranges.into_iter().map(range_to_proto).collect()
+}
+
+fn range_to_proto(DataRange { range, data }: DataRange) -> v1::DataRange {
+    v1::DataRange { offset: range.start, length: range.end - range.start, data }
 }
 
 /// Converts ranges from their API form, without validating them.

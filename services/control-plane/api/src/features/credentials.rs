@@ -76,17 +76,13 @@ fn role_to_proto(role: CredentialRole) -> ProtoRole {
 
 fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> Credential {
     let scope = volume_scope(&Scope::Cluster, credential.project.as_ref());
-    let describe = |id: &VolumeId| {
-        // The host can attach a volume in the trash again once it is undeleted.
-        let volume = state.known_volume(*id).filter(|volume| !volume.is_hidden() || volume.is_trashed())?;
-        scope.contains(volume.project()).then(|| CredentialVolume {
-            uid: id.to_string(),
-            display_name: bare_name(&volume.display_name(*id)),
-            project: volume.project().to_owned(),
-        })
-    };
-    let mut volumes =
-        Vec::from_iter(credential.host.iter().flat_map(|scope| &scope.volumes).filter_map(describe));
+    let mut volumes = Vec::from_iter(
+        credential
+            .host
+            .iter()
+            .flat_map(|host| &host.volumes)
+            .filter_map(|id| listed_volume(state, &scope, *id)),
+    );
     volumes.sort_by(|a, b| a.display_name.cmp(&b.display_name));
     Credential {
         name: format!("credentials/{name}"),
@@ -97,6 +93,17 @@ fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> 
         volumes,
         project: credential.project.clone().unwrap_or_default(),
     }
+}
+
+/// Describes a volume that a credential lists, unless it is gone or outside `scope`.
+fn listed_volume(state: &State, scope: &Scope, id: VolumeId) -> Option<CredentialVolume> {
+    // The host can attach a volume in the trash again once it is undeleted.
+    let volume = state.known_volume(id).filter(|volume| !volume.is_hidden() || volume.is_trashed())?;
+    scope.contains(volume.project()).then(|| CredentialVolume {
+        uid: id.to_string(),
+        display_name: bare_name(&volume.display_name(id)),
+        project: volume.project().to_owned(),
+    })
 }
 
 fn resolve_volumes(state: &State, scope: &Scope, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {

@@ -98,13 +98,7 @@ pub struct Listeners {
 /// Spawns the servers, which run until the runtime shuts down.
 pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     let Listeners { socket, clients, members } = listeners;
-    let remote = |server: Server| {
-        server
-            .max_concurrent_streams(STREAMS_MAX)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-    };
-    let server = remote(Server::builder()).add_routes(with_audit(member_routes(&api)));
+    let server = for_network(Server::builder()).add_routes(with_audit(member_routes(&api)));
     spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
 
     let limited = || {
@@ -112,12 +106,20 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     };
     let routes = management_routes(&api, metrics);
     let authorized = with_client_auth(routes.clone(), Arc::clone(&api.plane));
-    let server = remote(limited()).add_routes(with_audit(authorized));
+    let server = for_network(limited()).add_routes(with_audit(authorized));
     spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
 
     let server = limited().add_routes(with_audit(routes.add_service(LocalClusterServiceServer::new(api))));
     let connections = UnixListenerStream::new(socket).map_ok(SocketConnection::new).or_else(back_off);
     spawn("socket", server.serve_with_incoming(connections));
+}
+
+/// Limits the streams of a network connection, and detects peers that have disappeared.
+fn for_network(server: Server) -> Server {
+    server
+        .max_concurrent_streams(STREAMS_MAX)
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
 }
 
 /// Delays the error of an accept. tonic retries at once, and would spin while the process has no file descriptors.

@@ -130,6 +130,7 @@ pub async fn run_backup_jobs(client: &impl DataClient, node: NodeId) {
                 client.sleep(BACKOFF_MIN * 2).await;
                 continue;
             };
+            // Jobs are derived from the replicated state on each pass, so a new primary needs no handover.
             let mut due = due_jobs(&state, node);
             let is_busy = due.iter().any(|job| is_transferring(&state, job));
             let verifications = due_verifications(&state, node, client.now_ms(), is_busy);

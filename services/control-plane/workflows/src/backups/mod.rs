@@ -1,7 +1,13 @@
 //! Backups, restores and standbys (`docs/design/backup.md`).
 //!
 //! A request only records what should happen. Each node then runs the jobs of the volumes whose primary it is, and
-//! commits their progress, so that the next primary can continue.
+//! commits their progress, so that the next primary can continue. A backup takes this path:
+//!
+//! 1. [`create_backup`] takes a snapshot, and commits `Start`, which adds a pending backup to the volume's series.
+//! 2. [`run_backup_jobs`] on the primary finds it, and calls `upload::upload_backup`, which commits `Claim` to fence
+//!    earlier attempts.
+//! 3. The attempt stores the snapshot's changed ranges as chunks, and commits `Advance` after each run of them.
+//! 4. It stores the manifest, and commits `Complete`.
 //!
 //! | module | contents |
 //! |---|---|

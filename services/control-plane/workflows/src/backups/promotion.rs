@@ -80,12 +80,7 @@ async fn find_successor<B: Bucket>(
 ) -> Result<Option<BackupName>, BackupError> {
     let all = repository.series().await?;
     let followed = all.iter().find(|series| series.id == followed.id).unwrap_or(followed);
-    let is_namesake = |other: &&SeriesName| {
-        other.id != followed.id
-            && project_of(other) == project_of(followed)
-            && [followed.volume.as_str(), followed.display_name()].contains(&other.volume.as_str())
-    };
-    for other in all.iter().filter(is_namesake) {
+    for other in all.iter().filter(|other| is_namesake(other, followed)) {
         let Some((name, manifest)) = newest_backup(repository, other).await? else { continue };
         // If the followed series has no backup left, only the name tells.
         if manifest.created_ms > reached.created_ms
@@ -95,6 +90,13 @@ async fn find_successor<B: Bucket>(
         }
     }
     Ok(None)
+}
+
+/// Returns whether `other` is another series of a volume with the same name, in the same project.
+fn is_namesake(other: &SeriesName, followed: &SeriesName) -> bool {
+    other.id != followed.id
+        && project_of(other) == project_of(followed)
+        && [followed.volume.as_str(), followed.display_name()].contains(&other.volume.as_str())
 }
 
 /// Adds the remedy to the reason for which a standby cannot get its newest backup.

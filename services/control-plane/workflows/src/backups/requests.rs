@@ -14,7 +14,9 @@ use ashlar_control::state::State;
 use ashlar_control::volumes::Source;
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
+use ashlar_proto::v1::{
+    Backup, BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest,
+};
 use ashlar_proto::{PVC_LABELS, RESTORED_FROM_LABEL, short_id};
 use tonic::Status;
 use uuid::Uuid;
@@ -64,6 +66,7 @@ async fn start_backups(
 ) -> Result<(), Status> {
     let volumes = snapshots.iter().map(|snapshot| snapshot.volume);
     let intervals_s = Calendar::new(client.now_ms()).backup_intervals_s(state, volumes, target);
+    // The ID is used only if the volume has no series in this target yet.
     let members = snapshots.into_iter().map(|snapshot| (snapshot, SeriesId(client.new_id()))).collect();
     change_backups(
         client,
@@ -100,15 +103,8 @@ pub async fn create_backup(
     } else {
         entries.iter().map(|entry| entry.volume_id).collect()
     };
-    let find = |state: &State| {
-        let series = volumes.iter().flat_map(|volume| state.backups.series_of(*volume));
-        let all = series
-            .filter(|(key, _)| key.target == target)
-            .flat_map(|(key, series)| own_backups(state, key, series));
-        let named = all.filter(|backup| backup.name.name == *name && backup.state != BackupState::Failed);
-        Vec::from_iter(named.map(|backup| backup.to_proto()))
-    };
-    let existing = find(&state);
+    // A client that has lost the response repeats its request, and must get the same backups.
+    let existing = backups_named(&state, &volumes, &target, name);
     if existing.len() == volumes.len() {
         return Ok(CreateBackupResponse { backups: existing, already_existed: true });
     }
@@ -124,14 +120,27 @@ pub async fn create_backup(
     if let Some(project) = client.scope().limit() {
         backups::check_backup_count(&state, project).map_err(|rejection| rejection_status(&rejection))?;
     }
+    // Report an unusable target to the caller now, and not later as a job that keeps failing.
     open_target(client, &state, &target).await?;
     let snapshots = if entries.is_empty() {
         take_backup_snapshot(client, &target, &volumes).await?
     } else {
         entries.iter().map(Entry::reference).collect()
     };
+    // This only records the backups as pending. The primary of each volume finds its own in `jobs`.
     start_backups(client, &state, &target, name, snapshots).await?;
-    Ok(CreateBackupResponse { backups: find(&client.read().await?), already_existed: false })
+    let backups = backups_named(&client.read().await?, &volumes, &target, name);
+    Ok(CreateBackupResponse { backups, already_existed: false })
+}
+
+/// Returns the backups of `volumes` in `target` that have this name and have not failed.
+fn backups_named(state: &State, volumes: &BTreeSet<VolumeId>, target: &str, name: &str) -> Vec<Backup> {
+    let series = volumes.iter().flat_map(|volume| state.backups.series_of(*volume));
+    let all = series
+        .filter(|(key, _)| key.target == target)
+        .flat_map(|(key, series)| own_backups(state, key, series));
+    let named = all.filter(|backup| backup.name.name == name && backup.state != BackupState::Failed);
+    Vec::from_iter(named.map(|backup| backup.to_proto()))
 }
 
 /// Deletes or cancels a backup of this control plane.

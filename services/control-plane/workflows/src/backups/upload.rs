@@ -131,33 +131,27 @@ pub(super) async fn upload_backup<C: DataClient>(
     repository: &Repository<C::Bucket>,
 ) -> Result<(), Status> {
     let state = client.read().await?;
-    let first = |state: &State| -> Result<PendingBackup, Status> {
-        let first = series.find(state)?.pending.first().filter(|first| first.number == number);
-        first.cloned().ok_or_else(|| Reason::Changed.status("the backup is no longer pending"))
-    };
-    let backup = first(&state)?.backup;
+    let backup = first_pending(&state, series, number)?.backup;
+    // Once all data is stored, only the manifest is missing, and that does not need the snapshot.
     let is_stored = backup.upload.as_ref().is_some_and(|upload| upload.offset == backup.bytes);
     if !is_stored && snapshot_bytes(&state, backup.snapshot).is_none() {
-        let failure =
-            job_failure(&Reason::NoSuchResource.status("its snapshot was deleted during the upload"));
-        return change_series(client, series, SeriesChange::Fail { number, failure }).await;
+        let cause = Reason::NoSuchResource.status("its snapshot was deleted during the upload");
+        return fail_backup(client, series, number, &cause).await;
     }
+    // Another cluster may have adopted the series in a recovery. Only its owner may write to it.
     match check_owner(repository, &series.key.target, series.find(&state)?).await {
         Err(status) if Reason::from_status(&status) == Some(Reason::TargetInUse) => {
-            return change_series(
-                client,
-                series,
-                SeriesChange::Fail { number, failure: job_failure(&status) },
-            )
-            .await;
+            return fail_backup(client, series, number, &status).await;
         }
         result => result?,
     }
+    // The claim fences the previous attempt, which may still be running on a former primary. Its number is part of the
+    // names of all chunks and indexes, so two attempts never overwrite each other.
     let attempt = series.find(&state)?.next_attempt;
     change_series(client, series, SeriesChange::Claim { attempt }).await?;
     // The previous attempt may have committed a run until the claim.
     let state = client.read().await?;
-    let pending = first(&state)?;
+    let pending = first_pending(&state, series, number)?;
     let current = series.find(&state)?;
     if current.next_attempt != attempt + 1 || !pending.is_claimed {
         return Err(Reason::Changed.status("another attempt has begun"));
@@ -173,27 +167,51 @@ pub(super) async fn upload_backup<C: DataClient>(
         backup_number: number,
         checked: Cell::new(None),
     };
-    let stored = async {
-        check_manifests(client, &state, series, repository).await?;
-        let start = match &backup.upload {
-            Some(upload) if upload.offset == backup.bytes => {
-                check_before_completion(client, &state, &job, &upload.chain).await?;
-                return Ok(upload.clone());
-            }
-            // An incremental backup whose base is gone starts over as a full one.
-            Some(Upload { base: Some(base), .. }) if snapshot_bytes(&state, *base).is_none() => None,
-            Some(upload) => Some(upload.clone()),
-            None => extend_chain(client, &state, &job, current.parent.as_ref()).await?,
-        };
-        store_runs(client, &state, &job, start).await
-    };
-    match stored.await {
+    match store_data(client, &state, &job, current.parent.as_ref()).await {
         Ok(upload) => publish(client, &state, &job, &pending, upload).await,
         Err(status) if Reason::from_status(&status) == Some(Reason::DataLost) => {
-            change_series(client, series, SeriesChange::Fail { number, failure: job_failure(&status) }).await
+            fail_backup(client, series, number, &status).await
         }
         Err(status) => Err(status),
     }
+}
+
+/// Returns the first pending backup of a series, if it still has this number.
+fn first_pending(state: &State, series: &SeriesRef, number: u64) -> Result<PendingBackup, Status> {
+    let first = series.find(state)?.pending.first().filter(|first| first.number == number);
+    first.cloned().ok_or_else(|| Reason::Changed.status("the backup is no longer pending"))
+}
+
+/// Stores all data that earlier attempts have not committed. `parent` is what an incremental backup would extend.
+async fn store_data<C: DataClient>(
+    client: &C,
+    state: &State,
+    job: &Attempt<'_, C::Bucket>,
+    parent: Option<&Parent>,
+) -> Result<Upload, Status> {
+    check_manifests(client, state, job.series, job.repository).await?;
+    let start = match &job.backup.upload {
+        // An earlier attempt stored all data, but did not complete the backup.
+        Some(upload) if upload.offset == job.backup.bytes => {
+            check_before_completion(client, state, job, &upload.chain).await?;
+            return Ok(upload.clone());
+        }
+        // An incremental backup whose base is gone starts over as a full one.
+        Some(Upload { base: Some(base), .. }) if snapshot_bytes(state, *base).is_none() => None,
+        Some(upload) => Some(upload.clone()),
+        None => extend_chain(client, state, job, parent).await?,
+    };
+    store_runs(client, state, job, start).await
+}
+
+/// Gives up a backup that no further attempt could complete. Other errors end only the attempt.
+async fn fail_backup(
+    client: &impl DataClient,
+    series: &SeriesRef,
+    number: u64,
+    cause: &Status,
+) -> Result<(), Status> {
+    change_series(client, series, SeriesChange::Fail { number, failure: job_failure(cause) }).await
 }
 
 /// Returns the start of an incremental backup, or `None` if it must be full.
@@ -269,6 +287,7 @@ async fn store_runs<C: DataClient>(
             let end = covered.end;
             let now = client.now();
             count += 1;
+            // Progress is committed per run, so these limits bound what the next attempt has to repeat.
             let ends_run =
                 end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
             if ends_run {
@@ -284,6 +303,7 @@ async fn store_runs<C: DataClient>(
                 Ok::<_, Status>((stored, ends_run.then_some((id.run, end))))
             }
         });
+    // Chunks are uploaded concurrently but returned in order, so a run is committed only after all of its chunks.
     let mut uploads = pin!(uploads.try_buffered(UPLOADS_MAX as usize));
     let mut run = Run::default();
     while let Some((stored, completed)) = uploads.try_next().await? {
@@ -403,9 +423,12 @@ async fn publish<C: DataClient>(
     };
     let name = BackupName { series: job.name.clone(), number, name: backup.name };
     let series = job.series.find(state)?;
+    // The series may have been adopted during the upload.
     check_owner(job.repository, target, series).await?;
     let revision = series.garbage_revision;
     job.repository.put_name(&job.name, revision.0).await.map_err(target_status(target))?;
+    // The manifest makes the backup visible in the target. It is stored before the commit, so that a backup that the
+    // cluster lists as complete can be restored without the cluster.
     job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;
     change_series(client, job.series, SeriesChange::Complete { attempt: job.number }).await?;
     tracing::info!(backup = %name, target, bytes = upload.stored_bytes, "completed backup");

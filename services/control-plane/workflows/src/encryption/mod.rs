@@ -1,4 +1,7 @@
 //! Activates and lists master keys, and generates the keys of new volumes (ENCRYPTION E5, E12).
+//!
+//! Master keys stay in the keyring of each node, so [`activate_master_key`] first checks that all nodes report having
+//! the key. `add_data_key` generates a volume's own key between the planning and the commit of its creation.
 
 use std::collections::BTreeSet;
 
@@ -35,17 +38,10 @@ struct NodeKeyring {
 fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
     let in_use = encryption::master_keys_in_use(state);
     let settings = state.encryption;
-    let names = |select: &dyn Fn(Option<&KeyringReport>) -> bool| {
-        Vec::from_iter(
-            keyrings
-                .iter()
-                .filter(|keyring| select(keyring.report.as_ref()))
-                .map(|keyring| keyring.node.clone()),
-        )
-    };
     let rewrap_revision = settings.map(|settings| settings.rewrap_revision);
-    let unconfirmed =
-        names(&|keyring| keyring.is_none_or(|keyring| keyring.stored_rewrap != rewrap_revision));
+    let unconfirmed = nodes_where(keyrings, &|keyring| {
+        keyring.is_none_or(|keyring| keyring.stored_rewrap != rewrap_revision)
+    });
     let known = keyrings.iter().flat_map(|keyring| &keyring.report).flat_map(|report| &report.in_file);
     let mut keys = Vec::new();
     for id in BTreeSet::from_iter(known.chain(in_use.keys())) {
@@ -61,10 +57,12 @@ fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
             state: state.into(),
             volume_count: usage.volumes,
             target_count: usage.targets,
-            missing_nodes: names(&|keyring| keyring.is_some_and(|keyring| !keyring.in_file.contains(id))),
+            missing_nodes: nodes_where(keyrings, &|keyring| {
+                keyring.is_some_and(|keyring| !keyring.in_file.contains(id))
+            }),
             pending_nodes: match state {
                 MasterKeyState::Pending => unconfirmed.clone(),
-                _ => names(&|keyring| keyring.is_none()),
+                _ => nodes_where(keyrings, &|keyring| keyring.is_none()),
             },
         });
     }
@@ -77,6 +75,12 @@ fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
         encrypt_by_default: settings.is_some_and(|settings| settings.is_default),
         keyring_errors: errors.collect(),
     }
+}
+
+fn nodes_where(keyrings: &[NodeKeyring], select: &dyn Fn(Option<&KeyringReport>) -> bool) -> Vec<String> {
+    Vec::from_iter(
+        keyrings.iter().filter(|keyring| select(keyring.report.as_ref())).map(|keyring| keyring.node.clone()),
+    )
 }
 
 /// Adds a new data key to the planned command, if the request creates an encrypted volume.

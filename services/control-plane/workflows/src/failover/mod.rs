@@ -1,4 +1,7 @@
 //! Moves a volume's primary once its hosts have a path to the destination (CONTROL C18).
+//!
+//! [`switch_over`] tries the move. If a host has no path yet, it has the destination export the volume, and retries
+//! until the hosts have connected or the time is up.
 
 use std::time::Duration;
 

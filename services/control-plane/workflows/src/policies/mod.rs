@@ -1,4 +1,7 @@
 //! Validates and sets policies (BACKUP B19).
+//!
+//! [`set_policy`] converts a policy from its API form and commits it. Nothing here runs a policy: the leader of the
+//! control plane does.
 
 use std::collections::BTreeSet;
 

@@ -213,32 +213,34 @@ pub fn to_proto(state: &State, scope: &Scope, entries: &[Entry<'_>]) -> Vec<v1::
     for names in clones.values_mut() {
         names.sort();
     }
-    let convert = |entry: &Entry<'_>| {
-        let Entry { volume_id, volume, layer, snapshot } = *entry;
-        let state = match snapshot.state {
-            SnapshotState::Pending => v1::SnapshotState::Pending,
-            SnapshotState::Ready | SnapshotState::Hidden => v1::SnapshotState::Ready,
-        };
-        let clones = clones.get(&Ancestor { volume: volume_id, layer }).into_iter().flatten();
-        v1::Snapshot {
-            name: format!("volumes/{volume_id}/snapshots/{}", snapshot.id),
-            uid: snapshot.id.to_string(),
-            display_name: snapshot.name.clone(),
-            volume: volume.bare_name().to_owned(),
-            project: volume.project().to_owned(),
-            volume_uid: volume_id.to_string(),
-            volume_deleted: volume.is_hidden(),
-            state: state.into(),
-            create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
-            size_bytes: snapshot.bytes,
-            group_size: snapshot.group_size,
-            policy: snapshot.policy.clone().unwrap_or_default(),
-            filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
-            clones: clones.take(CLONES_MAX).map(|name| relative_name(name, volume.project())).collect(),
-            space: None,
-        }
+    entries.iter().map(|entry| entry_to_proto(entry, &clones)).collect()
+}
+
+/// `clones` has the names of the volumes that depend on each layer.
+fn entry_to_proto(entry: &Entry<'_>, clones: &BTreeMap<Ancestor, Vec<String>>) -> v1::Snapshot {
+    let Entry { volume_id, volume, layer, snapshot } = *entry;
+    let state = match snapshot.state {
+        SnapshotState::Pending => v1::SnapshotState::Pending,
+        SnapshotState::Ready | SnapshotState::Hidden => v1::SnapshotState::Ready,
     };
-    entries.iter().map(convert).collect()
+    let clones = clones.get(&Ancestor { volume: volume_id, layer }).into_iter().flatten();
+    v1::Snapshot {
+        name: format!("volumes/{volume_id}/snapshots/{}", snapshot.id),
+        uid: snapshot.id.to_string(),
+        display_name: snapshot.name.clone(),
+        volume: volume.bare_name().to_owned(),
+        project: volume.project().to_owned(),
+        volume_uid: volume_id.to_string(),
+        volume_deleted: volume.is_hidden(),
+        state: state.into(),
+        create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
+        size_bytes: snapshot.bytes,
+        group_size: snapshot.group_size,
+        policy: snapshot.policy.clone().unwrap_or_default(),
+        filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
+        clones: clones.take(CLONES_MAX).map(|name| relative_name(name, volume.project())).collect(),
+        space: None,
+    }
 }
 
 /// Describes the source of a clone.

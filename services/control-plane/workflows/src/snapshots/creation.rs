@@ -232,18 +232,18 @@ async fn request_snapshot(
     }
     let create = SnapshotCommand::Create { snapshot, name, volumes: volumes.clone(), policy: None };
     let Err(refusal) = change_snapshots(client, create).await else { return Ok(Proposal::Committed) };
-    let awaits_seal = |state: &State| {
-        volumes
-            .iter()
-            .filter_map(|id| state.volumes.get(id))
-            .any(|volume| snapshots::awaits_seal(state, volume))
-    };
     let is_temporary = match Reason::from_status(&refusal) {
         Some(Reason::SnapshotBusy | Reason::NotInSync) => true,
-        Some(Reason::NoSpace) => awaits_seal(before) || awaits_seal(&client.read().await?),
+        Some(Reason::NoSpace) => {
+            any_awaits_seal(before, volumes) || any_awaits_seal(&client.read().await?, volumes)
+        }
         _ => false,
     };
     Ok(if is_temporary { Proposal::Deferred(refusal) } else { Proposal::Refused(refusal) })
+}
+
+fn any_awaits_seal(state: &State, volumes: &BTreeSet<VolumeId>) -> bool {
+    volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| snapshots::awaits_seal(state, volume))
 }
 
 /// Checks that the pools of `volumes` have room for what hosts write after the snapshot `name`.

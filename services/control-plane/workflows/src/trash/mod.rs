@@ -1,4 +1,8 @@
 //! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
+//!
+//! [`delete_volume`] normally moves a volume to the trash, where it keeps its space. When another request is refused
+//! for lack of space, `make_room` finds out on a copy of the state whether purging would help, purges, and lets the
+//! request try again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -94,19 +94,21 @@ async fn write_image(
         }
     }
     verify_writes(client, cached, id, unverified).await?;
-    let finish = async |state: &State| {
-        let current = state.known_volume(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
-        // Otherwise the response to an earlier attempt was lost.
-        if !current.contents.awaits_population() {
-            return Ok(());
-        }
-        let change = BackupCommand::FinishPopulation { volume: id, epoch: current.primary_epoch };
-        change_backups(client, change).await.map_err(|status| match Reason::from_status(&status) {
-            Some(Reason::VolumeIncomplete) => Reason::DataLost.status(status.message()),
-            _ => Reason::NotReady.status(status.message()),
-        })
-    };
-    with_retries(client, cached, finish).await
+    with_retries(client, cached, async |state: &State| finish_import(client, state, id).await).await
+}
+
+/// Records that all of an image has been written.
+async fn finish_import(client: &impl DataClient, state: &State, id: VolumeId) -> Result<(), Status> {
+    let current = state.known_volume(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
+    // Otherwise the response to an earlier attempt was lost.
+    if !current.contents.awaits_population() {
+        return Ok(());
+    }
+    let change = BackupCommand::FinishPopulation { volume: id, epoch: current.primary_epoch };
+    change_backups(client, change).await.map_err(|status| match Reason::from_status(&status) {
+        Some(Reason::VolumeIncomplete) => Reason::DataLost.status(status.message()),
+        _ => Reason::NotReady.status(status.message()),
+    })
 }
 
 /// Flushes a volume and reads back the ranges that were written with these checksums. Unlike the flush alone, that

@@ -113,6 +113,7 @@ pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<Ne
     let QualifiedName { project, name } = QualifiedName::parse(&qualified);
     Ok(NewVolume {
         name: parse_name(project, name)?,
+        // Protobuf sends an omitted size as 0.
         bytes: (request.size_bytes > 0).then(|| round_size(request.size_bytes)),
         spec: parse_spec(request.spec.unwrap_or_default())?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,

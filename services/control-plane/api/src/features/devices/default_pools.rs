@@ -25,16 +25,18 @@ pub(crate) fn default_pool(
     }
     let first = format!("auto-{medium}-1");
     let second = format!("auto-{medium}-2");
-    // The smaller pool limits the mirrors. Between equal ones, the fuller needs the device more.
-    let rank = |pool: &str| {
-        let in_pool = || devices.iter().filter(|device| device.pool == pool);
-        let attached = || in_pool().filter(|device| device.missing_since_s.is_none());
-        let free_bytes: u64 = attached().map(|device| device.free_bytes).sum();
-        let is_unneeded = deployment == Deployment::Cluster && in_pool().next().is_none();
-        let used_bytes: u64 = attached().map(|device| device.used_bytes).sum();
-        (is_unneeded, free_bytes + used_bytes, free_bytes)
-    };
-    if rank(&second) < rank(&first) { second } else { first }
+    if rank(devices, &second, deployment) < rank(devices, &first, deployment) { second } else { first }
+}
+
+/// Orders pools by their need for another device, the greatest first. The smaller pool limits the mirrors. Between
+/// equal ones, the fuller needs the device more.
+fn rank(devices: &[DeviceStatus], pool: &str, deployment: Deployment) -> (bool, u64, u64) {
+    let in_pool = || devices.iter().filter(|device| device.pool == pool);
+    let attached = || in_pool().filter(|device| device.missing_since_s.is_none());
+    let free_bytes: u64 = attached().map(|device| device.free_bytes).sum();
+    let is_unneeded = deployment == Deployment::Cluster && in_pool().next().is_none();
+    let used_bytes: u64 = attached().map(|device| device.used_bytes).sum();
+    (is_unneeded, free_bytes + used_bytes, free_bytes)
 }
 
 #[cfg(test)]

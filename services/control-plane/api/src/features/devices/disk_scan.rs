@@ -104,23 +104,28 @@ async fn examine_all(
     probes: &DeviceProbes,
     pools: BTreeMap<PathBuf, String>,
 ) -> Result<Vec<BlockDevice>, Status> {
-    let list = move |sysfs: &Path| -> std::io::Result<Vec<BlockDevice>> {
-        let mut devices = disk_inventory::list(sysfs, Path::new("/dev"))?;
-        for (path, pool) in pools {
-            let target = path.canonicalize().unwrap_or(path);
-            if let Some(device) = devices.iter_mut().find(|device| device.kernel_path == target) {
-                device.unusable = Some(Unusable::Added(pool));
-            }
-        }
-        Ok(devices)
-    };
-    let listed = probes.run(Path::new("/sys/block"), DISK_TIMEOUT, list).await.flatten();
+    let listed = probes
+        .run(Path::new("/sys/block"), DISK_TIMEOUT, move |sysfs: &Path| list_disks(sysfs, pools))
+        .await
+        .flatten();
     let devices =
         listed.map_err(|error| Reason::NotReady.status(format!("failed to list /sys/block: {error}")))?;
     let checks = Vec::from_iter(devices.into_iter().map(|device| examine(probes.clone(), device)));
     let mut devices: Vec<BlockDevice> =
         stream::iter(checks).buffer_unordered(CONCURRENT_DISKS_MAX).collect().await;
     devices.sort_by(|a, b| a.kernel_path.cmp(&b.kernel_path));
+    Ok(devices)
+}
+
+/// Lists the disks in `sysfs`, and marks those that are in a pool. Blocks if a disk hangs.
+fn list_disks(sysfs: &Path, pools: BTreeMap<PathBuf, String>) -> std::io::Result<Vec<BlockDevice>> {
+    let mut devices = disk_inventory::list(sysfs, Path::new("/dev"))?;
+    for (path, pool) in pools {
+        let target = path.canonicalize().unwrap_or(path);
+        if let Some(device) = devices.iter_mut().find(|device| device.kernel_path == target) {
+            device.unusable = Some(Unusable::Added(pool));
+        }
+    }
     Ok(devices)
 }
 

@@ -59,24 +59,25 @@ struct RemoteNode {
 }
 
 fn remote_nodes(state: &State, local: NodeId) -> Vec<RemoteNode> {
-    let remote = |(id, node): (&NodeId, &ashlar_control::nodes::Node)| {
-        let devices = state.devices.iter().filter(|(_, device)| state.node_of(device.pool) == Some(*id));
-        let registered = devices.map(|(device, registered)| Device {
-            name: format!("devices/{device}"),
-            uid: device.to_string(),
-            pool: state.pools.get(&registered.pool).map(|pool| pool.name.clone()).unwrap_or_default(),
-            path: registered.path.clone(),
-            reason: format!("node {} is unreachable", node.name),
-            ..Device::default()
-        });
-        RemoteNode {
-            id: *id,
-            name: node.name.clone(),
-            address: state.address(*id),
-            registered: registered.collect(),
-        }
-    };
-    state.nodes.iter().filter(|(id, _)| **id != local).map(remote).collect()
+    state
+        .nodes
+        .iter()
+        .filter(|(id, _)| **id != local)
+        .map(|(id, node)| remote_node(state, *id, node))
+        .collect()
+}
+
+fn remote_node(state: &State, id: NodeId, node: &ashlar_control::nodes::Node) -> RemoteNode {
+    let devices = state.devices.iter().filter(|(_, device)| state.node_of(device.pool) == Some(id));
+    let registered = devices.map(|(device, registered)| Device {
+        name: format!("devices/{device}"),
+        uid: device.to_string(),
+        pool: state.pools.get(&registered.pool).map(|pool| pool.name.clone()).unwrap_or_default(),
+        path: registered.path.clone(),
+        reason: format!("node {} is unreachable", node.name),
+        ..Device::default()
+    });
+    RemoteNode { id, name: node.name.clone(), address: state.address(id), registered: registered.collect() }
 }
 
 /// The node that has a device.

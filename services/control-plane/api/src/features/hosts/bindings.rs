@@ -31,16 +31,19 @@ fn requested_binding(request: &BindHostRequest, caller: Option<SocketAddr>) -> R
 }
 
 pub(crate) fn to_proto(state: &State, volume: &Volume) -> Vec<v1::HostBinding> {
-    let convert = |(nqn, binding): (&String, &HostBinding)| v1::HostBinding {
-        host_nqn: nqn.clone(),
+    volume.grants.bindings().map(|(nqn, binding)| binding_to_proto(state, nqn, binding)).collect()
+}
+
+fn binding_to_proto(state: &State, nqn: &str, binding: &HostBinding) -> v1::HostBinding {
+    v1::HostBinding {
+        host_nqn: nqn.to_owned(),
         addresses: match binding {
             HostBinding::Addresses(addresses) => addresses.iter().map(IpAddr::to_string).collect(),
             HostBinding::Unbound | HostBinding::AnyAddress => Vec::new(),
         },
         any_address: *binding == HostBinding::AnyAddress,
         keys_lost: hosts::find_host(state, nqn).is_some_and(|host| host.keys == Keys::Lost),
-    };
-    volume.grants.bindings().map(convert).collect()
+    }
 }
 
 /// Binds an attachment of `volume`. Plugins repeat this while a volume is down, so it commits only a change.

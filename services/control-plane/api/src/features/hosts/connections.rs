@@ -23,7 +23,11 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn local_connections(api: &Api) -> Result<Vec<Connection>, Status> {
     let all = api.target.connections().await;
     let all = all.map_err(|error| Reason::NotReady.status(format!("failed to list connections: {error}")))?;
-    let convert = |connection: ashlar_target::target::Connection| Connection {
+    Ok(all.into_iter().map(connection_to_proto).collect())
+}
+
+fn connection_to_proto(connection: ashlar_target::target::Connection) -> Connection {
+    Connection {
         host_nqn: connection.host.to_string(),
         host_address: connection.peer.to_string(),
         subsystem_nqn: connection.subsystem.to_string(),
@@ -31,8 +35,7 @@ pub(crate) async fn local_connections(api: &Api) -> Result<Vec<Connection>, Stat
         encrypted: connection.is_encrypted,
         uses_previous_key: connection.uses_previous_key,
         ..Connection::default()
-    };
-    Ok(all.into_iter().map(convert).collect())
+    }
 }
 
 async fn query_connections(api: &Api, state: &State, node: NodeId) -> Option<Vec<Connection>> {

@@ -51,25 +51,21 @@ const KEY_TYPES: [(KeyType, v1::KeyType); 3] = [
 
 /// Generates one key of each type.
 pub(crate) fn generate_keys(types: impl IntoIterator<Item = KeyType>) -> Result<KeySet, Status> {
-    let generate = |key_type| {
-        let text = match key_type {
-            KeyType::Host | KeyType::Controller => DhchapKey::generate()?.expose_text(),
-            KeyType::Tls => TlsKey::generate()?.expose_text(),
-        };
-        Ok((key_type, Secret(text)))
-    };
-    let keys: Result<KeySet, KeyError> = types.into_iter().map(generate).collect();
+    let keys: Result<KeySet, KeyError> = types.into_iter().map(generate_key).collect();
     keys.map_err(|error| Status::internal(error.to_string()))
+}
+
+fn generate_key(key_type: KeyType) -> Result<(KeyType, Secret), KeyError> {
+    let text = match key_type {
+        KeyType::Host | KeyType::Controller => DhchapKey::generate()?.expose_text(),
+        KeyType::Tls => TlsKey::generate()?.expose_text(),
+    };
+    Ok((key_type, Secret(text)))
 }
 
 /// Validates the imported keys of a request and generates the others. The result is empty if it names no key.
 pub(crate) fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet, Status> {
-    let parse_type = |number: &i32| {
-        let known = KEY_TYPES.into_iter().find(|(_, name)| i32::from(*name) == *number);
-        let unknown = || Reason::InvalidField.status(format!("generate: unknown key type {number}"));
-        known.map(|(key_type, _)| key_type).ok_or_else(unknown)
-    };
-    let types: BTreeSet<_> = generate.iter().map(parse_type).collect::<Result<_, _>>()?;
+    let types: BTreeSet<_> = generate.iter().copied().map(parse_key_type).collect::<Result<_, _>>()?;
     let mut keys = generate_keys(types)?;
     let HostKeys { host_key, controller_key, tls_key } = imported.unwrap_or_default();
     for (key_type, field, text) in [
@@ -88,6 +84,12 @@ pub(crate) fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Re
         keys.insert(key_type, Secret(canonical.map_err(invalid)?));
     }
     Ok(keys)
+}
+
+fn parse_key_type(number: i32) -> Result<KeyType, Status> {
+    let known = KEY_TYPES.into_iter().find(|(_, name)| i32::from(*name) == number);
+    let unknown = || Reason::InvalidField.status(format!("generate: unknown key type {number}"));
+    known.map(|(key_type, _)| key_type).ok_or_else(unknown)
 }
 
 pub(crate) fn keys_to_proto(keys: &KeySet) -> HostKeys {

@@ -106,12 +106,14 @@ pub(crate) fn select_routed(sources: &[IpAddr]) -> Result<Vec<IpAddr>, Selection
 
 /// Returns the source address of this machine's route to `address`, which is `HOST:PORT`. Sends nothing to it.
 pub(crate) async fn route_source(address: &str) -> Option<IpAddr> {
-    let source = |peer: SocketAddr| -> io::Result<IpAddr> {
-        let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-        socket.connect(peer)?;
-        Ok(socket.local_addr()?.ip())
-    };
-    tokio::net::lookup_host(address).await.ok()?.find_map(|peer| source(peer).ok())
+    tokio::net::lookup_host(address).await.ok()?.find_map(|peer| source_towards(peer).ok())
+}
+
+/// Connecting a UDP socket makes the kernel choose a route, without sending a packet.
+fn source_towards(peer: SocketAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(peer)?;
+    Ok(socket.local_addr()?.ip())
 }
 
 #[cfg(test)]

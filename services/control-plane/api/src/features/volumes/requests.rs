@@ -59,6 +59,7 @@ pub(crate) async fn resolve_mutable_volume(api: &Api, name_or_id: &str) -> Resul
 
 pub(crate) async fn describe_volume(api: &Api, id: VolumeId) -> Result<Volume, Status> {
     let volume = api.plane.read(move |state| find(state, id)).await?;
+    // A caller must not learn that a volume exists in another project.
     let volume = volume.filter(|volume| api.scope.contains(&volume.project));
     let volume = volume.ok_or_else(|| volume_not_found(&id.to_string()))?;
     Ok(with_live_status(api, volume).await)

@@ -170,9 +170,11 @@ impl VolumeService for Api {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
+        // The state machine must be deterministic, so the proposer chooses the ID.
         let volume = VolumeId(Uuid::new_v4());
         let new = validate_create(&self.scope, request.into_inner())?;
         workflows::execute(self, operator::Request::CreateVolume { volume, new }).await?;
+        // The volume is committed. Its nodes set it up on their own, so its status may not be ready yet.
         Ok(Response::new(CreateVolumeResponse { volume: Some(describe_volume(self, volume).await?) }))
     }
 

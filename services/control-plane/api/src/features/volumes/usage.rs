@@ -30,19 +30,25 @@ fn measurable_id(volume: &Volume) -> Option<VolumeId> {
 
 /// Returns the bytes that one replica of a volume has allocated, if an in-sync replica of every segment was measured.
 fn used_bytes(state: &State, id: VolumeId, measured: &BTreeMap<NodeId, NodeUsage>) -> Option<u64> {
-    let segment_bytes = |segment: &volumes::Segment| {
-        let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
-        let sizes = in_sync.filter_map(|(id, replica)| {
-            let by_replica = measured.get(&state.node_of(replica.pool)?)?;
-            Some(by_replica.get(&id.to_string()).copied().unwrap_or(0))
-        });
-        sizes.max()
-    };
     let mut total = 0_u64;
     for segment in &state.volumes.get(&id)?.segments {
-        total = total.saturating_add(segment_bytes(segment)?);
+        total = total.saturating_add(segment_bytes(state, segment, measured)?);
     }
     Some(total)
+}
+
+/// Returns the most that an in-sync replica of a segment has allocated, if any was measured.
+fn segment_bytes(
+    state: &State,
+    segment: &volumes::Segment,
+    measured: &BTreeMap<NodeId, NodeUsage>,
+) -> Option<u64> {
+    let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
+    let sizes = in_sync.filter_map(|(id, replica)| {
+        let by_replica = measured.get(&state.node_of(replica.pool)?)?;
+        Some(by_replica.get(&id.to_string()).copied().unwrap_or(0))
+    });
+    sizes.max()
 }
 
 /// Sets `used_bytes` where it can be measured. The volumes must have their live status.

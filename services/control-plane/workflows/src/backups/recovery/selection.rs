@@ -178,21 +178,28 @@ fn check_one_cluster(state: &State, all: &[Selected<'_>]) -> Result<(), Status> 
     if clusters.len() <= 1 {
         return Ok(());
     }
-    let describe = |(cluster, sources): (&Uuid, &Vec<&Source>)| {
-        let newest =
-            sources.iter().max_by_key(|source| source.newest.created_ms).expect("a cluster has a series");
-        format!(
-            "{cluster} ({}{} series; last backup of {} at {})",
-            if *cluster == state.cluster { "this one; " } else { "" },
-            sources.len(),
-            newest.series.display_name(),
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(newest.newest.created_ms))
-        )
-    };
-    let listed = Vec::from_iter(clusters.iter().take(CLUSTERS_LISTED_MAX).map(describe)).join(", ");
+    let listed = Vec::from_iter(
+        clusters
+            .iter()
+            .take(CLUSTERS_LISTED_MAX)
+            .map(|(cluster, sources)| describe_cluster(state, cluster, sources)),
+    )
+    .join(", ");
     Err(Reason::AmbiguousCluster.status(format!(
         "the target has volumes of several clusters; specify --from-cluster with one of {listed}"
     )))
+}
+
+fn describe_cluster(state: &State, cluster: &Uuid, sources: &[&Source]) -> String {
+    let newest =
+        sources.iter().max_by_key(|source| source.newest.created_ms).expect("a cluster has a series");
+    format!(
+        "{cluster} ({}{} series; last backup of {} at {})",
+        if *cluster == state.cluster { "this one; " } else { "" },
+        sources.len(),
+        newest.series.display_name(),
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(newest.newest.created_ms))
+    )
 }
 
 /// Returns the volumes to recover, ordered by name.
