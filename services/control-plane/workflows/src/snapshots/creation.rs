@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::backups::{self, BACKUP_PREFIX};
+use ashlar_control::backups::BACKUP_PREFIX;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::snapshots::{
@@ -24,7 +24,7 @@ use crate::client::{Client, observe};
 use crate::execution::submit;
 use crate::lookup::{check_adopted, resolve_in, resource_id};
 use crate::scope::Scope;
-use crate::trash::{Trial, make_room};
+use crate::trash::{Trial, check_space, make_room};
 
 /// How long a call waits. Shorter than the timeout of the CLI, which can then show the cause.
 const READY_TIMEOUT: Duration = Duration::from_secs(50);
@@ -244,22 +244,6 @@ async fn request_snapshot(
 
 fn any_awaits_seal(state: &State, volumes: &BTreeSet<VolumeId>) -> bool {
     volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| snapshots::awaits_seal(state, volume))
-}
-
-/// Checks that the pools of `volumes` have room for what hosts write after the snapshot `name`.
-pub(crate) fn check_space(
-    view: ClusterView<'_>,
-    name: &str,
-    volumes: &BTreeSet<VolumeId>,
-) -> Result<(), Status> {
-    for id in volumes {
-        snapshots::check_headroom(view, *id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-        if name.starts_with(BACKUP_PREFIX) {
-            backups::check_backup_space(view, *id)
-                .map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the volumes of a new snapshot.

@@ -14,7 +14,5 @@ mod changed_ranges;
 mod creation;
 
 pub use self::changed_ranges::{RANGES_MAX, first_ranges, list_changed_ranges};
-pub(crate) use self::creation::{
-    change_snapshots, check_space, resolve_group, take_snapshot, take_snapshot_for,
-};
+pub(crate) use self::creation::{change_snapshots, resolve_group, take_snapshot, take_snapshot_for};
 pub use self::creation::{create_snapshot, delete_selected};

@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ashlar_control::backups::{self, BACKUP_PREFIX};
 use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{self, Request};
-use ashlar_control::snapshots::{SnapshotCommand, assume_sealed};
+use ashlar_control::snapshots::{self, SnapshotCommand, assume_sealed};
 use ashlar_control::state::State;
 use ashlar_control::trash::{self, PurgeCause, Relief, TrashCommand, TrashedVolume};
 use ashlar_control::volumes::{Deletion, VolumeCommand};
@@ -27,7 +28,6 @@ use crate::execution::{
 };
 use crate::lookup::{check_adopted, check_all_reported};
 use crate::scope::Scope;
-use crate::snapshots::check_space;
 use crate::volumes::spec::parse_name;
 
 /// A request starts no purge later than this, so that it can still see the space before its [`SPACE_TIMEOUT`].
@@ -296,4 +296,20 @@ fn try_out(client: &impl Client, view: ClusterView<'_>, trial: Trial<'_>) -> Res
         }
     }
     Ok(state)
+}
+
+/// Checks that the pools of `volumes` have room for what hosts write after the snapshot `name`.
+pub(crate) fn check_space(
+    view: ClusterView<'_>,
+    name: &str,
+    volumes: &BTreeSet<VolumeId>,
+) -> Result<(), Status> {
+    for id in volumes {
+        snapshots::check_headroom(view, *id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        if name.starts_with(BACKUP_PREFIX) {
+            backups::check_backup_space(view, *id)
+                .map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        }
+    }
+    Ok(())
 }
