@@ -212,7 +212,7 @@ impl<E: Environment> Dispatcher<E> {
             // The read policy depends on the home, which is not part of the volume's record.
             if previous
                 .as_ref()
-                .is_some_and(|previous| rebalance::home_of(&previous, id) != rebalance::home_of(&state, id))
+                .is_some_and(|previous| rebalance::home_of(previous, id) != rebalance::home_of(&state, id))
                 && let Some(slot) = self.volumes.get(id)
             {
                 slot.wake();

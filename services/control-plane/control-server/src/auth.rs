@@ -47,7 +47,7 @@ impl ControlPlane {
     pub async fn credential(&self, certificate: &[u8]) -> Result<Option<(String, Credential)>, Status> {
         let hash = fingerprint(certificate);
         self.read_local(move |state| {
-            let (name, _) = credentials::authenticate(&state, &hash, now_ms())?;
+            let (name, _) = credentials::authenticate(state, &hash, now_ms())?;
             let credential = state.credentials.get(&name)?.clone();
             Some((name, credential))
         })

@@ -68,7 +68,7 @@ impl<'a> ClusterView<'a> {
         let read_only =
             reports.flat_map(|report| &report.summary.devices).filter(|(_, report)| report.is_read_only);
         let pools = read_only.filter_map(|(id, _)| Some(self.state.devices.get(id)?.pool));
-        pools.filter(|pool| nodes::is_undersized(&self.state, *pool)).collect()
+        pools.filter(|pool| nodes::is_undersized(self.state, *pool)).collect()
     }
 
     pub(crate) fn is_live(&self, node: NodeId) -> bool {

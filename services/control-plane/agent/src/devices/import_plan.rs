@@ -73,7 +73,7 @@ impl ImportRequest<'_> {
         let owner = self.state.node_of(self.pool).filter(|owner| *owner == backup.node);
         let status = owner.and_then(|owner| self.state.node_reports.as_ref()?.get(&owner));
         let was_reported = status == Some(&ReportStatus::Reported)
-            && recovery::unreported_nodes(&self.state).is_empty()
+            && recovery::unreported_nodes(self.state).is_empty()
             && !(self.bug)(Bug::ImportKeepsDeletedVolume);
         let recorded = replicas.keys().map(|segment| segment.volume).filter(|volume| {
             !backup.foreign_volumes.contains_key(volume)
@@ -128,8 +128,8 @@ impl ImportRequest<'_> {
     fn check_owner(&self) -> Result<(), ImportError> {
         let state = self.state;
         let owner = self.state.node_of(self.pool);
-        let awaits_report = owner.is_some_and(|owner| recovery::awaits_report(&state, owner))
-            || recovery::awaits_report(&state, self.local);
+        let awaits_report = owner.is_some_and(|owner| recovery::awaits_report(state, owner))
+            || recovery::awaits_report(state, self.local);
         let awaits_adoption =
             state.adoptions.values().any(|adoption| adoption.newest.volume.pools().contains(&self.pool));
         if awaits_report || awaits_adoption {

@@ -251,7 +251,7 @@ impl CredentialService for Api {
         workflows::submit(self, Command::Credential(CredentialCommand::Add { name, credential })).await?;
         let read = self.plane.read(|state| {
             (
-                pki::ca_bundle(&state),
+                pki::ca_bundle(state),
                 state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
             )
         });

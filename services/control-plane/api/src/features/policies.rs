@@ -58,7 +58,7 @@ impl<'a> Converter<'a> {
         v1::PolicyVolume {
             volume: relative_name(&volume.name, self.implied),
             group: policy.group_of(&volume.spec.labels).unwrap_or_default().to_owned(),
-            newest_time: policies::protected_ms(&self.state, id, assignment, self.calendar.now_ms())
+            newest_time: policies::protected_ms(self.state, id, assignment, self.calendar.now_ms())
                 .and_then(time),
             next_time: next_ms.and_then(time),
             skipped,

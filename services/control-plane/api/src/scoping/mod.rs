@@ -76,7 +76,7 @@ fn uses_selection(path: &str) -> bool {
 async fn check_exists(plane: &ControlPlane, project: &str) -> Result<(), Status> {
     let name = project.to_owned();
     let exists = move |state: &ClusterState| {
-        name == KUBERNETES_PROJECT || projects::find_project(&state, &name).is_some()
+        name == KUBERNETES_PROJECT || projects::find_project(state, &name).is_some()
     };
     // Needs a quorum only if this node does not know the project.
     if plane.read_local(exists.clone()).await? || plane.read(exists).await? {

@@ -141,7 +141,7 @@ impl ControlPlane {
     /// Fails if there is no quorum.
     pub async fn request_ca_rotation(&self) -> Result<CaGeneration, Status> {
         let generation =
-            self.read(|state| pki::current_ca(&state).map(|(newest, _)| newest)).await?.unwrap_or_default();
+            self.read(|state| pki::current_ca(state).map(|(newest, _)| newest)).await?.unwrap_or_default();
         self.change_pki(PkiCommand::RequestRotation { generation }).await?;
         Ok(generation)
     }

@@ -65,7 +65,7 @@ impl HealthEvents {
             if !self.changes.is_empty() || !self.last_visit.is_some_and(|last| last.is_reusable_for(visit)) {
                 self.last_visit = Some(visit);
                 self.found.clear();
-                self.remaining.extend(trash::monitored_volumes(&state));
+                self.remaining.extend(trash::monitored_volumes(state));
             }
         }
         let observation = Observation::new(member, now_ms);

@@ -10,9 +10,8 @@ use crate::failover::{self, PathPolicy};
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::nodes::{self, DrainBlocker, NodeCommand, SchedulingState};
 use crate::rebuild::DrainSet;
-use crate::replicas;
 use crate::volumes::{self, Deletion, NewVolume, Volume, VolumeCommand, VolumePatch};
-use crate::{ClusterView, Command, Rejection, State};
+use crate::{ClusterView, Command, Rejection, State, replicas};
 
 pub use error::PlanError;
 

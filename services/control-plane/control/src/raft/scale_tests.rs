@@ -274,7 +274,7 @@ fn survives_loss_of_leaders_zone(nodes: u128, volumes: u128) {
     cluster.run_until("replacing the voter", 30, |leader| !zones(leader.voters()).contains(&lost));
     let leader = cluster.leader().expect("there is a leader");
     assert_eq!(Some(leader.status().term), term);
-    assert_eq!(snapshots::all_snapshots(&leader.state()).count() as u128, volumes * SNAPSHOTS_PER_VOLUME);
+    assert_eq!(snapshots::all_snapshots(leader.state()).count() as u128, volumes * SNAPSHOTS_PER_VOLUME);
     assert!(cluster.nodes.values().all(|node| node.member.digest.checksum == leader.digest.checksum));
 }
 

@@ -6,14 +6,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ashlar_control::backups::BACKUP_PREFIX;
+use ashlar_control::Command;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::snapshots::{
     self, ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotCommand, SnapshotError, SnapshotState,
 };
 use ashlar_control::state::{SnapshotEvent, State};
-use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateSnapshotResponse;
 use ashlar_volume::task::until;

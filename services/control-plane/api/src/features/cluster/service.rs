@@ -411,7 +411,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         lag_entries: followers.get(id).map(|follower| follower.lag_entries),
         unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),
         diverged: followers.get(id).is_some_and(|follower| follower.diverged),
-        ca_key_holder: pki::current_ca(&state).is_some_and(|(_, ca)| ca.holders.contains(&known.disk)),
+        ca_key_holder: pki::current_ca(state).is_some_and(|(_, ca)| ca.holders.contains(&known.disk)),
         node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
     let describe_problem = |id: &VolumeId| {
@@ -428,7 +428,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         voter_limit: voter_limit(member.state(), member.identity().id, &member.voters()) as u32,
         members: state.members.iter().map(to_proto).collect(),
         responder_id: identity.id.0,
-        pending_nodes: recovery::pending_nodes(&state).into_iter().collect(),
+        pending_nodes: recovery::pending_nodes(state).into_iter().collect(),
         pending_volumes: state.adoptions.len() as u64,
         pending_volume_problems: state
             .adoptions
@@ -439,8 +439,8 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         feature_level: state.feature_level.0,
         max_feature_level: FeatureLevel::NEWEST.0,
         contacted_id: 0,
-        ca_certificate: pki::ca_bundle(&state),
-        ca_generation: pki::current_ca(&state).map_or(0, |(newest, _)| newest.0),
+        ca_certificate: pki::ca_bundle(state),
+        ca_generation: pki::current_ca(state).map_or(0, |(newest, _)| newest.0),
     }
 }
 

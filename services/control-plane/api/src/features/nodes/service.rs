@@ -218,7 +218,7 @@ impl NodeService for Api {
         let pending = self.plane.read(move |state| {
             let depends_on_node = |adoption: &&Adoption| {
                 adoption.newest.volume.pools().iter().any(|pool| state.node_of(*pool) == Some(node))
-                    || recovery::pending_nodes_for(&state, adoption).contains(&state.node_name(node))
+                    || recovery::pending_nodes_for(state, adoption).contains(&state.node_name(node))
             };
             state.adoptions.values().find(depends_on_node).map(|adoption| adoption.newest.volume.name.clone())
         });

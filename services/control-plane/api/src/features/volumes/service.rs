@@ -254,7 +254,7 @@ impl VolumeService for Api {
             .await?;
         let project = self.scope.home().to_owned();
         let quota_left_bytes =
-            self.plane.read_local(move |state| projects::quota_left_bytes(&state, &project)).await?;
+            self.plane.read_local(move |state| projects::quota_left_bytes(state, &project)).await?;
         let allowed_bytes = quota_left_bytes
             .map_or(u64::MAX, |left| left / u64::from(replica_count) / EXTENT_BYTES * EXTENT_BYTES);
         Ok(Response::new(match capacity {

@@ -196,7 +196,7 @@ impl PkiView<'_> {
     }
 
     fn ca_key(self, member: MemberId) -> CaGeneration {
-        let reported = queries::holdings_of(&self.state, member).map(|holdings| holdings.ca_key);
+        let reported = queries::holdings_of(self.state, member).map(|holdings| holdings.ca_key);
         reported.filter(|key| self.state.certificate_authorities.contains_key(key)).unwrap_or_default()
     }
 
@@ -216,10 +216,10 @@ impl PkiView<'_> {
 
     /// Returns why the newest CA must be replaced, if it must.
     pub fn rotation_cause(self) -> Option<RotationCause> {
-        let (newest, ca) = queries::current_ca(&self.state)?;
+        let (newest, ca) = queries::current_ca(self.state)?;
         // Outside a rotation, wait for a holder that is down: a CA made without its key would cut off all clients.
         let can_provide = |holder: &MemberId| !self.is_reissuing() || !self.is_down(*holder);
-        if ca.holders.iter().any(|disk| queries::member_of_disk(&self.state, *disk).is_none()) {
+        if ca.holders.iter().any(|disk| queries::member_of_disk(self.state, *disk).is_none()) {
             Some(RotationCause::HolderRemoved)
         } else if ca.is_obsolete {
             Some(RotationCause::Requested)
@@ -237,10 +237,10 @@ impl PkiView<'_> {
 
     /// Returns what keeps the older CAs from being retired.
     pub fn blocker(self) -> Option<Blocker> {
-        let (newest, _) = queries::current_ca(&self.state)?;
+        let (newest, _) = queries::current_ca(self.state)?;
         let members =
             Vec::from_iter(self.state.members.keys().copied().filter(|id| self.is_awaited(*id, newest)));
-        let pending = recovery::pending_nodes(&self.state);
+        let pending = recovery::pending_nodes(self.state);
         let holders = self.key_holders(newest);
         if !pending.is_empty() {
             Some(Blocker::Recovery(pending))
@@ -254,7 +254,7 @@ impl PkiView<'_> {
 
     /// Whether a rotation to the CA `newest` has to wait for a member.
     fn is_awaited(self, id: MemberId, newest: CaGeneration) -> bool {
-        queries::holdings_of(&self.state, id).is_none_or(|Holdings { certificate, ca_key }| {
+        queries::holdings_of(self.state, id).is_none_or(|Holdings { certificate, ca_key }| {
             self.is_up(id) && (certificate < newest || (self.may_hold_key(id) && ca_key < newest))
         })
     }
@@ -262,11 +262,11 @@ impl PkiView<'_> {
     /// Returns the steps that a member should try, in order. After one has succeeded, the member must plan again.
     pub fn due_steps(self, local: LocalStatus) -> Vec<Step> {
         let LocalStatus { id, holdings, .. } = local;
-        let newest = queries::current_ca(&self.state).map_or(CaGeneration::NONE, |(newest, _)| newest);
+        let newest = queries::current_ca(self.state).map_or(CaGeneration::NONE, |(newest, _)| newest);
         // A state that is older than the certificate must not bring back an earlier CA.
         let renews = holdings.certificate < newest
             || (local.is_renewal_due && holdings.certificate == newest && newest != CaGeneration::NONE);
-        let Some(reported) = queries::holdings_of(&self.state, id) else {
+        let Some(reported) = queries::holdings_of(self.state, id) else {
             return if renews {
                 vec![Step::RegisterKey, Step::RenewCertificate]
             } else {
@@ -304,7 +304,7 @@ impl PkiView<'_> {
 
     /// Returns the leader's next step. `sources` are the members that have a newer key than the leader.
     fn leader_step(self, holdings: Holdings, sources: &[MemberId]) -> Option<Step> {
-        let Some((newest, _)) = queries::current_ca(&self.state) else { return Some(Step::CreateCa(None)) };
+        let Some((newest, _)) = queries::current_ca(self.state) else { return Some(Step::CreateCa(None)) };
         // Clients follow a rotation only if an earlier key cross-signs the new CA, so obtain one unless none is left.
         let awaits_key = sources.iter().any(|source| self.is_up(*source))
             || (holdings.ca_key == CaGeneration::NONE && !sources.is_empty());

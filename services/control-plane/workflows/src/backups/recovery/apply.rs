@@ -124,7 +124,7 @@ impl<B: Bucket> Application<'_, B> {
         if !entry.adopts_series || (is_own && own.is_some_and(|(own_key, _)| own_key == key)) {
             return Ok(None);
         }
-        backups::check_adoption(&state, key, id, survey.backups.len())
+        backups::check_adoption(state, key, id, survey.backups.len())
             .map_err(|rejection| rejection_status(&rejection))?;
         let term = repository.take_over(series, &survey, state.cluster).await.map_err(failed)?;
         let mut backups = read_backups(repository, series, key.volume).await.map_err(failed)?;

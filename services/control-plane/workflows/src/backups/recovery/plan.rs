@@ -259,7 +259,7 @@ impl<C: DataClient> Planner<'_, C> {
 
         self.report_placement(name, wanted.spec(), fitted.spec());
         let project = QualifiedName::parse(name).project;
-        if projects::find_project(&self.state, project).is_none() && project != KUBERNETES_PROJECT {
+        if projects::find_project(self.state, project).is_none() && project != KUBERNETES_PROJECT {
             let message =
                 format!("project {project} is created without a quota or credentials; see `ashlar project`");
             self.notes.warnings.add(name, message);
@@ -401,7 +401,7 @@ impl<C: DataClient> Planner<'_, C> {
         let is_awaited = self.state.adoptions.contains_key(&source.volume)
             || (action == RecoveryAction::Create
                 && source.origin(self.state.cluster) == self.state.cluster
-                && !recovery::unreported_nodes(&self.state).is_empty());
+                && !recovery::unreported_nodes(self.state).is_empty());
         if is_awaited {
             return Err(Reason::NotReady.status("nodes have yet to report it; see `ashlar cluster status`"));
         }

@@ -56,7 +56,7 @@ impl<'a> Links<'a> {
         if self.blocked.contains(&[node, peer]) {
             return LinkQuality::Blocked;
         }
-        match gray_failure::impairment_of(&self.state, node) {
+        match gray_failure::impairment_of(self.state, node) {
             // In a large cluster, the few links that a node probes stand for all.
             Some(Impairment::Network) if self.blocked.iter().any(|ends| ends.contains(&node)) => {
                 LinkQuality::Blocked

@@ -73,7 +73,7 @@ impl<'a> Diagnosis<'a> {
     fn attribute_poor_links(&mut self) {
         let mut poor = self.links.clone();
         poor.retain(|ends, probe| {
-            let is_on_record = ends.iter().any(|end| queries::is_impaired(&self.state, *end));
+            let is_on_record = ends.iter().any(|end| queries::is_impaired(self.state, *end));
             let mut ends = ends.iter().filter_map(|end| self.nodes.get(end));
             ends.all(|end| probe.is_poor(with_hysteresis(latency_limit_us(end), is_on_record)))
         });
@@ -83,7 +83,7 @@ impl<'a> Diagnosis<'a> {
                 *counts.entry(*end).or_default() += 1;
             }
             let worst =
-                counts.into_iter().max_by_key(|(id, count)| (*count, queries::is_impaired(&self.state, *id)));
+                counts.into_iter().max_by_key(|(id, count)| (*count, queries::is_impaired(self.state, *id)));
             let Some((id, count)) = worst else { return };
             let links = poor.extract_if(.., |ends, _| ends.contains(&id));
             let Some(([first, second], probe)) = links.max_by_key(|(_, probe)| probe.rate) else { return };
@@ -132,14 +132,14 @@ impl<'a> Diagnosis<'a> {
         let Some(&(cause, probe)) = self.culprits.get(&id) else { return Verdict::Normal };
         let Some(reference) = median(self.links_without(id).map(|link| link.rate)) else {
             // A link that cannot be compared says nothing about the CPU.
-            let was_starved = queries::impairment_of(&self.state, id) == Some(Impairment::CpuStarved);
+            let was_starved = queries::impairment_of(self.state, id) == Some(Impairment::CpuStarved);
             return if was_starved { Verdict::Normal } else { Verdict::Unknown };
         };
         let is_busy = !probe.is_blocked() && node.load >= BUSY_NODE_RATE.min(reference / 2);
         let is_minority = self.culprits.len() * 2 < self.nodes.len();
         if !is_minority
             || is_busy
-            || !self.is_far_below(probe.rate, reference, queries::is_impaired(&self.state, id))
+            || !self.is_far_below(probe.rate, reference, queries::is_impaired(self.state, id))
         {
             Verdict::Normal
         } else if probe.is_blocked() && cause == Impairment::Network {
@@ -155,7 +155,7 @@ impl<'a> Diagnosis<'a> {
 
     fn is_starved(&self, id: NodeId, node: &Measurements) -> bool {
         let delay_us = node.scheduling_delay_us;
-        let is_on_record = queries::is_impaired(&self.state, id);
+        let is_on_record = queries::is_impaired(self.state, id);
         let peers = self.nodes.iter().filter(|(peer, _)| **peer != id);
         node.lacks_cpu(with_hysteresis(node.threshold_us, is_on_record))
             && median(peers.map(|(_, peer)| Reverse(peer.scheduling_delay_us)))

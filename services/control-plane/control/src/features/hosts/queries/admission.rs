@@ -96,7 +96,7 @@ fn host_as_of<'a>(
     version: KeyVersion,
     applied: Option<&'a Admission>,
 ) -> Option<&'a Host> {
-    if let Some(stored) = find_host(&state, nqn)
+    if let Some(stored) = find_host(state, nqn)
         && stored.keys != Keys::Lost
         && stored.version.changed_ms >= version.changed_ms
     {
