@@ -98,6 +98,14 @@ impl Harness {
         self.converge(2 * CHECK_INTERVAL).await
     }
 
+    /// Returns how long reading a whole volume may take. What its own bandwidth limit demands is not a hang.
+    fn time_to_verify(&self, id: VolumeId) -> Duration {
+        let state = self.cluster.state();
+        let Some(volume) = state.volumes.get(&id) else { return STABLE_TIME };
+        let throttled_ms = (volume.bytes * 1000).checked_div(volume.spec.io_limits.bytes_per_s);
+        STABLE_TIME + Duration::from_millis(throttled_ms.unwrap_or(0))
+    }
+
     /// Checks that the cluster converges and serves the right data, then stops it and audits its drives.
     pub(crate) async fn finish(&self) -> Result<(), String> {
         let cluster = &self.cluster;
@@ -111,13 +119,15 @@ impl Harness {
         }
         // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.
         for path in host::optimized_paths(cluster) {
-            if timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random())).await.is_none() {
+            let limit = self.time_to_verify(path.volume);
+            if timeout(&cluster.world, limit, path.verify(&mut self.random())).await.is_none() {
                 return Err("I/O hangs after the last fault".to_owned());
             }
         }
         self.converge(STABLE_TIME).await?;
         for path in host::optimized_paths(cluster) {
-            let verified = timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random())).await;
+            let limit = self.time_to_verify(path.volume);
+            let verified = timeout(&cluster.world, limit, path.verify(&mut self.random())).await;
             verified
                 .ok_or("I/O hangs in a converged cluster")?
                 .map_err(|error| format!("I/O failed in a converged cluster: {error}"))?;
