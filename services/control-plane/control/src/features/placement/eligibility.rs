@@ -469,7 +469,10 @@ impl<'a> Eligibility<'a> {
         let of_node = |predicate: &str| (Subject::Node, format!("node {node} {predicate}"));
         let undo = || format!("(undo with `ashlar node uncordon {node}`)");
         match reason {
-            Reason::WrongClass => of_pool("is of another class"),
+            Reason::WrongClass if self.purpose == Purpose::NewSegment => of_pool("is of another class"),
+            Reason::WrongClass => {
+                of_pool("is of another class (replicas keep theirs until you set `--class`)")
+            }
             Reason::PinnedElsewhere => {
                 (Subject::Volume, describe_pin(state, request.requirements.node.unwrap_or_default()))
             }

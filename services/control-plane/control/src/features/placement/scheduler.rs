@@ -87,6 +87,8 @@ pub struct InsufficientCapacity {
     pub bytes: u64,
     /// Bytes of the volume that were placed before the failure.
     pub placed: u64,
+    /// The volume has several segments, so `bytes` is less than its size.
+    pub is_segmented: bool,
     /// The domains that do have enough capacity.
     pub eligible: Vec<String>,
     /// Why the other pools cannot be used.
@@ -118,6 +120,8 @@ impl fmt::Display for InsufficientCapacity {
         write!(f, " with {} of unprovisioned capacity", Size(self.bytes))?;
         if self.placed > 0 {
             write!(f, " after placing the first {}", Size(self.placed))?;
+        } else if self.is_segmented {
+            write!(f, " for the first segment of the volume")?;
         }
         if !self.eligible.is_empty() {
             write!(f, ": {}", self.eligible.join(", "))?;
@@ -127,7 +131,7 @@ impl fmt::Display for InsufficientCapacity {
             "add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
         } else if self.needed > 1 {
             "each replica needs its own pool of that node, with `--failure-domain device`; otherwise use \
-             `--replicas 1`, another `--pin` or `--unpin`"
+             `--replicas 1` or another `--pin`, or do not pin the volume"
         } else {
             "choose another node with `--pin`, or release an existing volume with `ashlar volume set VOLUME --unpin`"
         };
@@ -189,11 +193,12 @@ pub(crate) fn place(
 ) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
     let eligibility = Eligibility::new(view, Purpose::NewSegment);
     let mut candidates = candidates_for(view, &eligibility, request);
+    let is_segmented = request.segments.len() > 1;
     let mut placed = 0;
     let mut segments = Vec::new();
     for &bytes in &request.segments {
         let chosen = place_segment(&eligibility, &mut candidates, request, bytes)
-            .map_err(|shortage| InsufficientCapacity { placed, ..shortage })?;
+            .map_err(|shortage| InsufficientCapacity { placed, is_segmented, ..shortage })?;
         segments.push(chosen);
         placed += bytes;
     }
@@ -335,6 +340,7 @@ pub(super) fn shortage(
         class: class.map(str::to_owned),
         bytes: request.bytes,
         placed: 0,
+        is_segmented: false,
         eligible: eligible.into_iter().collect(),
         refusals: eligibility.explain(request, verdicts),
         is_withheld: false,
