@@ -86,8 +86,8 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
             | SnapshotError::SharedPlacement { .. }
             | SnapshotError::ReplicaHasClone { .. } => Reason::CloneDependency,
         },
-        Rejection::StaleEpoch { .. } => {
-            return Reason::Changed.status("the volume was modified concurrently; try again");
+        Rejection::Modified | Rejection::StaleEpoch { .. } => {
+            return Reason::Changed.status(Rejection::Modified.to_string());
         }
         _ => Reason::InvalidField,
     };

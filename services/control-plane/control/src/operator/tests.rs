@@ -1,5 +1,7 @@
 //! Tests of operator request planning.
 
+use std::num::NonZeroU64;
+
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
@@ -10,7 +12,7 @@ use crate::ids::{DiskId, MemberId, PoolId};
 use crate::nodes::NodeCommand;
 use crate::recovery::{self, RecoveryCommand};
 use crate::state::ClusterChange;
-use crate::volumes::{FailureDomain, SpecPatch, VolumeCommand, WriteCache};
+use crate::volumes::{FailureDomain, PatchBasis, SpecPatch, VolumeCommand, WriteCache};
 use crate::{Entry, Outcome, State, apply, placement};
 
 fn try_plan(state: &State, request: &Request) -> Result<Command, PlanError> {
@@ -362,4 +364,24 @@ fn pin_to_an_unknown_node_is_not_a_lack_of_capacity() {
     assert_eq!(try_plan(&state, &Request::CreateVolume { volume: VolumeId(id(2)), new }).err(), expected);
     let patch = VolumePatch::from(SpecPatch { node: Some(node), ..SpecPatch::default() });
     assert_eq!(try_update(&state, patch).err(), expected);
+}
+
+#[test]
+fn patch_is_refused_once_what_it_was_derived_from_has_changed() {
+    let volume = VolumeId(id(1));
+    let rename = |name: &str| VolumePatch { name: Some(name.to_owned()), ..VolumePatch::default() };
+    let hosts = |nqn: &str| VolumePatch { hosts: Some([nqn.to_owned()].into()), ..VolumePatch::default() };
+    let limit =
+        VolumePatch::from(SpecPatch { resync_limit: Some(NonZeroU64::new(1)), ..SpecPatch::default() });
+    for (first, second, expected) in [
+        (rename("a"), limit.clone(), Err(Rejection::Modified)),
+        (hosts("a"), hosts("b"), Err(Rejection::Modified)),
+        (hosts("a"), limit, Ok(Outcome::Done)),
+    ] {
+        let mut state = cluster(1);
+        let basis = Some(PatchBasis::of(&second, &state.volumes[&volume]));
+        apply_ok(&mut state, Command::update_volume(volume, first));
+        let command = Command::update_volume(volume, VolumePatch { basis, ..second });
+        assert_eq!(apply(&mut state, &Entry { now_ms: 0, request: None, command }), expected);
+    }
 }

@@ -30,6 +30,9 @@ pub enum Rejection {
     /// An argument is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// The volume has changed since the proposer read it.
+    #[error("the volume was modified concurrently; try again")]
+    Modified,
     /// The compare-and-set on an epoch failed.
     #[error("stale epoch; the current epoch is {epoch}")]
     StaleEpoch {

@@ -25,4 +25,5 @@ mod single_node;
 mod stale_state;
 mod statistics;
 mod volume_deletion;
+mod volume_updates;
 mod volumes;

@@ -8,8 +8,9 @@ use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::placement::pending_segments;
 use ashlar_control::state::State;
-use ashlar_control::volumes::{self, subsystem};
+use ashlar_control::volumes::{self, PatchBasis, subsystem};
 use ashlar_control::{failover, snapshots};
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{Replica, Volume, VolumeHealth, VolumeOrigin};
 use ashlar_workflows as workflows;
 use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
@@ -24,6 +25,9 @@ use crate::context::Api;
 use crate::context::stale_reads::Patience;
 use crate::features::hosts::revocation::wait_for_all_revocations;
 use crate::features::integrity;
+
+/// One of the competing updates of a volume wins each round, so this many can run at once.
+const UPDATE_ATTEMPTS_MAX: u32 = 32;
 
 /// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
 /// Also returns the observation that has this state, for `add_observed_status`.
@@ -90,6 +94,8 @@ pub(super) async fn describe_volume_by_name(
     api.read_or_stale(Patience::Election, request, stale).await
 }
 
+/// Gives the fields in `mask` the values of `desired`. Updates of different labels, or of different fields, do not undo
+/// each other: the one that loses a race starts again from the new state.
 pub(super) async fn update_fields(
     api: &Api,
     name_or_id: &str,
@@ -97,8 +103,23 @@ pub(super) async fn update_fields(
     mask: &[String],
 ) -> Result<Volume, Status> {
     let id = resolve_mutable_volume(api, name_or_id).await?;
-    let before = describe_volume(api, id).await?;
-    let patch = validate_update(&before, desired, mask)?;
+    let mut attempts = 1;
+    while let Err(error) = try_update(api, id, desired, mask).await {
+        if Reason::from_status(&error) != Some(Reason::Changed) || attempts == UPDATE_ATTEMPTS_MAX {
+            return Err(error);
+        }
+        attempts += 1;
+    }
+    describe_volume(api, id).await
+}
+
+async fn try_update(api: &Api, id: VolumeId, desired: &Volume, mask: &[String]) -> Result<(), Status> {
+    let state = api.plane.read(State::clone).await?;
+    let record = state.known_volume(id).filter(|volume| api.scope.contains(volume.project()));
+    let record = record.ok_or_else(|| volume_not_found(&id.to_string()))?;
+    let before = to_proto(&state, id, record);
+    let mut patch = validate_update(&before, desired, mask)?;
+    patch.basis = Some(PatchBasis::of(&patch, record));
     let is_updated = |field: &str| mask.iter().any(|path| path == field);
     if is_updated("project") {
         api.scope.check_project(&desired.project)?;
@@ -113,7 +134,7 @@ pub(super) async fn update_fields(
     if updates_hosts && !allows_any_host {
         wait_for_all_revocations(api, id, before.allow_any_host).await?;
     }
-    describe_volume(api, id).await
+    Ok(())
 }
 
 pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {

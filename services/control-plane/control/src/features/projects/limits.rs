@@ -57,7 +57,7 @@ fn demand(command: &Command) -> Demand {
     }
 }
 
-fn patch_demand(VolumePatch { name, bytes, hosts, spec }: &VolumePatch) -> Demand {
+fn patch_demand(VolumePatch { name, bytes, hosts, spec, basis: _ }: &VolumePatch) -> Demand {
     if name.is_some() || bytes.is_some() || spec.replica_count.is_some() || spec.has_thick_snapshots.is_some()
     {
         Demand::Space

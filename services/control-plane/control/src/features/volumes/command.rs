@@ -6,7 +6,7 @@ use ashlar_cipher::Wrapped;
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
-use super::{Format, Placement, Primary, ReservationRecord, SpecPatch, VolumeSpec};
+use super::{Format, Placement, Primary, ReservationRecord, SpecPatch, Volume, VolumeSpec};
 use crate::backups::{Restore, SavedGrant};
 use crate::command::Command;
 use crate::ids::{PoolId, ReplicaId, VolumeId};
@@ -157,6 +157,32 @@ pub struct VolumePatch {
     /// The leader adds, moves and removes replicas afterward, until they match.
     #[serde(skip_serializing_if = "is_default")]
     pub spec: SpecPatch,
+    /// What the patch was derived from (compare-and-set).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub basis: Option<PatchBasis>,
+}
+
+/// The parts of a volume that the proposer of a patch has read. If one has changed, the patch would undo that change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PatchBasis {
+    /// The qualified name. The caller was authorized for its project.
+    name: String,
+    /// `None` if the patch leaves the hosts alone.
+    hosts: Option<BTreeSet<String>>,
+    /// `None` if the patch leaves the labels alone.
+    labels: Option<BTreeMap<String, String>>,
+}
+
+impl PatchBasis {
+    /// Returns what `patch` depends on in `volume`.
+    pub fn of(patch: &VolumePatch, volume: &Volume) -> Self {
+        Self {
+            name: volume.name.clone(),
+            hosts: patch.hosts.is_some().then(|| volume.grants.hosts().cloned().collect()),
+            labels: patch.spec.labels.is_some().then(|| volume.spec.labels.clone()),
+        }
+    }
 }
 
 impl From<SpecPatch> for VolumePatch {

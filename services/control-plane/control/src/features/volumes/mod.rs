@@ -16,8 +16,8 @@ pub(crate) use apply::records::{
     find_mut, find_visible, find_writable, remove_hidden,
 };
 pub use command::{
-    CloneSource, CreateVolume, Deletion, IndependentSource, InitialContents, UpdateVolume, VolumeCommand,
-    VolumePatch, VolumeSource,
+    CloneSource, CreateVolume, Deletion, IndependentSource, InitialContents, PatchBasis, UpdateVolume,
+    VolumeCommand, VolumePatch, VolumeSource,
 };
 pub(crate) use health::check_health;
 pub use health::{VolumeHealth, adoption_condition};

@@ -7,12 +7,18 @@ use super::records::{check_name, find_mut, find_visible, find_writable};
 use crate::ids::VolumeId;
 use crate::projects::{self, QualifiedName};
 use crate::state::{BLOCK_BYTES, Rejection, State, VolumeChange, invalid};
-use crate::volumes::{CapacityDemand, Placement, SpecPatch, UpdateVolume, VolumePatch};
+use crate::volumes::{CapacityDemand, PatchBasis, Placement, SpecPatch, UpdateVolume, VolumePatch};
 use crate::{failover, hosts, nodes, policies, snapshots};
 
 pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Rejection> {
     let id = request.volume;
-    let VolumePatch { name, bytes, hosts, spec } = &request.patch;
+    let VolumePatch { name, bytes, hosts, spec, basis } = &request.patch;
+    if let Some(basis) = basis
+        && let Some(volume) = state.volumes.get(&id)
+        && *basis != PatchBasis::of(&request.patch, volume)
+    {
+        return Err(Rejection::Modified);
+    }
     if let Some(name) = name {
         rename(state, id, name)?;
     }
