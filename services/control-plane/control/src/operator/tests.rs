@@ -385,3 +385,14 @@ fn patch_is_refused_once_what_it_was_derived_from_has_changed() {
         assert_eq!(apply(&mut state, &Entry { now_ms: 0, request: None, command }), expected);
     }
 }
+
+#[test]
+fn new_volume_cannot_both_allow_any_host_and_list_an_attachment() {
+    let mut state = cluster(0);
+    let attachment = format!("nqn.2026-01.io.ashlar:host.web.0000000000000000.{}", id(7));
+    let new = NewVolume { hosts: [ANY_HOST.to_owned(), attachment].into(), ..new_volume(1, SEGMENT_BYTES) };
+    let command =
+        try_plan(&state, &Request::CreateVolume { volume: VolumeId(id(1)), new }).expect("plan volume");
+    let result = apply(&mut state, &Entry { now_ms: 0, request: None, command });
+    assert!(matches!(result, Err(Rejection::InUse(_))), "{result:?}");
+}

@@ -109,10 +109,6 @@ pub(super) fn check_new_grants(volume: &Volume, grants: &Grants) -> Result<(), R
             )));
         }
     }
-    // A volume that allows any host checks no keys, and cannot fence a host.
-    if grants.allows_any_host() && grants.hosts().any(|nqn| HostAttachment::parse(nqn).is_some()) {
-        return Err(Rejection::InUse(format!("volume {name} cannot both allow any host and be attached")));
-    }
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{attachments, bindings, keys};
+use crate::hosts::HostAttachment;
 use crate::hosts::queries::admission;
 use crate::hosts::{GrantHost, Grants, HostBinding};
 use crate::ids::VolumeId;
@@ -45,6 +46,13 @@ pub(crate) fn check_grants(volume: &Volume, grants: &Grants) -> Result<(), Rejec
     let count = grants.hosts().count().max(grants.revoking_hosts().count());
     if count > HOSTS_MAX {
         return Err(Rejection::Invalid(format!("{count} hosts exceed the limit of {HOSTS_MAX} per volume")));
+    }
+    // A volume that allows any host checks no keys, and cannot fence a host.
+    if grants.allows_any_host() && grants.hosts().any(|nqn| HostAttachment::parse(nqn).is_some()) {
+        return Err(Rejection::InUse(format!(
+            "volume {} cannot both allow any host and be attached",
+            volume.name
+        )));
     }
     // Keys apply only to the hosts that a volume lists (CONTROL C24).
     if grants.allows_any_host() && !volume.spec.required_security.is_empty() {
