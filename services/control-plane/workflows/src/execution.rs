@@ -176,7 +176,7 @@ pub(crate) async fn execute_with(
     let trial = Trial::Request { request: &request, more };
     let mut waiting_since = None;
     loop {
-        // Each round plans anew, because other requests and the purges of this one change the state.
+        // Plan again in each iteration, because other requests and purges of the trash change the state.
         let live_nodes = if request.needs_liveness() { client.live_nodes().await? } else { BTreeSet::new() };
         let state = client.read().await?;
         let command = match plan(client, &state, &live_nodes, &request).await {

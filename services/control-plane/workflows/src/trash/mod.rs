@@ -122,7 +122,8 @@ fn may_blame_trash(state: &State, refusal: &Status) -> bool {
         && trash::has_deleted_data(state)
 }
 
-/// Deletes a volume, or purges one that is in the trash. Returns its name in the trash, unless it is gone for good.
+/// Deletes a volume, or purges one that is in the trash. Returns its name in the trash, or `None` if it was
+/// permanently deleted.
 ///
 /// # Errors
 /// Fails if the volume is protected or has been deleted already.
