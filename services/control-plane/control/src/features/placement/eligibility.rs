@@ -470,9 +470,7 @@ impl<'a> Eligibility<'a> {
         let undo = || format!("(undo with `ashlar node uncordon {node}`)");
         match reason {
             Reason::WrongClass if self.purpose == Purpose::NewSegment => of_pool("is of another class"),
-            Reason::WrongClass => {
-                of_pool("is of another class (replicas keep theirs until you set `--class`)")
-            }
+            Reason::WrongClass => of_pool("is of another class (`ashlar volume set --class` changes that)"),
             Reason::PinnedElsewhere => {
                 (Subject::Volume, describe_pin(state, request.requirements.node.unwrap_or_default()))
             }

@@ -13,7 +13,7 @@ use super::{Eligibility, Location, Purpose, Reason, Refusals, ReplicaRequest, Re
 use crate::ids::{NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{EXTENT_BYTES, State};
-use crate::volumes::{FailureDomain, Segment, Volume, WriteCache};
+use crate::volumes::{FailureDomain, Segment, Volume, VolumeSpec, WriteCache};
 use crate::{ClusterView, snapshots};
 
 /// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
@@ -63,6 +63,21 @@ pub struct PlacementRequest {
 }
 
 impl PlacementRequest {
+    /// Returns the request for segments of these sizes, in online pools and without regard to a spread group.
+    pub(crate) fn new(spec: &VolumeSpec, segments: Vec<u64>) -> Self {
+        Self {
+            replica_count: spec.replica_count,
+            segments,
+            class: spec.class.clone(),
+            node: spec.node.clone(),
+            group_counts: None,
+            required: spec.domain.clone(),
+            preferred_topology: spec.preferred_topology.clone(),
+            offline_pools: BTreeMap::new(),
+            write_cache: spec.write_cache,
+        }
+    }
+
     fn replica(&self, bytes: u64) -> ReplicaRequest<'_> {
         let requirements = Requirements {
             class: self.class.as_deref(),
@@ -87,7 +102,7 @@ pub struct InsufficientCapacity {
     pub bytes: u64,
     /// Bytes of the volume that were placed before the failure.
     pub placed: u64,
-    /// The volume has several segments, so `bytes` is less than its size.
+    /// The request has several segments, so `bytes` is less than its size.
     pub is_segmented: bool,
     /// The domains that do have enough capacity.
     pub eligible: Vec<String>,
@@ -121,7 +136,7 @@ impl fmt::Display for InsufficientCapacity {
         if self.placed > 0 {
             write!(f, " after placing the first {}", Size(self.placed))?;
         } else if self.is_segmented {
-            write!(f, " for the first segment of the volume")?;
+            write!(f, " for the first of the new segments")?;
         }
         if !self.eligible.is_empty() {
             write!(f, ": {}", self.eligible.join(", "))?;

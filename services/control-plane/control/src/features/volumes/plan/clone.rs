@@ -1,7 +1,6 @@
 //! Plans clones and copies of snapshots (CONTROL C34, C48).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use super::create::{default_write_cache, place};
 use super::update::check_placement;
@@ -147,17 +146,7 @@ fn place_replicas(
         let placements = pools.into_iter().map(|pool| Placement { replica: ReplicaId(ids.generate()), pool });
         bound.push(Some(Vec::from_iter(placements)));
     }
-    let request = PlacementRequest {
-        replica_count: draft.spec.replica_count,
-        segments: sizes,
-        class: draft.spec.class.clone(),
-        node: draft.spec.node.clone(),
-        group_counts: None,
-        required: draft.spec.domain.clone(),
-        preferred_topology: draft.spec.preferred_topology.clone(),
-        offline_pools: BTreeMap::new(),
-        write_cache: draft.spec.write_cache,
-    };
+    let request = PlacementRequest::new(&draft.spec, sizes);
     let mut free = place(ClusterView { state: &reserved, ..view }, &request, ids)?.into_iter();
     Ok(bound.into_iter().filter_map(|placements| placements.or_else(|| free.next())).collect())
 }

@@ -169,16 +169,10 @@ fn placement_request(
     bytes: u64,
 ) -> Result<PlacementRequest, PlanError> {
     let request = PlacementRequest {
-        replica_count: spec.replica_count,
-        segments: segment_sizes(bytes, volume.segment_bytes)?.collect(),
-        class: spec.class.clone(),
-        node: spec.node.clone(),
         group_counts: placement::group_counts(state, &volume.name, &spec.labels, spec.replica_count),
-        required: spec.domain.clone(),
-        preferred_topology: spec.preferred_topology.clone(),
-        offline_pools: BTreeMap::new(),
         // Unless a mode is requested, it follows from the chosen pools.
         write_cache: volume.spec.write_cache.unwrap_or(WriteCache::WriteBack),
+        ..PlacementRequest::new(spec, segment_sizes(bytes, volume.segment_bytes)?.collect())
     };
     check_pool_count(state, &request.required, request.replica_count)?;
     Ok(request)

@@ -54,16 +54,11 @@ pub(super) fn place_growth(
         }
         pool.provisioned_bytes += growth;
     }
+    let segments = sizes.map(|bytes| volume.space_for(bytes, None)).collect();
     let request = PlacementRequest {
-        replica_count: volume.spec.replica_count,
-        segments: sizes.map(|bytes| volume.space_for(bytes, None)).collect(),
-        class: volume.spec.class.clone(),
-        node: volume.spec.node.clone(),
         group_counts: group_counts(state, &volume.name, &volume.spec.labels, volume.spec.replica_count),
-        required: volume.spec.domain.clone(),
-        preferred_topology: volume.spec.preferred_topology.clone(),
         offline_pools: nodes::offline_pools(&reserved, volume),
-        write_cache: volume.spec.write_cache,
+        ..PlacementRequest::new(&volume.spec, segments)
     };
     place(ClusterView { state: &reserved, ..view }, &request, ids)
 }
