@@ -183,6 +183,13 @@ impl PatchBasis {
             labels: patch.spec.labels.is_some().then(|| volume.spec.labels.clone()),
         }
     }
+
+    /// Returns whether `volume` is still as the proposer has read it.
+    pub(crate) fn matches(&self, volume: &Volume) -> bool {
+        self.name == volume.name
+            && self.hosts.as_ref().is_none_or(|hosts| hosts.iter().eq(volume.grants.hosts()))
+            && self.labels.as_ref().is_none_or(|labels| *labels == volume.spec.labels)
+    }
 }
 
 impl From<SpecPatch> for VolumePatch {

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{attachments, bindings, keys};
-use crate::hosts::HostAttachment;
 use crate::hosts::queries::admission;
-use crate::hosts::{GrantHost, Grants, HostBinding};
+use crate::hosts::{GrantHost, Grants, HostAttachment, HostBinding};
 use crate::ids::VolumeId;
 use crate::projects::QualifiedName;
 use crate::state::{Rejection, State, VolumeChange};

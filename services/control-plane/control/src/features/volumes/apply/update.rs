@@ -7,7 +7,7 @@ use super::records::{check_name, find_mut, find_visible, find_writable};
 use crate::ids::VolumeId;
 use crate::projects::{self, QualifiedName};
 use crate::state::{BLOCK_BYTES, Rejection, State, VolumeChange, invalid};
-use crate::volumes::{CapacityDemand, PatchBasis, Placement, SpecPatch, UpdateVolume, VolumePatch};
+use crate::volumes::{CapacityDemand, Placement, SpecPatch, UpdateVolume, VolumePatch};
 use crate::{failover, hosts, nodes, policies, snapshots};
 
 pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Rejection> {
@@ -15,7 +15,7 @@ pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Re
     let VolumePatch { name, bytes, hosts, spec, basis } = &request.patch;
     if let Some(basis) = basis
         && let Some(volume) = state.volumes.get(&id)
-        && *basis != PatchBasis::of(&request.patch, volume)
+        && !basis.matches(volume)
     {
         return Err(Rejection::Modified);
     }
@@ -23,12 +23,13 @@ pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Re
         rename(state, id, name)?;
     }
     change_spec(state, id, spec)?;
+    // One patch can replace the wildcard by required security, or the reverse, so only the result is checked.
     if let Some(hosts) = hosts {
         hosts::set_hosts(state, id, hosts)?;
+    } else {
+        let volume = find_mut(state, id)?;
+        hosts::check_grants(volume, &volume.grants)?;
     }
-    // One patch can replace the wildcard by required security, or the reverse, so only the result is checked.
-    let volume = find_mut(state, id)?;
-    hosts::check_grants(volume, &volume.grants)?;
     // The new segments were placed for the new settings.
     if let Some(bytes) = bytes {
         grow(state, id, *bytes, &request.new_segments)?;
