@@ -61,11 +61,15 @@ pub(crate) async fn resolve_mutable_volume(api: &Api, name_or_id: &str) -> Resul
     api.plane.read_local(move |state| check_adopted(state, id).map(|_| id)).await?
 }
 
+/// Returns the record of a volume. A caller must not learn that one exists in another project.
+fn find_in_scope<'a>(state: &'a State, scope: &Scope, id: VolumeId) -> Result<&'a volumes::Volume, Status> {
+    let volume = state.known_volume(id).filter(|volume| scope.contains(volume.project()));
+    volume.ok_or_else(|| volume_not_found(&id.to_string()))
+}
+
 pub(crate) async fn describe_volume(api: &Api, id: VolumeId) -> Result<Volume, Status> {
-    let volume = api.plane.read(move |state| find(state, id)).await?;
-    // A caller must not learn that a volume exists in another project.
-    let volume = volume.filter(|volume| api.scope.contains(&volume.project));
-    let volume = volume.ok_or_else(|| volume_not_found(&id.to_string()))?;
+    let state = api.plane.read(State::clone).await?;
+    let volume = to_proto(&state, id, find_in_scope(&state, &api.scope, id)?);
     Ok(with_live_status(api, volume).await)
 }
 
@@ -115,8 +119,7 @@ pub(super) async fn update_fields(
 
 async fn try_update(api: &Api, id: VolumeId, desired: &Volume, mask: &[String]) -> Result<(), Status> {
     let state = api.plane.read(State::clone).await?;
-    let record = state.known_volume(id).filter(|volume| api.scope.contains(volume.project()));
-    let record = record.ok_or_else(|| volume_not_found(&id.to_string()))?;
+    let record = find_in_scope(&state, &api.scope, id)?;
     let before = to_proto(&state, id, record);
     let mut patch = validate_update(&before, desired, mask)?;
     patch.basis = Some(PatchBasis::of(&patch, record));
