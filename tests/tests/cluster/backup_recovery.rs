@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use ashlar_tests::cluster::NAMES;
 use ashlar_tests::command::wait_until;
 use ashlar_tests::files::files;
 use ashlar_tests::testbed::json;
@@ -47,8 +48,9 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     new.run(&format!("backup target add new-name {}", target.display()));
     let claim = "--label pvc-name=data --label pvc-namespace=shop";
     let hosts = format!("--host {KEPT} --host {REVOKED} --iops-limit 5000");
+    let pinned = format!("--allow-any-host --pin {}", NAMES[0]);
     for (name, options) in
-        [("db", "--allow-any-host"), ("app", hosts.as_str()), ("log", claim), ("gone", "--label a=b")]
+        [("db", pinned.as_str()), ("app", hosts.as_str()), ("log", claim), ("gone", "--label a=b")]
     {
         old.run(&format!("volume create {name} --size 8M --replicas 1 {options}"));
         old.cluster.wait_until_healthy(name);
@@ -75,9 +77,13 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     old.run("backup create db@late");
     expect_error(&mut new.command(&format!("{RECOVER} --plan {id}")), 4, "no longer");
     let report = output(&new, RECOVER, 0);
-    for expected in
-        [KEPT, "app: restore backup complete", "db: any host was allowed", "PersistentVolumeClaim"]
-    {
+    for expected in [
+        KEPT,
+        "app: restore backup complete",
+        "db: any host was allowed",
+        "db: is no longer pinned",
+        "PersistentVolumeClaim",
+    ] {
         assert!(report.contains(expected), "{expected}: {report}");
     }
     for field in ["uid", "subsystem_nqn", "host_nqns"] {

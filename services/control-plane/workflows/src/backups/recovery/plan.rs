@@ -282,6 +282,11 @@ impl<C: DataClient> Planner<'_, C> {
         }
         if let Some(description) = source.settings() {
             self.report_access(name, description, &entry.grants);
+            if let Some(node) = &description.spec.node {
+                let message =
+                    format!("is no longer pinned to node {node:?}; to pin it, run `ashlar volume set --pin`");
+                self.notes.warnings.add(name, message);
+            }
         }
         Ok(volume)
     }
