@@ -36,9 +36,6 @@ const INTERVAL_NS: u64 = 1 << 22;
 /// Intervals after which a volume is light or lone again: a quarter of a second.
 const MEMORY_INTERVALS: u64 = 64;
 
-/// Number of shards whose volume a lane finds without a search: those of two segments, if it has them all.
-const CACHED_SHARDS: usize = 64;
-
 /// The depths, in blocks, at which the lanes of a device change how they write.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
@@ -179,8 +176,8 @@ pub(super) struct WriteLoad {
     /// The first interval in which all volumes are lone.
     all_lone_from: Cell<u64>,
     volumes: RefCell<FxHashMap<VolumeId, Rc<VolumeLoad>>>,
-    /// The entries of `volumes` for recent writes, indexed by shard slot. Volumes that take turns then stay cached.
-    cache: RefCell<[Option<Rc<VolumeLoad>>; CACHED_SHARDS]>,
+    /// The entries of `volumes` for recent writes, indexed by shard slot. A slot can pass to another volume.
+    cache: RefCell<Vec<Option<Rc<VolumeLoad>>>>,
 }
 
 impl WriteLoad {
@@ -193,7 +190,7 @@ impl WriteLoad {
             light: Depth::default(),
             all_lone_from: Cell::new(0),
             volumes: RefCell::default(),
-            cache: RefCell::new([const { None }; _]),
+            cache: RefCell::default(),
         }
     }
 
@@ -229,8 +226,8 @@ impl WriteLoad {
 
     #[inline(always)]
     fn volume(&self, id: VolumeId, shard: ShardSlot) -> Rc<VolumeLoad> {
-        let index = shard.0 as usize % CACHED_SHARDS;
-        if let Some(volume) = &self.cache.borrow()[index]
+        let index = shard.0 as usize;
+        if let Some(Some(volume)) = self.cache.borrow().get(index)
             && volume.id == id
         {
             return Rc::clone(volume);
@@ -242,14 +239,18 @@ impl WriteLoad {
     fn find_volume(&self, id: VolumeId, index: usize) -> Rc<VolumeLoad> {
         let volume = Rc::clone(self.volumes.borrow_mut().entry(id).or_insert_with(|| VolumeLoad::new(id)));
         volume.is_used.set(true);
-        self.cache.borrow_mut()[index] = Some(Rc::clone(&volume));
+        let mut cache = self.cache.borrow_mut();
+        if cache.len() <= index {
+            cache.resize(index + 1, None);
+        }
+        cache[index] = Some(Rc::clone(&volume));
         volume
     }
 
     /// Drops the volumes that have not written since the last call.
     pub(super) fn forget_idle_volumes(&self) {
         // Only a search marks a volume as used.
-        self.cache.borrow_mut().fill(None);
+        self.cache.borrow_mut().clear();
         self.volumes.borrow_mut().retain(|_, volume| volume.is_used.take() || Rc::strong_count(volume) > 1);
     }
 
@@ -411,7 +412,9 @@ mod tests {
         assert!(!arrive(lane, BUSY, 32, 1).is_light);
         lane.forget_idle_volumes();
         arrive(lane, BUSY, 1, 1);
-        assert!(arrive(lane, BUSY + CACHED_SHARDS as u128, 1, 1).is_light, "it takes over the cache entry");
+        let other = VolumeId(Uuid::from_u128(BUSY + 1));
+        let write = lane.arrive(other, ShardSlot(BUSY as u32), 1, Instant::from_ns(INTERVAL_NS));
+        assert!(write.is_light, "another volume takes over the slot");
         lane.forget_idle_volumes();
         assert!(!arrive(lane, BUSY, 1, 1).is_light);
     }
