@@ -535,7 +535,7 @@ impl Permit<'_> {
         }
     }
 
-    #[inline]
+    #[inline(never)]
     fn poll_queued(&mut self, key: usize, context: &Context<'_>) -> Poll<()> {
         let waiters = &mut self.queue.0.borrow_mut().waiters;
         if let Waiter::Waiting { waker, .. } = &mut waiters[key] {
