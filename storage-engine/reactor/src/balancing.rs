@@ -62,7 +62,9 @@ fn run(layout: &Layout, shared: &Shared, handles: &[ThreadHandle], stopped: &mps
 #[derive(Clone, Copy, Default)]
 struct ThreadTotals {
     cpu: Duration,
+    run_queue: Duration,
     spin: Duration,
+    /// Includes the wait for a CPU after each wakeup.
     sleep: Duration,
     working_iterations: u64,
 }
@@ -106,8 +108,11 @@ impl<'a> GroupBalancer<'a> {
         for ((thread, handle), before) in threads.iter().zip(self.handles).zip(&mut self.thread_totals) {
             let after = read_totals(thread, *handle, *before);
             let spin = after.spin - before.spin;
-            thread_busy.push(after.cpu.saturating_sub(before.cpu).saturating_sub(spin));
-            thread_idle.push(after.sleep.saturating_sub(before.sleep) + spin);
+            let cpu = after.cpu.saturating_sub(before.cpu);
+            let runnable = cpu + after.run_queue.saturating_sub(before.run_queue);
+            let asleep = after.sleep.saturating_sub(before.sleep).min(elapsed.saturating_sub(runnable));
+            thread_busy.push(cpu.saturating_sub(spin));
+            thread_idle.push(asleep + spin);
             thread_iterations.push(after.working_iterations - before.working_iterations);
             *before = after;
         }
@@ -168,6 +173,7 @@ fn read_totals(thread: &RemoteThread, handle: ThreadHandle, before: ThreadTotals
     }
     ThreadTotals {
         cpu: handle.cpu_time().unwrap_or(before.cpu),
+        run_queue: handle.run_queue_time().unwrap_or(before.run_queue),
         spin: Duration::from_nanos(thread.counters.spin_ns.get()),
         sleep,
         working_iterations,

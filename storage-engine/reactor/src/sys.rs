@@ -56,6 +56,13 @@ impl ThreadHandle {
         (result == 0).then(|| Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
     }
 
+    /// Returns the time for which the thread has waited for a CPU, or `None` if the kernel does not say. Reads a file.
+    pub(crate) fn run_queue_time(self) -> Option<Duration> {
+        let path = format!("/proc/self/task/{}/schedstat", self.id.as_raw_nonzero());
+        let nanoseconds = std::fs::read_to_string(path).ok()?.split(' ').nth(1)?.parse().ok()?;
+        Some(Duration::from_nanos(nanoseconds))
+    }
+
     /// Lets the thread run only on `cpus`.
     pub(crate) fn bind(self, cpus: &[usize]) -> io::Result<()> {
         let mut set = CpuSet::new();

@@ -3,7 +3,8 @@
 //! Cores that share a thread call each other without a wakeup, but wait for each other's work. The balancer estimates
 //! that wait for each thread as in any queue: `iteration × utilization / (1 − utilization)`. A thread that is 40% busy
 //! with iterations of 20 µs has a *delay* of 13 µs. Time in which a thread waits for a CPU is neither work nor idle
-//! time: it does not make a light load look heavy, nor a saturated thread on half a CPU look half idle.
+//! time: it does not make a light load look heavy, nor a saturated thread on half a CPU look half idle. But it makes
+//! the iterations longer, because the work that is queued waits with the thread.
 //!
 //! - **Split.** If a thread's delay exceeds the threshold in two successive samples, half of its load moves to an
 //!   unused thread. Each half can be split again after the next sample, so 12 threads are reached in about 0.3 s. The
@@ -62,7 +63,7 @@ pub(crate) struct Sample<'a> {
     pub(crate) elapsed: Duration,
     /// Per thread: CPU time in user space and in the kernel, without busy-polling and without waiting for a CPU.
     pub(crate) thread_busy: &'a [Duration],
-    /// Per thread: time spent asleep or busy-polling.
+    /// Per thread: time spent asleep or busy-polling. A sleep ends with the wakeup, not when the thread gets a CPU.
     pub(crate) thread_idle: &'a [Duration],
     /// Per core: wall time of its turns. It is only compared among the cores of one thread, and may be zero for a core
     /// that is alone.
@@ -77,7 +78,7 @@ pub(crate) struct Sample<'a> {
 struct Load {
     /// Busy time ÷ the sum of busy and idle time.
     utilization: f64,
-    /// Mean CPU time of an iteration, in seconds.
+    /// Mean duration of an iteration, in seconds.
     iteration: f64,
 }
 
@@ -195,7 +196,8 @@ impl Balancer {
             let busy = sample.thread_busy[thread].min(sample.elapsed).as_secs_f64();
             let idle = sample.thread_idle[thread].as_secs_f64();
             let utilization = if busy > 0.0 { busy / (busy + idle) } else { 0.0 };
-            let iteration = busy / sample.thread_iterations[thread].max(1) as f64;
+            let runnable = (sample.elapsed.as_secs_f64() - idle).max(busy);
+            let iteration = runnable / sample.thread_iterations[thread].max(1) as f64;
             self.histories[thread].record(Load { utilization, iteration });
 
             let cores = self.cores_of(thread);

@@ -166,6 +166,26 @@ fn thread_that_is_short_of_cpu_time_gets_no_more_cores() {
 }
 
 #[test]
+fn waiting_for_a_cpu_makes_iterations_longer() {
+    // Both threads have a utilization of 0.8, and their iterations take 20 µs of CPU time.
+    for (busy, idle, threads) in [(0.8, 0.2, 1), (0.4, 0.1, 2)] {
+        let mut balancer = Balancer::new(2, 2);
+        let thread_busy = INTERVAL.mul_f64(busy);
+        for _ in 0..3 {
+            balancer.update(&Sample {
+                elapsed: INTERVAL,
+                thread_busy: &[thread_busy, Duration::ZERO],
+                thread_idle: &[INTERVAL.mul_f64(idle), INTERVAL],
+                core_work: &[thread_busy / 2; 2],
+                thread_iterations: &[thread_busy.as_micros() as u64 / 20, 0],
+                limit: 2,
+            });
+        }
+        assert_eq!(balancer.used_threads().len(), threads, "busy for {busy} of the time");
+    }
+}
+
+#[test]
 fn waiting_for_a_cpu_is_neither_load_nor_idle_time() {
     for (busy, idle, threads) in [(0.5, 0.05, 2), (0.1, 0.4, 1)] {
         let mut balancer = Balancer::new(2, 2);
