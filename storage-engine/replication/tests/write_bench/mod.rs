@@ -259,6 +259,7 @@ fn spread_over_two_nodes() {
 #[test]
 #[ignore = "make bench: only reports figures"]
 fn many_consumer_drives() {
+    run_spread(Consumer, EIGHT_DRIVES, None);
     run_spread(Consumer, TWO_NODES, None);
 }
 
