@@ -1,6 +1,7 @@
 //! The thread that measures the data threads, and applies the decisions of each group's [`Balancer`].
 //!
-//! It is a thread of its own because it must run when the data threads are saturated, and it reads files.
+//! It is a thread of its own because it must run when the data threads are saturated, and it reads files. On an
+//! idle node, its wakeups would add a tenth or more to the CPU time, so it pauses until a data thread has work again.
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -13,6 +14,9 @@ use crate::layout::{Group, Layout};
 use crate::limits::{CORE_NICE, CPU_LIMIT_INTERVAL};
 use crate::sys::{self, ThreadHandle};
 use crate::thread::{RemoteThread, Shared};
+
+/// A lone thread that is busy for less than this fraction of an interval is far from being split.
+const IDLE_FRACTION: f64 = 0.02;
 
 /// Dropping this stops the thread, and waits for it.
 pub(crate) struct BalancerThread {
@@ -32,9 +36,12 @@ impl BalancerThread {
 
 impl Drop for BalancerThread {
     fn drop(&mut self) {
-        // Both fail only if the thread has panicked, which it has reported.
+        let Some(thread) = self.thread.take() else { return };
+        // Sending and joining fail only if the thread has panicked, which it has reported.
         let _ = self.stop.send(());
-        let _ = self.thread.take().map(thread::JoinHandle::join);
+        // Also ends a pause that is about to begin.
+        thread.thread().unpark();
+        let _ = thread.join();
     }
 }
 
@@ -54,6 +61,9 @@ fn run(layout: &Layout, shared: &Shared, handles: &[ThreadHandle], stopped: &mps
         if now - limits_read >= CPU_LIMIT_INTERVAL {
             limits = layout.limits(sys::parallelism());
             limits_read = now;
+        }
+        if groups.iter().all(|group| group.is_idle) {
+            shared.balancer_pause.wait(CPU_LIMIT_INTERVAL);
         }
     }
 }
@@ -79,6 +89,8 @@ struct GroupBalancer<'a> {
     core_work_ns: Vec<u64>,
     /// The position of the thread that runs all the cores, if one does.
     lone_thread: Option<usize>,
+    /// Whether that thread has had almost no work in the last interval.
+    is_idle: bool,
 }
 
 impl<'a> GroupBalancer<'a> {
@@ -97,6 +109,7 @@ impl<'a> GroupBalancer<'a> {
             thread_totals: totals.collect(),
             core_work_ns: vec![0; group.cores.len()],
             lone_thread: Some(0),
+            is_idle: false,
         }
     }
 
@@ -133,6 +146,9 @@ impl<'a> GroupBalancer<'a> {
         if self.balancer.update(&sample) {
             self.apply();
         }
+        // After a pause, `elapsed` is longer, and a load that has just begun would look light.
+        let idle_max = INTERVAL.mul_f64(IDLE_FRACTION);
+        self.is_idle = self.lone_thread.is_some_and(|position| thread_busy[position] < idle_max);
     }
 
     fn apply(&mut self) {

@@ -202,6 +202,7 @@ impl Cores {
             spin: config.spin,
             rotates: matches!(config.threads, Threads::Rotating(_)),
             running: Arc::new(AtomicUsize::new(count)),
+            balancer_pause: Arc::default(),
         };
         Ok((Cores { handle, shared, threads: Vec::new(), balancer: None }, arena))
     }

@@ -15,6 +15,7 @@
 //! receive buffers stay too, until it asks for their release. That is why a thread without cores sleeps instead of
 //! exiting.
 
+mod pause;
 mod remote;
 mod ring;
 
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+pub(crate) use pause::Pause;
 pub(crate) use remote::{Counter, RemoteThread, Request, RingRequest};
 pub(crate) use ring::Ring;
 
@@ -39,6 +41,9 @@ use crate::spin::Spin;
 /// A deadline that never passes.
 pub(crate) const NEVER: Instant = Instant::from_ns(u64::MAX);
 
+/// A thread ends a pause of the balancer after this many iterations: milliseconds under load, and seconds if idle.
+const BALANCER_WAKE_ITERATIONS: u64 = 128;
+
 /// What all threads that are started together share.
 #[derive(Clone)]
 pub(crate) struct Shared {
@@ -51,6 +56,7 @@ pub(crate) struct Shared {
     pub(crate) rotates: bool,
     /// The number of cores that have not stopped.
     pub(crate) running: Arc<AtomicUsize>,
+    pub(crate) balancer_pause: Arc<Pause>,
 }
 
 impl Shared {
@@ -135,7 +141,11 @@ impl<'a> EventLoop<'a> {
             if self.parked_deadline <= self.now {
                 self.activate_due_cores();
             }
-            self.ring.counters().iterations.add(1);
+            let iterations = &self.ring.counters().iterations;
+            iterations.add(1);
+            if iterations.get().is_multiple_of(BALANCER_WAKE_ITERATIONS) {
+                self.shared.balancer_pause.end();
+            }
         }
         self.stopped
     }
