@@ -1,8 +1,8 @@
 //! Restores the redundancy of segments, and moves replicas that must leave their pools (CONTROL C11).
 //!
 //! `classifier` sorts a segment's replicas into those that stay, must move or are lost. The reconciler adds and removes
-//! replicas accordingly, within the limits of `mass_failure`, and moves the clones of a `family` after their
-//! ancestors. Primaries copy the data.
+//! replicas accordingly, within the limits of `slots` and `mass_failure`, and moves the clones of a `family` after
+//! their ancestors. Primaries copy the data.
 
 mod classifier;
 mod copy_estimate;
@@ -12,6 +12,7 @@ mod health;
 mod mass_failure;
 mod outlook;
 mod reconcile;
+mod slots;
 mod spare_capacity;
 
 pub(crate) use classifier::{ClassifiedSegment, Classifier, parents_first};
@@ -20,7 +21,8 @@ pub use copy_estimate::{CopyProgress, Resyncs, estimate_copy};
 pub(crate) use dependents::Dependents;
 pub(crate) use health::{PendingRebuilds, check_health};
 pub use outlook::{RebuildOutlook, RebuildStart};
-pub(crate) use reconcile::{Rebuild, has_source};
+pub(crate) use reconcile::Rebuild;
+pub(crate) use slots::has_source;
 pub(crate) use spare_capacity::SpareCapacity;
 
 #[cfg(test)]

@@ -10,24 +10,20 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::classifier::ExpiredOutages;
+use super::slots::{Need, Slots, has_source, rebuilds_max};
 use super::{ClassifiedSegment, Classifier, PlacementError, RebuildOutlook, RebuildStart, mass_failure};
 use crate::failover::Candidates;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::reconcile::{Plan, Reconciler, Timers};
 use crate::replicas::{self, ReplicaCommand};
+use crate::snapshots::FlattenSlots;
 use crate::state::State;
 use crate::trash::{self, PurgeCause, Relief, TRASH_VOLUMES_MAX};
-use crate::volumes::{Placement, Replica, Segment, Volume};
+use crate::volumes::{Placement, Replica, Volume};
 use crate::{ClusterView, Command, gray_failure, nodes, snapshots};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
 const ACTIVE_REPLICAS_MAX: usize = 4;
-
-/// Maximum number of concurrent rebuilds, so that the least redundant segments get enough bandwidth.
-const REBUILDS_MAX: usize = 16;
-
-/// Raises that limit in large clusters, which can lose many nodes at once and have many sources to rebuild from.
-const REBUILDS_PER_NODE: usize = 2;
 
 /// Maximum number of removals per pass, so that other proposals are not delayed.
 const REMOVALS_MAX: usize = 64;
@@ -233,10 +229,6 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     ReplicaPlan { plan, withheld_bytes, starved }
 }
 
-fn rebuilds_max(view: ClusterView<'_>) -> usize {
-    REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len())
-}
-
 /// Adds the removals of surplus replicas to `plan`. Returns the segments whose next step is a new replica instead.
 fn plan_removals<'a>(
     classifier: &Classifier<'a>,
@@ -287,34 +279,29 @@ fn plan_removals<'a>(
     incomplete
 }
 
-/// Adds new replicas to `plan`, the least redundant segments first, and those in the trash last.
-fn plan_placements(
-    classifier: &Classifier<'_>,
-    mut incomplete: Vec<ClassifiedSegment<'_>>,
+/// Adds new replicas to `plan`: repairs before other copies, the least redundant first, and those in the trash last.
+fn plan_placements<'a>(
+    classifier: &Classifier<'a>,
+    mut incomplete: Vec<ClassifiedSegment<'a>>,
     budget: &mut UnwrittenBudget,
     ids: &mut IdGenerator,
     plan: &mut Plan,
 ) -> Unplaced {
     let view = classifier.view;
     let state = view.state;
-    let slow = gray_failure::slow_pools(state);
     incomplete.sort_by_cached_key(|segment| {
         (
             segment.volume.is_trashed(),
             is_unwritten(view, segment.id),
+            Need::of(segment),
             segment.all.in_sync().count(),
             segment.only_replaces_slow(),
             segment.id,
         )
     });
-    // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
-    let rebuilds = active_rebuilds(classifier);
-    let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
-    let max = rebuilds_max(view);
-    let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
+    let mut slots = Slots::new(classifier, &incomplete);
     let mut capacity = classifier.capacity();
     mass_failure::set_limits(view, &mut capacity);
-    let mut active = rebuilds.len() - suspended;
     let mut unplaced = Unplaced::default();
     for segment in incomplete {
         capacity.enforces_limits = mass_failure::is_limited(view, &segment);
@@ -342,8 +329,8 @@ fn plan_placements(
             continue;
         }
         match reserved {
-            Ok(Some(pool)) if active < limit(pool) || budget.spend_on(view, &segment) => {
-                active += 1;
+            Ok(Some(pool)) if slots.admits(&segment, pool) || budget.spend_on(view, &segment) => {
+                slots.take(&segment);
                 let replica = ReplicaId(ids.generate());
                 let old = replaced_replica(classifier, &segment, pool);
                 let epoch = segment.all.membership_epoch;
@@ -387,11 +374,18 @@ fn replaced_replica(
 /// Starts flattening the `stranded` clones, which are then rebuilt like any other volume.
 fn plan_flattens(view: ClusterView<'_>, stranded: BTreeSet<VolumeId>, plan: &mut Plan) {
     let state = view.state;
-    let is_flattening = |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.is_flattening());
-    let (running, waiting): (Vec<_>, Vec<_>) = stranded.into_iter().partition(is_flattening);
+    let volumes = stranded.into_iter().filter_map(|id| Some((id, state.volumes.get(&id)?)));
+    let (running, waiting): (Vec<_>, Vec<_>) = volumes.partition(|(_, volume)| volume.is_flattening());
+    let mut slots = FlattenSlots::new(rebuilds_max(view), running.into_iter().map(|(_, volume)| volume));
     let mut next = state.clone();
-    let flattens = waiting.into_iter().filter_map(|id| snapshots::start_flatten(&mut next, id));
-    plan.commands.extend(flattens.take(rebuilds_max(view).saturating_sub(running.len())));
+    for (id, volume) in waiting {
+        if slots.admits(volume)
+            && let Some(command) = snapshots::start_flatten(&mut next, id)
+        {
+            slots.take(volume);
+            plan.commands.push(command);
+        }
+    }
 }
 
 /// Returns whether the primary reports a segment as unwritten.
@@ -404,27 +398,6 @@ fn is_unwritten(view: ClusterView<'_>, segment: SegmentId) -> bool {
         return report.unwritten.get(position).is_some_and(|range| range.start <= segment.index);
     }
     false
-}
-
-/// Returns whether a live node has an in-sync replica to rebuild from.
-pub(crate) fn has_source(view: ClusterView<'_>, segment: &Segment) -> bool {
-    segment.replicas.values().any(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool))
-}
-
-/// Returns the pool of each rebuild that has a source and a destination. Stalled ones must not hold up the others.
-fn active_rebuilds(classifier: &Classifier<'_>) -> Vec<PoolId> {
-    let view = classifier.view;
-    let undersized = nodes::undersized_pools(view.state);
-    let volumes = view.state.volumes.values().filter(|volume| volume.primary.is_some());
-    let segments = volumes.flat_map(|volume| &volume.segments).filter(|segment| has_source(view, segment));
-    segments
-        .flat_map(|segment| &segment.replicas)
-        .filter(|(id, replica)| {
-            replica.is_blank && replica.in_sync.is_none() && !classifier.is_lost(**id, replica)
-        })
-        .filter(|(_, replica)| view.is_pool_live(replica.pool) && !undersized.contains(&replica.pool))
-        .map(|(_, replica)| replica.pool)
-        .collect()
 }
 
 /// Picks a replica to remove. Hosts keep their paths to its node (CONTROL C17).

@@ -34,7 +34,7 @@ pub(crate) use queries::family_size::{DeviceLimits, FamilySize, device_limits};
 pub use queries::history::{all_snapshots, awaits_seal, find_hidden, find_snapshots, removal_cause};
 pub use queries::shared_space::check_headroom;
 pub(crate) use queries::shared_space::shared_space;
-pub(crate) use reconcile::flatten::{room_before_crowding, start_flatten};
+pub(crate) use reconcile::flatten::{FlattenSlots, room_before_crowding, start_flatten};
 pub(crate) use reconcile::timeouts::Snapshots;
 pub use state::origin::{Access, Flatten, Origin};
 pub use state::snapshot::{

@@ -9,7 +9,7 @@ use crate::rebalance::{
 };
 use crate::state::{ClusterChange, EventKind, Rejection, State};
 
-/// Moves count toward the limit of concurrent rebuilds, and must leave half of it for lost replicas.
+/// Moves share the slots of the replica reconciler, and must leave half of them for drains and added replicas.
 const CONCURRENCY_MAX: u32 = 8;
 
 /// One day. For longer periods, rebalancing can be paused.

@@ -1,6 +1,7 @@
 //! Tests of the replica reconciler's planning.
 
 mod impairments;
+mod shares;
 mod write_cache;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::nodes::{self, NodeCommand, SchedulingState};
 use crate::operator::{self, PlanError, Request};
 use crate::rebuild::DrainSet;
+use crate::rebuild::slots::REBUILDS_MAX;
 use crate::replicas::{InSyncChange, PrimaryChange, ReplicaCommand};
 use crate::report::{NodeReport, Reports};
 use crate::state::PrimaryChangeCause;

@@ -15,7 +15,7 @@ use crate::{ClusterView, Command, recovery};
 /// The number of ancestors from which a volume is flattened.
 const DEPTH_MIN: usize = ANCESTORS_MAX / 2;
 
-/// No flatten starts while this many are running in the cluster, unless its volume cannot be snapshotted until then.
+/// The [`FlattenSlots`] of the cluster. A volume that cannot be snapshotted until it is flattened needs none.
 const RUNNING_MAX: usize = 4;
 
 /// Provisioned share of a pool from which its clones make room, if another pool's is lower by [`GAP_PERCENT`].
@@ -24,6 +24,31 @@ const GAP_PERCENT: u64 = 25;
 
 /// The share of a pool that a family may keep. Rebalancing can move one of this size as a whole.
 const FAMILY_PERCENT_MAX: u64 = 50;
+
+/// Limits the flattens that run at once. A project can always run one, however long those of others take (CONTROL C67).
+pub(crate) struct FlattenSlots<'a> {
+    free: usize,
+    busy_projects: BTreeSet<&'a str>,
+}
+
+impl<'a> FlattenSlots<'a> {
+    pub(crate) fn new(max: usize, running: impl Iterator<Item = &'a Volume>) -> Self {
+        let mut slots = Self { free: max, busy_projects: BTreeSet::new() };
+        for volume in running {
+            slots.take(volume);
+        }
+        slots
+    }
+
+    pub(crate) fn admits(&self, volume: &Volume) -> bool {
+        self.free > 0 || !self.busy_projects.contains(volume.project())
+    }
+
+    pub(crate) fn take(&mut self, volume: &'a Volume) {
+        self.free = self.free.saturating_sub(1);
+        self.busy_projects.insert(volume.project());
+    }
+}
 
 fn percent_of(pool: &Pool, bytes: u64) -> u64 {
     pool.share_ppm(bytes) / 10_000
@@ -178,7 +203,8 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     if !is_allowed(state) {
         return Vec::new();
     }
-    let mut running = family::all_clones(state).filter(|(_, volume)| volume.is_flattening()).count();
+    let running = family::all_clones(state).map(|(_, volume)| volume).filter(|volume| volume.is_flattening());
+    let mut slots = FlattenSlots::new(RUNNING_MAX, running);
     let mut next = state.clone();
     let mut commands = Vec::new();
     let mut crowding = Crowding::new(view);
@@ -188,7 +214,7 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
             0 => false,
             ANCESTORS_MAX.. => true,
             depth => {
-                running < RUNNING_MAX
+                slots.admits(volume)
                     && (depth >= DEPTH_MIN
                         || is_last_reader(state, id, &sources)
                         || crowding.must_leave(volume))
@@ -196,7 +222,7 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
         };
         if is_due && let Some(command) = start_flatten(&mut next, id) {
             commands.push(command);
-            running += 1;
+            slots.take(volume);
             crowding.remove(volume);
         }
     }
@@ -205,4 +231,25 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
 
 fn may_flatten(volume: &Volume) -> bool {
     volume.is_writable() && !volume.is_flattening() && !volume.is_hidden()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id};
+
+    #[test]
+    fn project_can_flatten_one_volume_while_another_has_all_slots() {
+        let busy = cluster(1).volumes[&VolumeId(id(1))].clone();
+        let mut other = Volume::clone(&busy);
+        other.name = "shop/db".to_owned();
+        let mut slots =
+            FlattenSlots::new(RUNNING_MAX, std::iter::repeat_n::<&Volume>(&busy, RUNNING_MAX - 1));
+        assert!(slots.admits(&busy));
+        slots.take(&busy);
+        assert!(!slots.admits(&busy));
+        assert!(slots.admits(&other));
+        slots.take(&other);
+        assert!(!slots.admits(&other));
+    }
 }
