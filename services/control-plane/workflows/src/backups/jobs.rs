@@ -237,6 +237,16 @@ async fn attempt_job(client: &impl DataClient, job: &Job, slot: &Slot, permits: 
     slot.backoff.get()
 }
 
+/// Returns `None` if the job's series or volume no longer exists.
+fn project_of<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
+    match job {
+        Job::Upload { series, .. } | Job::Collect { series, .. } | Job::Verify { series } => {
+            Some(series.find(state).ok()?.project())
+        }
+        Job::Restore { volume, .. } => Some(state.volumes.get(volume)?.project()),
+    }
+}
+
 async fn run_job(client: &impl DataClient, job: &Job, permits: &Permits) -> Result<Duration, Status> {
     let target = match job {
         Job::Upload { series, .. } | Job::Collect { series, .. } | Job::Verify { series } => {
@@ -248,7 +258,10 @@ async fn run_job(client: &impl DataClient, job: &Job, permits: &Permits) -> Resu
             restore.map(|restore| restore.target.clone()).unwrap_or_default()
         }
     };
-    let bugs = client.read_local().await?.bugs;
+    let (project, bugs) = {
+        let state = client.read_local().await?;
+        (project_of(&state, job).unwrap_or_default().to_owned(), state.bugs)
+    };
     let permit = permits.short_job(&target).await;
     // Boxed, so that the jobs that wait for a permit take little memory.
     match job {
@@ -259,7 +272,7 @@ async fn run_job(client: &impl DataClient, job: &Job, permits: &Permits) -> Resu
                 Box::pin(open_target(client, &state, &target)).await?
             };
             drop(permit);
-            let _permit = permits.transfer(&target, bugs).await;
+            let _permit = permits.transfer(&project, &target, bugs).await;
             let upload = Box::pin(upload_backup(client, series, *number, &repository));
             within_share(client, &target, &repository, upload).await?;
         }
@@ -281,7 +294,7 @@ async fn run_job(client: &impl DataClient, job: &Job, permits: &Permits) -> Resu
                 return Ok(Duration::from_secs(attempt.restore.poll_s.unwrap_or(1).into()));
             }
             drop(permit);
-            let _permit = permits.transfer(&target, bugs).await;
+            let _permit = permits.transfer(&project, &target, bugs).await;
             let restore = Box::pin(reach_goal(client, &mut attempt, &repository));
             within_share(client, &target, &repository, restore).await?;
         }

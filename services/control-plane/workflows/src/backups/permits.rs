@@ -21,15 +21,15 @@ const SHORT_JOBS_MAX: usize = 16;
 /// Number of scheduled verifications for each target. Each takes about 70 MiB.
 const VERIFICATIONS_MAX: usize = 1;
 
-/// A semaphore for each target, while that has jobs.
+/// A semaphore for each key, such as a target, while that has jobs.
 #[derive(Default)]
-struct ByTarget(RefCell<BTreeMap<String, Arc<Semaphore>>>);
+struct Semaphores(RefCell<BTreeMap<String, Arc<Semaphore>>>);
 
-impl ByTarget {
-    fn get(&self, target: &str, permits: usize) -> Arc<Semaphore> {
+impl Semaphores {
+    fn get(&self, key: &str, permits: usize) -> Arc<Semaphore> {
         let mut all = self.0.borrow_mut();
         all.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-        Arc::clone(all.entry(target.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(permits))))
+        Arc::clone(all.entry(key.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(permits))))
     }
 }
 
@@ -38,19 +38,22 @@ async fn acquire(semaphore: Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 pub(super) struct Permits {
-    own_transfers: ByTarget,
+    /// By project and target.
+    turns: Semaphores,
+    own_transfers: Semaphores,
     shared_transfers: Arc<Semaphore>,
-    short_jobs: ByTarget,
-    verifications: ByTarget,
+    short_jobs: Semaphores,
+    verifications: Semaphores,
 }
 
 impl Permits {
     pub(super) fn new() -> Self {
         Self {
-            own_transfers: ByTarget::default(),
+            turns: Semaphores::default(),
+            own_transfers: Semaphores::default(),
             shared_transfers: Arc::new(Semaphore::new(SHARED_TRANSFERS)),
-            short_jobs: ByTarget::default(),
-            verifications: ByTarget::default(),
+            short_jobs: Semaphores::default(),
+            verifications: Semaphores::default(),
         }
     }
 
@@ -62,12 +65,20 @@ impl Permits {
         acquire(self.verifications.get(target, VERIFICATIONS_MAX)).await
     }
 
-    pub(super) async fn transfer(&self, target: &str, bugs: Bugs) -> OwnedSemaphorePermit {
+    /// A project queues no more transfers than could run, so that another's does not wait for its whole backlog.
+    pub(super) async fn transfer(
+        &self,
+        project: &str,
+        target: &str,
+        bugs: Bugs,
+    ) -> [OwnedSemaphorePermit; 2] {
+        let turns = self.turns.get(&format!("{project}/{target}"), OWN_TRANSFERS + SHARED_TRANSFERS);
+        let turn = acquire(turns).await;
         let shares_all = cfg!(debug_assertions) && bugs.contains(Bug::ShareAllTransfers);
         let owner = if shares_all { "" } else { target };
         let own = pin!(acquire(self.own_transfers.get(owner, OWN_TRANSFERS)));
         let shared = pin!(acquire(Arc::clone(&self.shared_transfers)));
-        select(own, shared).await.factor_first().0
+        [select(own, shared).await.factor_first().0, turn]
     }
 }
 
@@ -82,10 +93,10 @@ mod tests {
         let bugs: Bugs =
             std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
         let permits = Permits::new();
-        let try_transfer = |target| permits.transfer(target, bugs).now_or_never();
+        let try_transfer = |target| permits.transfer("lab", target, bugs).now_or_never();
         let mut hung = Vec::from_iter(std::iter::from_fn(|| try_transfer("hung")));
         assert_eq!(hung.len(), OWN_TRANSFERS + SHARED_TRANSFERS);
-        let mut waiting = pin!(permits.transfer("hung", bugs));
+        let mut waiting = pin!(permits.transfer("lab", "hung", bugs));
         assert!(waiting.as_mut().now_or_never().is_none());
 
         let others = [try_transfer("second"), try_transfer("third")];
@@ -93,5 +104,19 @@ mod tests {
         assert!(try_transfer("second").is_none());
         hung.pop();
         assert!(waiting.now_or_never().is_some());
+    }
+
+    #[test]
+    fn transfer_does_not_wait_for_the_backlog_of_another_project() {
+        let permits = Permits::new();
+        let transfer = |project| Box::pin(permits.transfer(project, "target", Bugs::default()));
+        let mut running = Vec::from_iter(std::iter::from_fn(|| transfer("lab").now_or_never()));
+        let mut backlog = transfer("lab");
+        let mut other = transfer("shop");
+        assert!(backlog.as_mut().now_or_never().is_none());
+        assert!(other.as_mut().now_or_never().is_none());
+        running.pop();
+        assert!(backlog.as_mut().now_or_never().is_none());
+        assert!(other.now_or_never().is_some());
     }
 }
