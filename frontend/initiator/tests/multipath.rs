@@ -63,7 +63,14 @@ impl TargetFixture {
         let serial = "1".to_owned();
         let model = "Ashlar".to_owned();
         let hosts = HostAccess::any_read_write();
-        let new = NewSubsystem { nqn: subsystem(), serial, model, hosts, security: Arc::default() };
+        let new = NewSubsystem {
+            nqn: subsystem(),
+            serial,
+            model,
+            project: String::new(),
+            hosts,
+            security: Arc::default(),
+        };
         self.target.add_subsystem(new).await.expect("add subsystem");
         let namespace = NewNamespace {
             nsid: NSID,

@@ -74,6 +74,7 @@ impl TargetFixture {
                     nqn: subsystem(),
                     serial,
                     model,
+                    project: String::new(),
                     hosts,
                     security: Arc::default(),
                 })

@@ -135,6 +135,8 @@ pub struct Subsystem {
     pub serial: String,
     /// Model number, at most 40 ASCII characters.
     pub model: String,
+    /// The subsystems of a project have one share of the connections (NVME N27).
+    pub project: String,
     /// Hosts allowed to connect.
     pub hosts: HostAccess,
     /// Keys, and the mechanisms that hosts must use.
@@ -233,6 +235,7 @@ mod tests {
                 nqn: name("x"),
                 serial: serial.to_owned(),
                 model: "m".to_owned(),
+                project: String::new(),
                 hosts: HostAccess::any_read_write(),
                 security: Arc::default(),
                 namespaces: BTreeMap::new(),

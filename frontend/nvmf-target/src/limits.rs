@@ -102,9 +102,13 @@ pub const OVERDRAFT_PROGRESS: Duration = Duration::from_millis(500);
 /// A core that stalls for longer than this closes the connections that hosts may have abandoned (PROTOCOL R9).
 pub const STALL_MAX: Duration = Duration::from_millis(250);
 
-/// Maximum connections to the target: 2,000 paths with 64 queues each. Connections that have not completed Connect may
-/// take a sixteenth of them, and so may anonymous discovery controllers.
-pub const CONNECTIONS_MAX: usize = 131_072;
+/// Maximum connections to the target. Without the reserves of NVME N27, that is 2,000 paths with 64 queues each.
+/// Connections that have not completed Connect may take a sixteenth of them, and so may anonymous discovery
+/// controllers.
+pub const CONNECTIONS_MAX: usize = 170_000;
+
+/// How long a refusal for lack of connections is reported. Linux retries every 10 s.
+pub const SHORTAGE_HOLD_DOWN: Duration = Duration::from_mins(1);
 
 /// Maximum anonymous discovery controllers per peer address. A host needs one per portal.
 pub const DISCOVERY_CONTROLLERS_PER_PEER: usize = 256;
@@ -128,6 +132,9 @@ pub const BLACK_HOLE_HOLD_DOWN: Duration = Duration::from_mins(5);
 /// Maximum controllers per host NQN. Allows for multiple paths, overlapping reconnects and discovery. Controllers
 /// that did not authenticate are counted separately (NVME N20).
 pub const CONTROLLERS_PER_HOST: usize = 1024;
+
+/// Maximum controllers of one host NQN in one subsystem: about half of the IDs that a node has for it.
+pub const CONTROLLERS_PER_SUBSYSTEM: usize = 256;
 
 /// Limits that can be overridden, mainly so that tests can reach them quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -55,6 +55,7 @@ fn each_subsystem_has_its_own_controller_ids() {
             nqn: OTHER.parse().expect("parse NQN"),
             serial: "2".into(),
             model: "Ashlar".into(),
+            project: String::new(),
             hosts: HostAccess::any_read_write(),
             security: Default::default(),
         };

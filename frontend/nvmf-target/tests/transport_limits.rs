@@ -8,6 +8,7 @@ use crate::fixture::wire::{
 };
 use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 use ashlar_target::limits::Limits;
+use ashlar_target::target::ConnectionShortage;
 
 /// Short enough for a test, long enough for a busy machine to make progress in.
 const SHORT: Duration = Duration::from_millis(500);
@@ -247,18 +248,45 @@ fn connections_that_wait_for_connect_are_limited_per_peer() {
 
 #[test]
 fn total_connections_are_limited() {
-    let fixture = Fixture::limited(Limits { connections: 3, ..limits() });
+    let fixture = Fixture::limited(Limits { connections: 5, ..limits() });
     let host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    let unbound = fixture.connect();
-    eventually("connection is accepted", || fixture.target.metrics().connections == 3);
+    let unbound = [(); 3].map(|()| fixture.connect());
+    eventually("connections are accepted", || fixture.target.metrics().connections == 5);
     fixture.connect().expect_closed();
     assert_eq!(fixture.target.metrics().refused, 1);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
+    eventually("the cause is reported", || {
+        fixture.target.connection_shortage() == Some(ConnectionShortage::Total(5))
+    });
     drop(unbound);
     eventually("slot is released", || fixture.target.metrics().connections == 2);
     let another = Host::new(fixture.address, Digests::ON);
     drop((host, io, another));
+    fixture.stop();
+}
+
+#[test]
+fn host_cannot_take_the_connections_of_another() {
+    let fixture = Fixture::limited(Limits { connections: 64, ..limits() });
+    let host = fixture.host();
+    let connect = |qid| {
+        let mut io = fixture.connect();
+        io.initialize(Digests::OFF, 0, 0);
+        (io.fabrics_connect(qid, 31, 0, host.cntlid, SUBSYSTEM, HOST).status(), io)
+    };
+    // The host gets thirteen sixteenths, of which its admin queue takes two.
+    let mut held = Vec::from_iter((1..=50).map(connect));
+    assert!(held.iter().all(|(status, _)| *status == 0));
+    assert_eq!(fixture.target.connection_shortage(), None);
+    assert_eq!(connect(51).0, status::CONNECT_CONTROLLER_BUSY);
+    assert_eq!(fixture.target.metrics().refused, 1);
+    let shortage = ConnectionShortage::Host { address: fixture.address.ip(), limit: 64 };
+    assert_eq!(fixture.target.connection_shortage(), Some(shortage));
+    assert_eq!(admin_connect(&fixture, "nqn.2026-01.io.ashlar:other").1, 0);
+    held.pop();
+    eventually("the share is released", || connect(51).0 == 0);
+    drop((host, held));
     fixture.stop();
 }
 

@@ -25,6 +25,7 @@ async fn serve(cores: CoresHandle, nqn: Nqn, listen: SocketAddr) -> Result<Socke
             nqn: nqn.clone(),
             serial,
             model,
+            project: String::new(),
             hosts: HostAccess::any_read_write(),
             security: Default::default(),
         })

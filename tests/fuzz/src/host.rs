@@ -64,6 +64,7 @@ impl Server {
                     nqn: nqn.clone(),
                     serial,
                     model,
+                    project: String::new(),
                     hosts,
                     security: security.into(),
                 })

@@ -26,6 +26,8 @@ pub struct NewSubsystem {
     pub serial: String,
     /// Model number, at most 40 printable ASCII characters.
     pub model: String,
+    /// See [`Subsystem::project`].
+    pub project: String,
     /// Hosts allowed to connect.
     pub hosts: HostAccess,
     /// Keys, and the mechanisms that hosts must use.
@@ -168,8 +170,8 @@ impl NewSubsystem {
         }
         check_text("serial number", &self.serial, SERIAL_MAX, &self.nqn)?;
         check_text("model number", &self.model, MODEL_MAX, &self.nqn)?;
-        let NewSubsystem { nqn, serial, model, hosts, security } = self;
-        Ok(Subsystem { nqn, serial, model, hosts, security, namespaces: BTreeMap::new() })
+        let NewSubsystem { nqn, serial, model, project, hosts, security } = self;
+        Ok(Subsystem { nqn, serial, model, project, hosts, security, namespaces: BTreeMap::new() })
     }
 }
 

@@ -22,6 +22,7 @@ use crate::target::hosts::HostTable;
 use crate::target::metrics::NamespaceCounts;
 use crate::target::namespaces::{ServedNamespace, SubsystemCore};
 use crate::target::shared::TargetShared;
+use crate::target::shares::ConnectionShares;
 use crate::transport::acceptors::Acceptors;
 use crate::transport::queue::{CloseReason, Queue};
 
@@ -68,6 +69,8 @@ pub(crate) struct CoreState<F: OpenBackend> {
     pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
     /// Empty except on the accepting core.
     pub(crate) hosts: HostTable,
+    /// Likewise.
+    pub(crate) shares: ConnectionShares,
     /// When the last stall was handled.
     pub(crate) stall_handled: Cell<Instant>,
     pub(crate) acceptors: Acceptors,
@@ -94,6 +97,7 @@ impl<F: OpenBackend> CoreState<F> {
             queues: RefCell::default(),
             associations: RefCell::default(),
             hosts: HostTable::default(),
+            shares: ConnectionShares::default(),
             stall_handled: Cell::default(),
             acceptors: Acceptors::default(),
             discovery: SubsystemCore::empty(),

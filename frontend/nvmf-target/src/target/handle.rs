@@ -29,6 +29,7 @@ use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size}
 use crate::target::core_state::CoreState;
 use crate::target::metrics::{CoreCounts, CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
+use crate::target::shares::ConnectionShortage;
 use crate::target::watchdog::run_watchdog;
 use crate::transport::accept;
 
@@ -181,6 +182,15 @@ impl<F: OpenBackend> Target<F> {
         let replies = self.publish(|inventory, _| {
             let subsystem = subsystem_mut(inventory, nqn)?;
             subsystem.hosts = hosts;
+            Ok(())
+        })?;
+        await_all(replies).await
+    }
+
+    /// Moves a subsystem to another project. Established connections stay in the share of the old one.
+    pub async fn set_project(&self, nqn: &Nqn, project: &str) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            subsystem_mut(inventory, nqn)?.project = project.to_owned();
             Ok(())
         })?;
         await_all(replies).await
@@ -486,6 +496,11 @@ impl<F: OpenBackend> Target<F> {
     /// Returns the paths that drop data (NVME N18). Wakes no core.
     pub fn black_holes(&self) -> Vec<BlockedPath> {
         self.shared.black_holes.lock().current(ashlar_reactor::clock::read())
+    }
+
+    /// Returns why connections have recently been refused, if it was for lack of them (NVME N27). Wakes no core.
+    pub fn connection_shortage(&self) -> Option<ConnectionShortage> {
+        self.shared.recent_shortage(ashlar_reactor::clock::read())
     }
 
     /// Returns whether `host` is connected to `subsystem` or still has commands in flight. If its access was revoked

@@ -10,7 +10,7 @@ use ashlar_auth::Credentials;
 use ashlar_nvme::Nqn;
 
 use crate::controller::{ControllerKind, ControllerShared};
-use crate::limits::{DISCOVERY_CONTROLLERS_PER_PEER, Limits};
+use crate::limits::{CONTROLLERS_PER_SUBSYSTEM, DISCOVERY_CONTROLLERS_PER_PEER, Limits};
 
 /// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
 /// up the controllers of the real host (NVME N20).
@@ -39,7 +39,8 @@ type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
 
 #[derive(Default)]
 pub(crate) struct HostTable {
-    controllers: RefCell<HashMap<HostSlot, usize>>,
+    /// The number of controllers in each subsystem.
+    controllers: RefCell<HashMap<HostSlot, HashMap<Nqn, usize>>>,
     /// Number of anonymous discovery controllers from all addresses.
     discovery_total: Cell<usize>,
     paths: RefCell<HostPaths>,
@@ -47,12 +48,14 @@ pub(crate) struct HostTable {
 
 impl HostTable {
     /// Counts a new controller, or returns false if that would exceed a limit.
-    pub(crate) fn acquire_slot(&self, slot: &HostSlot, limits: &Limits) -> bool {
+    pub(crate) fn acquire_slot(&self, slot: &HostSlot, subsystem: &Nqn, limits: &Limits) -> bool {
         let mut controllers = self.controllers.borrow_mut();
-        let count = controllers.get(slot).copied().unwrap_or(0);
+        let counts = controllers.get(slot);
+        let count: usize = counts.map_or(0, |counts| counts.values().sum());
+        let in_subsystem = counts.and_then(|counts| counts.get(subsystem)).copied().unwrap_or(0);
         match slot {
             HostSlot::Host { .. } => {
-                if count >= limits.controllers_per_host {
+                if count >= limits.controllers_per_host || in_subsystem >= CONTROLLERS_PER_SUBSYSTEM {
                     return false;
                 }
             }
@@ -65,15 +68,19 @@ impl HostTable {
                 self.discovery_total.update(|total| total + 1);
             }
         }
-        controllers.insert(slot.clone(), count + 1);
+        controllers.entry(slot.clone()).or_default().insert(subsystem.clone(), in_subsystem + 1);
         true
     }
 
-    pub(crate) fn release_slot(&self, slot: &HostSlot) {
+    pub(crate) fn release_slot(&self, slot: &HostSlot, subsystem: &Nqn) {
         let mut controllers = self.controllers.borrow_mut();
-        let Some(count) = controllers.get_mut(slot) else { return };
+        let Some(counts) = controllers.get_mut(slot) else { return };
+        let Some(count) = counts.get_mut(subsystem) else { return };
         *count -= 1;
         if *count == 0 {
+            counts.remove(subsystem);
+        }
+        if counts.is_empty() {
             controllers.remove(slot);
         }
         if let HostSlot::Discovery(_) = slot {
@@ -101,5 +108,24 @@ impl HostTable {
                 siblings.remove();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_leaves_controller_ids_to_the_other_hosts_of_a_subsystem() {
+        let [host, other_host, subsystem, other_subsystem] = ["a", "b", "c", "d"]
+            .map(|name| Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN"));
+        let [host, other_host] = [host, other_host].map(|nqn| HostSlot::Host { nqn, is_anonymous: true });
+        let table = HostTable::default();
+        let acquire = |slot, subsystem| table.acquire_slot(slot, subsystem, &Limits::default());
+        assert_eq!((0..).take_while(|_| acquire(&host, &subsystem)).count(), CONTROLLERS_PER_SUBSYSTEM);
+        assert!(acquire(&other_host, &subsystem));
+        assert!(acquire(&host, &other_subsystem));
+        table.release_slot(&host, &subsystem);
+        assert!(acquire(&host, &subsystem));
     }
 }

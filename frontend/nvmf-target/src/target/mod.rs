@@ -9,6 +9,7 @@
 //! | `core_context` | what the queues of one core share | data core |
 //! | `namespaces` | the namespaces that one core serves | data core |
 //! | `hosts` | the controllers of each host | accepting core |
+//! | `shares` | the connections of each project and host | accepting core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
 //! | `remote_queues`, `health` | a controller's access to its queues and to counters | owner core |
 //! | `teardown` | closing a controller's queues on all cores | owner core |
@@ -32,6 +33,7 @@ pub(crate) mod namespaces;
 pub(crate) mod remote_queues;
 pub(crate) mod reservations;
 pub(crate) mod shared;
+pub(crate) mod shares;
 pub(crate) mod teardown;
 mod watchdog;
 
@@ -41,3 +43,4 @@ pub use black_hole::{BlockedPath, Direction};
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;
 pub use metrics::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics, Operation};
+pub use shares::ConnectionShortage;

@@ -15,10 +15,11 @@ use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::limits::Limits;
+use crate::limits::{Limits, SHORTAGE_HOLD_DOWN};
 use crate::target::authentication::AuthenticationCounts;
 use crate::target::black_hole::BlackHoles;
 use crate::target::metrics::CoreQueues;
+use crate::target::shares::ConnectionShortage;
 
 /// The core that accepts connections.
 pub(crate) const ACCEPT_CORE: CoreId = CoreId(0);
@@ -36,6 +37,8 @@ pub(crate) struct TargetShared {
     pub(crate) authentication: AuthenticationCounts,
     /// Data cores never wait for this lock. They repeat their findings with the next sample.
     pub(crate) black_holes: Mutex<BlackHoles>,
+    /// The last refusal for lack of connections. Data cores never wait for this lock either.
+    shortage: Mutex<Option<(Instant, ConnectionShortage)>>,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
     cntlids: AtomicU32,
     /// Incremented after an association gains or loses an I/O queue.
@@ -57,10 +60,24 @@ impl TargetShared {
             workers,
             authentication: AuthenticationCounts::default(),
             black_holes: Mutex::default(),
+            shortage: Mutex::default(),
             connection_generation: AtomicU64::new(0),
             connection_watcher: AtomicWaker::new(),
             cntlids: AtomicU32::new(u32::from(Cntlid::RESERVED_FROM) << 16),
         })
+    }
+
+    /// Counts a connection that was refused for lack of connections, and remembers why.
+    pub(crate) fn record_shortage(&self, now: Instant, shortage: ConnectionShortage) {
+        self.connection_counts.refused.fetch_add(1, Ordering::Relaxed);
+        if let Some(mut last) = self.shortage.try_lock() {
+            *last = Some((now, shortage));
+        }
+    }
+
+    pub(crate) fn recent_shortage(&self, now: Instant) -> Option<ConnectionShortage> {
+        let (refused_at, shortage) = self.shortage.lock().clone()?;
+        (now.since(refused_at) < SHORTAGE_HOLD_DOWN).then_some(shortage)
     }
 
     pub(crate) fn connection_generation(&self) -> u64 {
@@ -213,7 +230,6 @@ impl ConnectionCounts {
         let before = self.connections.fetch_add(1, Ordering::AcqRel);
         if before >= limit {
             self.connections.fetch_sub(1, Ordering::AcqRel);
-            self.refused.fetch_add(1, Ordering::Relaxed);
             return false;
         }
         true

@@ -13,6 +13,7 @@ use ashlar_reactor::{first, now, timeout};
 use crate::backend::OpenBackend;
 use crate::inventory::Portal;
 use crate::target::core_state::CoreState;
+use crate::target::shares::ConnectionShortage;
 use crate::transport::handshake::{self, Handshake};
 use crate::transport::pending_connection::{ConnectionSlot, PendingConnection};
 use crate::transport::placement;
@@ -59,6 +60,7 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
     let (Ok(peer), Ok(local)) = (stream.peer_address(), stream.local_address()) else { return };
     let limits = state.shared.limits;
     if !state.shared.connection_counts.admit(limits.connections) {
+        state.shared.record_shortage(now(), ConnectionShortage::Total(limits.connections));
         if let Some(suppressed) = state.acceptors.rejection_log.allow(now()) {
             tracing::warn!(%peer, suppressed, "connection refused: connection limit reached");
         }

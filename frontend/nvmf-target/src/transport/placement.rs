@@ -24,6 +24,7 @@ use crate::target::hosts::HostSlot;
 use crate::target::remote_queues::RemoteQueues;
 use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
+use crate::target::shares::{Charge, Claim};
 use crate::transport::binding::TCP_BINDING;
 use crate::transport::handshake::{self, Connect, ConnectionParams, HandshakeError};
 use crate::transport::pending_connection::PendingConnection;
@@ -41,6 +42,7 @@ struct Handoff {
     peer: SocketAddr,
     credentials: Credentials,
     answered: Option<Answered>,
+    charge: Charge,
 }
 
 /// The state of a connection whose Connect was answered before placement, so that the host could authenticate.
@@ -95,19 +97,24 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         pending.credentials.dhchap = Some(success.authenticated.key);
         answered = Some(Answered { cntlid, commands: success.commands });
     }
+    let charged = charge(state, &pending, admin.as_ref());
     let PendingConnection { stream, credentials, params, connect, surplus, local, peer, slot, .. } = pending;
-    let (stream, rejection) = match stream.detach() {
-        Ok(socket) => {
-            let handoff = Handoff { socket, params, connect, surplus, local, peer, credentials, answered };
-            let placed = match admin {
-                Some(admission) => place_admin(state, handoff, admission).await,
-                None => place_io(state, handoff).await,
-            };
-            let Err(error) = placed else { return slot.keep() };
-            (error.socket.map(DetachedStream::attach), error.rejection)
-        }
-        // Not expected: this fails only if the stream has I/O in flight.
-        Err(stream) => (Some(stream), ConnectRejection::BUSY),
+    let (stream, rejection) = match charged {
+        Some(charge) => match stream.detach() {
+            Ok(socket) => {
+                let handoff =
+                    Handoff { socket, params, connect, surplus, local, peer, credentials, answered, charge };
+                let placed = match admin {
+                    Some(admission) => place_admin(state, handoff, admission).await,
+                    None => place_io(state, handoff).await,
+                };
+                let Err(error) = placed else { return slot.keep() };
+                (error.socket.map(DetachedStream::attach), error.rejection)
+            }
+            // Not expected: this fails only if the stream has I/O in flight.
+            Err(stream) => (Some(stream), ConnectRejection::BUSY),
+        },
+        None => (Some(stream), ConnectRejection::BUSY),
     };
     let error = rejected(rejection);
     if let Some(stream) = stream {
@@ -117,13 +124,37 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
     }
 }
 
+/// Charges a connection to the shares of its project and host, unless one is used up. The host must have authenticated
+/// if it has to, or anyone could use up its shares.
+fn charge<F: OpenBackend>(
+    state: &CoreState<F>,
+    pending: &PendingConnection<F>,
+    admin: Option<&AdminAdmission>,
+) -> Option<Charge> {
+    // The path of an I/O controller watches the admin queue through a second descriptor.
+    let is_watched = admin.is_some_and(|admission| admission.kind == ControllerKind::Io);
+    let claim = Claim {
+        parties: pending.connect.parties(),
+        address: pending.peer.ip(),
+        cost: if is_watched { 2 } else { 1 },
+    };
+    match state.shares.charge(&state.context.inventory(), claim, state.shared.limits.connections) {
+        Ok(charge) => Some(charge),
+        Err(shortage) => {
+            state.shared.record_shortage(ashlar_reactor::now(), shortage);
+            None
+        }
+    }
+}
+
 async fn place_admin<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> Result<(), PlacementError> {
     let host = HostSlot::new(admission.kind, &admission.host_nqn, handoff.peer, &handoff.credentials);
-    if !state.hosts.acquire_slot(&host, &state.shared.limits) {
+    let subsystem = admission.subsystem.clone();
+    if !state.hosts.acquire_slot(&host, &subsystem, &state.shared.limits) {
         return Err(PlacementError::new(handoff.socket, ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
@@ -143,7 +174,7 @@ async fn place_admin<F: OpenBackend>(
     };
     if outcome.is_err() {
         counts.unassign(QueueKind::Admin, core);
-        state.hosts.release_slot(&host);
+        state.hosts.release_slot(&host, &subsystem);
     }
     outcome
 }
@@ -153,7 +184,7 @@ fn open_admin<F: OpenBackend>(
     handoff: Handoff,
     admission: AdminAdmission,
 ) -> Result<(), PlacementError> {
-    let Handoff { socket, params, connect, surplus, local, peer, credentials, answered } = handoff;
+    let Handoff { socket, params, connect, surplus, local, peer, credentials, answered, charge } = handoff;
     let busy = |socket| Err(PlacementError::new(socket, ConnectRejection::BUSY));
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(socket);
@@ -190,6 +221,7 @@ fn open_admin<F: OpenBackend>(
         stream: socket.attach(),
         peer,
         credentials,
+        charge,
     });
     // Without a descriptor to spare, the connection counts as closed, and does not survive a stall.
     if kind == ControllerKind::Io
@@ -310,7 +342,7 @@ fn open_io<F: OpenBackend>(
     controller: Arc<ControllerShared>,
     admission: IoQueueAdmission,
 ) -> Result<(), PlacementError> {
-    let Handoff { socket, params, connect, surplus, peer, credentials, answered, .. } = handoff;
+    let Handoff { socket, params, connect, surplus, peer, credentials, answered, charge, .. } = handoff;
     let unknown = |socket| Err(PlacementError::new(socket, ConnectRejection::UNKNOWN_CONTROLLER));
     // The association may have ended while the connection was being moved.
     if state.lifecycle.get() != Lifecycle::Running || controller.state() != ControllerState::Ready {
@@ -339,6 +371,7 @@ fn open_io<F: OpenBackend>(
         stream: socket.attach(),
         peer,
         credentials,
+        charge,
     });
     start(state, &queue, &connect, answered, surplus);
     Ok(())

@@ -27,6 +27,7 @@ use crate::io::Pairing;
 use crate::target::black_hole::Detector;
 use crate::target::core_context::CoreContext;
 use crate::target::namespaces::SubsystemCore;
+use crate::target::shares::Charge;
 use crate::transport::aborts::Aborts;
 use crate::transport::capsule::CapsuleData;
 use crate::transport::cids::LiveCids;
@@ -112,6 +113,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     sender: Cell<SenderState>,
     presence: Cell<Presence>,
     changed: Notify,
+    _charge: Charge,
 }
 
 /// A queue's part in re-authentication. Only one authentication command runs at a time.
@@ -156,6 +158,7 @@ pub(crate) struct QueueParts<F: OpenBackend> {
     pub(crate) stream: MaybeTlsStream,
     pub(crate) peer: SocketAddr,
     pub(crate) credentials: Credentials,
+    pub(crate) charge: Charge,
 }
 
 impl<F: OpenBackend> Queue<F> {
@@ -194,6 +197,7 @@ impl<F: OpenBackend> Queue<F> {
             sender: Cell::new(SenderState::Running),
             presence: Cell::new(Presence::OnCore),
             changed: Notify::new(),
+            _charge: parts.charge,
         })
     }
 

@@ -49,7 +49,7 @@ pub struct VersionedState {
 /// A volume as hosts see it on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
-    /// The volume's name, which never changes.
+    /// The volume's name, which includes its project.
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -179,6 +179,9 @@ pub trait Environment: 'static {
 
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;
+
+    /// Returns why hosts have recently been refused for lack of connections (NVME N27).
+    fn connection_shortage(&self) -> Option<String>;
 }
 
 /// The replicas that [`Environment::open_replicas`] opens.

@@ -64,11 +64,11 @@ pub fn resist_memory_pressure() {
     }
 }
 
-/// Returns the target's limits. Hosts get half of the file descriptors, so that devices and peers never lack one.
+/// Returns the target's limits. Hosts get two thirds of the file descriptors, so that devices and peers never lack one.
 pub(crate) fn for_target() -> Limits {
     let limits = Limits::default();
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    Limits { connections: limits.connections.min((descriptors / 2) as usize), ..limits }
+    Limits { connections: limits.connections.min((descriptors / 3 * 2) as usize), ..limits }
 }
 
 /// Gives the calling thread, and the threads that it starts, the priority of the data cores. Otherwise busy cores could

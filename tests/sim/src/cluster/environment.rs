@@ -274,4 +274,8 @@ impl Environment for SimEnvironment {
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         BTreeMap::new()
     }
+
+    fn connection_shortage(&self) -> Option<String> {
+        None
+    }
 }

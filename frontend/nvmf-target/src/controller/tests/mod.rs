@@ -85,6 +85,7 @@ pub(super) fn subsystem(name: &str, namespaces: impl IntoIterator<Item = Namespa
         nqn: nqn(name),
         serial: "SN-1".to_owned(),
         model: "Ashlar".to_owned(),
+        project: String::new(),
         hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()),
         security: Arc::default(),
         namespaces: namespaces.into_iter().map(|namespace| (namespace.nsid, Arc::new(namespace))).collect(),

@@ -168,6 +168,7 @@ impl<E: Environment> Reporter<E> {
         }
         self.update(|report| {
             report.summary.resource_shortage = shortage;
+            report.summary.connection_shortage = self.node.env().connection_shortage();
             report.summary.index_percent = index_percent;
             report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();
             report.summary.devices =

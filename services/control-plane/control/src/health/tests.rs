@@ -515,3 +515,12 @@ fn upgrade_is_pending_below_the_newest_feature_level() {
     seen.state.feature_level = crate::FeatureLevel(crate::FeatureLevel::NEWEST.0 - 1);
     expect(&seen, VolumeHealth::Healthy, &["upgrade is not finalized"]);
 }
+
+#[test]
+fn lack_of_connections_is_named() {
+    let mut seen = healthy();
+    let shortage = "all 9 NVMe connections are in use";
+    report(&mut seen, 3, |report| report.summary.connection_shortage = Some(shortage.to_owned()));
+    let expected = format!("NodeResourcesLow node n3: connections are refused, because {shortage}");
+    expect(&seen, VolumeHealth::Healthy, &[&expected]);
+}

@@ -228,4 +228,8 @@ impl Environment for NodeEnvironment {
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         self.exports.black_holes()
     }
+
+    fn connection_shortage(&self) -> Option<String> {
+        self.exports.target.connection_shortage().map(|shortage| shortage.to_string())
+    }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use ashlar_agent::{ConnectedControllers, ConnectedHosts, Export, ReservationClient};
 use ashlar_control::ids::VolumeId;
+use ashlar_control::projects::QualifiedName;
 use ashlar_control::report::BlackHole;
 use ashlar_control::volumes::{BlockSize, WriteCache, subsystem};
 use ashlar_data_path::volume_backend::host_controller;
@@ -94,6 +95,7 @@ impl Exports {
         }
         if current.name != export.name {
             self.target.rename_namespace(&nqn, NSID, &export.name).await?;
+            self.target.set_project(&nqn, QualifiedName::parse(&export.name).project).await?;
         }
         if current.is_primary != export.is_primary {
             self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
@@ -106,7 +108,9 @@ impl Exports {
         let serial = identity::serial(&nqn);
         let model = MODEL.to_owned();
         let (hosts, security) = volume_access(export);
-        self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security }).await?;
+        let project = QualifiedName::parse(&export.name).project.to_owned();
+        let subsystem = NewSubsystem { nqn: nqn.clone(), serial, model, project, hosts, security };
+        self.target.add_subsystem(subsystem).await?;
         let uuid = id.0;
         let nguid = identity::nguid(uuid);
         let lba = lba(export.block_size);

@@ -18,6 +18,9 @@ const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, li
 const RESOURCES_REMEDY: &str = "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or \
     stop the process that exhausts the machine";
 
+const CONNECTIONS_REMEDY: &str = "find the hosts in `ashlar host connections`, and connect them with fewer queues or \
+    revoke their access; or raise LimitNOFILE to 262144 and restart ashlard, if it is lower";
+
 fn describe_former_member(state: &State, node: NodeId) -> Diagnosis {
     let cause = "no longer in the control plane";
     let rejoin = "run `ashlar cluster join TOKEN --leave-current` on it";
@@ -62,6 +65,9 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
             if let Some(shortage) = &report.summary.resource_shortage {
                 let cause = describe_shortage(view, id, shortage);
                 found.push(Kind::NodeResourcesLow.on(Object::Node(id), cause, RESOURCES_REMEDY));
+            } else if let Some(shortage) = &report.summary.connection_shortage {
+                let cause = format!("connections are refused, because {shortage}");
+                found.push(Kind::NodeResourcesLow.on(Object::Node(id), cause, CONNECTIONS_REMEDY));
             }
             let offset_ms = report.summary.clock_offset_ms;
             if offset_ms != 0 {
