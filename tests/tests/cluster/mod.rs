@@ -40,4 +40,5 @@ mod single_node;
 mod slow_disk;
 mod snapshot_api;
 mod snapshots;
+mod stalled_threads;
 mod transfer_process;

@@ -129,7 +129,7 @@ spec:
             httpGet: { path: /healthz, port: 9420 }
             periodSeconds: 2
             failureThreshold: 1800
-          # Restart if a data core is unresponsive for a minute.
+          # Restart if a data core or a thread that failover depends on is unresponsive for a minute.
           livenessProbe:
             httpGet: { path: /healthz, port: 9420 }
             periodSeconds: 10

@@ -19,7 +19,7 @@ use crate::clock::now_ms;
 use crate::connection::{Connection, HANDSHAKE_MAX};
 use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
-use crate::pki::{ALPN_LINK, ALPN_MEMBER, Closing, fingerprint};
+use crate::pki::{ALPN_FORWARDED, ALPN_LINK, ALPN_MEMBER, Closing, fingerprint};
 use crate::plane::ControlPlane;
 
 /// Minimum time between warnings about rejected replication connections, which anyone can cause.
@@ -31,8 +31,10 @@ pub type TlsConnection = io::Result<TlsStream<Connection>>;
 /// Destinations for TLS connections, selected by ALPN protocol.
 #[derive(Debug, Clone)]
 pub struct TlsRoutes {
-    /// Members, and joining nodes that have no certificate yet.
+    /// Raft and the agents of other members.
     pub members: mpsc::Sender<TlsConnection>,
+    /// The management calls of members, and peers that are not admitted as members, such as joining nodes.
+    pub forwarded: mpsc::Sender<TlsConnection>,
     /// Clients of the management API.
     pub clients: mpsc::Sender<TlsConnection>,
     /// Connections from other members' data cores.
@@ -116,13 +118,14 @@ async fn handshake_and_route(
     let (connection, session) = stream.get_ref();
     let is_data_link = session.alpn_protocol() == Some(ALPN_LINK);
     let is_member = session.alpn_protocol() == Some(ALPN_MEMBER);
+    let is_forwarded = session.alpn_protocol() == Some(ALPN_FORWARDED);
     let (class, guard) = if is_data_link {
         Arc::clone(&plane).probe_removals_if_due().await;
         match plane.pki.admit(session.peer_certificates(), connection, Closing::Immediate) {
             Ok(guard) => (ConnectionClass::DataLink, Some(guard)),
             Err(error) => return rejections.record(from, &error),
         }
-    } else if is_member {
+    } else if is_member || is_forwarded {
         match plane.pki.admit(session.peer_certificates(), connection, Closing::AfterResponses) {
             Ok(guard) => (ConnectionClass::Member, Some(guard)),
             // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
@@ -150,8 +153,10 @@ async fn handshake_and_route(
         if let Ok(Ok(link)) = accepted {
             let _ = routes.links.send(link).await;
         }
-    } else if is_member {
+    } else if is_member && class == ConnectionClass::Member {
         let _ = routes.members.send(Ok(stream)).await;
+    } else if is_member || is_forwarded {
+        let _ = routes.forwarded.send(Ok(stream)).await;
     } else {
         let _ = routes.clients.send(Ok(stream)).await;
     }

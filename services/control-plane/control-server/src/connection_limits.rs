@@ -42,7 +42,7 @@ impl ConnectionClass {
         match self {
             Self::Handshake | Self::Client => 4096,
             Self::Anonymous => 1024,
-            // A member uses four. The rest covers dead connections that have not timed out yet.
+            // A member uses five. The rest covers dead connections that have not timed out yet.
             Self::Member => usize::from(NODES_MAX) * 16,
             // A node uses one for each of its at most 128 data cores. The rest covers dead connections.
             Self::DataLink => usize::from(NODES_MAX) * 160,

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::connection::Connection;
 use crate::pki::{self, Closing, Peer, PeerGuard, Pki};
+use crate::runtimes::{FailoverRuntime, WorkClass, run_on};
 
 /// Timeout for connecting, and interval and timeout of keepalives.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,8 +34,8 @@ type Stream = TokioIo<TlsStream<Connection<Option<PeerGuard>>>>;
 /// A tonic connector that authenticates its peers as members.
 #[derive(Clone)]
 pub(crate) enum Dialer {
-    /// Presents this node's current certificate.
-    Member(Arc<Pki>),
+    /// Presents this node's current certificate, and names the class of the task that connects.
+    Member(Arc<Pki>, FailoverRuntime),
     /// Like `Member`, but connects only once, records the peer, and accepts one whose membership is disputed.
     Probe(Arc<Pki>, Arc<OnceLock<Peer>>),
     /// Presents no certificate.
@@ -100,11 +101,11 @@ impl Dialer {
 
     async fn dial(self, address: String) -> io::Result<Stream> {
         let config = match &self {
-            Self::Member(pki) | Self::Probe(pki, _) => {
-                pki.client().ok_or_else(|| io::Error::other("this node has no certificate yet"))?
-            }
-            Self::Anonymous(config) => Arc::clone(config),
+            Self::Member(pki, runtime) => pki.client(runtime.caller_class()),
+            Self::Probe(pki, _) => pki.client(WorkClass::Failover),
+            Self::Anonymous(config) => Some(Arc::clone(config)),
         };
+        let config = config.ok_or_else(|| io::Error::other("this node has no certificate yet"))?;
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
@@ -118,8 +119,10 @@ impl Dialer {
         let mut stream =
             handshake.map_err(|error| io::Error::other(format!("TLS handshake failed: {error}")))?;
         match self {
-            Self::Member(pki) => {
-                pki.wait_for_probes().await;
+            Self::Member(pki, runtime) => {
+                let waiting = Arc::clone(&pki);
+                let probed = run_on(runtime.handle(), async move { waiting.wait_for_probes().await });
+                probed.await.ok_or(io::ErrorKind::ConnectionAborted)?;
                 let (connection, session) = stream.get_mut();
                 connection.slot =
                     Some(pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?);

@@ -1,6 +1,6 @@
 //! Takes observations of the local member for the health model (CONTROL C16).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_control::health::{Condition, Observation, member_failed};
 use tokio::time::timeout;
@@ -15,6 +15,15 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const LEADERLESS_MAX: Duration = Duration::from_millis(500);
 
 impl ControlPlane {
+    /// Returns for how long the Raft thread has neither begun an iteration nor waited for the disk: normally less than
+    /// a tick, and zero without a running member.
+    pub fn raft_stalled_for(&self) -> Duration {
+        match self.raft() {
+            Ok(_) => self.counters.progress.stalled_for(Instant::now()),
+            Err(_) => Duration::ZERO,
+        }
+    }
+
     /// Returns what the local member knows.
     ///
     /// # Errors

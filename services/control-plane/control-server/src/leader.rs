@@ -28,7 +28,7 @@ use uuid::Uuid;
 use crate::clock::now_ms;
 use crate::peers::ADDRESS_HEADER;
 use crate::plane::{ControlPlane, MemberUnavailable};
-use crate::raft_driver::{RaftError, RaftHandle};
+use crate::raft_driver::{LocalMember, RaftError, RaftHandle};
 
 /// The gRPC metadata key that identifies the calling member (CONTROL C13).
 pub const MEMBER_HEADER: &str = "ashlar-member";
@@ -66,6 +66,10 @@ enum LeaderLocation {
 
 fn invalid_leader_address(address: &str) -> Status {
     no_leader(format!("address of the leader is invalid: {address}"))
+}
+
+fn clone_state(member: &LocalMember) -> State {
+    member.state().clone()
 }
 
 /// A call in progress on the leader.
@@ -267,15 +271,13 @@ impl ControlPlane {
         commit(&raft, entry).await
     }
 
-    /// Performs a linearizable read of the state.
+    /// Performs a linearizable read of the state. `query` runs in the calling task, on a snapshot.
     ///
     /// # Errors
     /// Fails if the node is not in a cluster or there is no quorum.
-    pub async fn read<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&State) -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        self.member()?.read(|member| query(member.state())).await.map_err(raft_error_status)
+    pub async fn read<T>(&self, query: impl FnOnce(&State) -> T) -> Result<T, Status> {
+        let state = self.member()?.read(clone_state).await.map_err(raft_error_status)?;
+        Ok(query(&state))
     }
 
     /// Runs `call`, but gives up once the member has known no leader for `patience`. The time before the call counts,
@@ -289,15 +291,13 @@ impl ControlPlane {
         }
     }
 
-    /// Reads the local state, which may be stale.
+    /// Reads the local state, which may be stale. `query` runs in the calling task, on a snapshot.
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn read_local<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&State) -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        self.member()?.read_local(|member| query(member.state())).await.map_err(raft_error_status)
+    pub async fn read_local<T>(&self, query: impl FnOnce(&State) -> T) -> Result<T, Status> {
+        let state = self.member()?.read_local(clone_state).await.map_err(raft_error_status)?;
+        Ok(query(&state))
     }
 
     /// Returns the latest report of each node, or none if the member is not running.

@@ -11,6 +11,8 @@
 //! | `error` | the errors of those operations |
 //! | `storage`, `control_directory` | the type-erased databases; archiving and replacing their directory |
 //! | `raft_driver` | the thread that owns the Raft member and runs the reconcilers |
+//! | `loop_progress` | whether that thread has stopped |
+//! | [`runtimes`] | the separation of failover from management work |
 //! | `leader` | proposals, reads and forwarding to the leader |
 //! | `member_record` | the member identity file |
 //! | `rollback_guard` | detection of a rolled-back control directory |
@@ -46,6 +48,7 @@ pub mod plane;
 pub mod raft_driver;
 pub mod recovery;
 pub mod route_table;
+pub mod runtimes;
 pub mod split_brain;
 pub mod timers;
 pub mod wire;
@@ -58,6 +61,7 @@ mod error;
 mod health;
 mod join_check;
 mod lifecycle;
+mod loop_progress;
 mod member_record;
 mod membership;
 mod nodes;
@@ -69,6 +73,8 @@ mod raft_counters;
 mod rollback_guard;
 mod shard_moves;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod upgrade;
 
 pub use dialer::connect_to_join;

@@ -16,6 +16,7 @@ use crate::plane::{ControlPlane, FailureKind, Lifecycle, Settings, failure};
 use crate::raft_counters::RaftCounters;
 use crate::raft_driver::{DriverSetup, ExitReason, LocalMember, RaftHandle, rollback_error};
 use crate::rollback_guard::RollbackGuard;
+use crate::runtimes::run_on;
 use crate::storage::{DynStorage, TimedStorage};
 use crate::{address, clock_sampler, peer_discovery};
 
@@ -42,7 +43,7 @@ const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token`
 
 impl ControlPlane {
     /// Starts the node's member if the node belongs to a cluster. A failure is logged but not fatal, because I/O does
-    /// not depend on the control plane (design D6).
+    /// not depend on the control plane (design D6). The current runtime must not run management work (CONTROL C78).
     pub async fn start(settings: Settings) -> Arc<Self> {
         let plane = Arc::new(Self::new(settings));
         let outcome = match MemberRecord::load(&plane.settings.directory) {
@@ -95,6 +96,13 @@ impl ControlPlane {
         self: &Arc<Self>,
         record: MemberRecord,
     ) -> Result<(), ControlPlaneError> {
+        // The tasks and threads of a member that a handler starts must not inherit its runtime and priority.
+        let plane = Arc::clone(self);
+        let started = run_on(self.runtime.handle(), async move { plane.launch_member(record).await });
+        started.await.unwrap_or_else(|| Err(FatalError::Halted.into()))
+    }
+
+    async fn launch_member(self: &Arc<Self>, record: MemberRecord) -> Result<(), ControlPlaneError> {
         let address = self.address();
         let settings = Settings {
             address: address.clone(),
@@ -117,10 +125,9 @@ impl ControlPlane {
             return Err(rollback_error().into());
         }
         let plane = Arc::downgrade(self);
-        let tasks = tokio::runtime::Handle::current();
         let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
-                plane.handle_exit(&exit, &tasks);
+                plane.handle_exit(&exit);
             }
         };
         // Hold the lock until the member is registered, so that an immediate failure is not overwritten.
@@ -132,6 +139,7 @@ impl ControlPlane {
             member,
             reconcilers: Reconcilers::new(self.settings.rebuild_after, random_seed()),
             address: &address,
+            runtime: self.runtime.clone(),
             dialer: self.dialer.clone(),
             routes: Arc::clone(&self.routes),
             seed_peers,
@@ -151,7 +159,7 @@ impl ControlPlane {
     }
 
     /// Records why the driver thread has exited, and schedules a restart if that can help.
-    fn handle_exit(self: &Arc<Self>, exit: &ExitReason, runtime: &tokio::runtime::Handle) {
+    fn handle_exit(self: &Arc<Self>, exit: &ExitReason) {
         let reason = exit.to_string();
         match exit {
             ExitReason::Removed => *self.lifecycle() = failure(&reason, REMOVED_REMEDY),
@@ -161,7 +169,7 @@ impl ControlPlane {
             ExitReason::Failed(FatalError::DataLoss(_)) => self.fail(&reason, FailureKind::Permanent),
             ExitReason::Failed(FatalError::Storage(_)) => {
                 self.fail(&reason, FailureKind::Transient);
-                self.schedule_restart(runtime);
+                self.schedule_restart();
             }
             ExitReason::Failed(_) => self.fail(&reason, FailureKind::Transient),
         }
@@ -169,9 +177,9 @@ impl ControlPlane {
 
     /// Restarts the failed member in the background. This recovers from a full disk without operator action, which
     /// matters most on a single node, where writes wait for the member after a device fails.
-    fn schedule_restart(self: &Arc<Self>, runtime: &tokio::runtime::Handle) {
+    fn schedule_restart(self: &Arc<Self>) {
         if let Lifecycle::Failed(failure) = &*self.lifecycle() {
-            runtime.spawn(restart_member(Arc::downgrade(self), Arc::clone(failure)));
+            self.runtime.handle().spawn(restart_member(Arc::downgrade(self), Arc::clone(failure)));
         }
     }
 }
@@ -187,7 +195,11 @@ async fn restart_member(plane: Weak<ControlPlane>, failure: Arc<str>) {
         if !matches!(&*plane.lifecycle(), Lifecycle::Failed(current) if Arc::ptr_eq(current, &failure)) {
             return;
         }
-        let outcome = match MemberRecord::load(&plane.settings.directory) {
+        let directory = plane.settings.directory.clone();
+        let Ok(loaded) = tokio::task::spawn_blocking(move || MemberRecord::load(&directory)).await else {
+            return;
+        };
+        let outcome = match loaded {
             Ok(Some(record)) => plane.start_member(record).await,
             Ok(None) => return,
             Err(error) => Err(error.into()),

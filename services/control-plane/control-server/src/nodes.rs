@@ -1,9 +1,12 @@
 //! Node status as seen by the leader: reachability, pools and drain progress.
 
+use std::collections::BTreeSet;
+
 use ashlar_control::health::Observation;
-use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::ids::{MemberId, NodeId, PoolId};
 use ashlar_control::nodes::{self, SchedulingState};
-use ashlar_control::{ClusterView, cluster, placement};
+use ashlar_control::report::Reports;
+use ashlar_control::{ClusterView, State, cluster, placement};
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
 use tonic::Status;
@@ -23,7 +26,10 @@ impl ControlPlane {
             let request = self.peer_request(ListNodesRequest::default());
             Box::pin(async move {
                 match leader {
-                    Leader::Local(raft) => raft.read(nodes).await.map_err(raft_error_status),
+                    Leader::Local(raft) => {
+                        let snapshot = raft.read(LeaderSnapshot::new).await.map_err(raft_error_status)?;
+                        Ok(snapshot.nodes())
+                    }
                     Leader::Remote(_, channel) => {
                         Ok(NodeServiceClient::new(channel).list_nodes(request).await?.into_inner().nodes)
                     }
@@ -42,15 +48,31 @@ impl ControlPlane {
     }
 }
 
-fn nodes(member: &LocalMember) -> Vec<Node> {
-    let state = member.state();
-    let followers = member.followers();
-    let live_nodes = member.live_nodes().unwrap_or_default();
-    let view = ClusterView { state, live_nodes: &live_nodes, reports: member.reports(), now_ms: now_ms() };
-    describe(view, |_, node| {
-        node.member != member.identity().id
-            && followers.get(&node.member).is_none_or(|follower| !follower.is_reachable)
-    })
+/// What the leader knows of the nodes. Describing a drain reads all volumes, which the Raft thread must not do.
+struct LeaderSnapshot {
+    state: State,
+    reports: Reports,
+    live_nodes: BTreeSet<NodeId>,
+    /// Includes the leader.
+    reachable: BTreeSet<MemberId>,
+}
+
+impl LeaderSnapshot {
+    fn new(leader: &LocalMember) -> Self {
+        let followers = leader.followers().into_iter().filter(|(_, follower)| follower.is_reachable);
+        Self {
+            state: leader.state().clone(),
+            reports: leader.reports().clone(),
+            live_nodes: leader.live_nodes().unwrap_or_default(),
+            reachable: followers.map(|(id, _)| id).chain([leader.identity().id]).collect(),
+        }
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        let Self { state, reports, live_nodes, reachable } = self;
+        let view = ClusterView { state, live_nodes, reports, now_ms: now_ms() };
+        describe(view, |_, node| !reachable.contains(&node.member))
+    }
 }
 
 fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &nodes::Node) -> bool) -> Vec<Node> {

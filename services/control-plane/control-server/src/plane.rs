@@ -17,6 +17,7 @@ use crate::pki::Pki;
 use crate::raft_counters::RaftCounters;
 use crate::raft_driver::RaftHandle;
 use crate::route_table::RouteTable;
+use crate::runtimes::FailoverRuntime;
 use crate::storage::OpenStorage;
 
 /// Configuration of a node's control plane member.
@@ -71,6 +72,7 @@ pub(crate) enum MemberUnavailable {
 /// A node's interface to the control plane. Owns the local Raft member, if there is one.
 pub struct ControlPlane {
     pub(crate) settings: Settings,
+    pub(crate) runtime: FailoverRuntime,
     pub(crate) counters: Arc<RaftCounters>,
     /// A random ID of this process, used to detect duplicate members.
     pub(crate) process: Uuid,
@@ -92,10 +94,11 @@ impl fmt::Debug for ControlPlane {
 }
 
 impl ControlPlane {
-    /// Creates a control plane that has no member yet.
+    /// Creates a control plane that has no member yet. The current runtime becomes the failover runtime.
     pub(crate) fn new(settings: Settings) -> Self {
         let pki = Arc::new(Pki::new(&settings.directory));
-        let dialer = Dialer::Member(Arc::clone(&pki));
+        let runtime = FailoverRuntime::current();
+        let dialer = Dialer::Member(Arc::clone(&pki), runtime.clone());
         Self {
             routes: Arc::new(RouteTable::new()),
             address: Mutex::new(settings.address.clone()),
@@ -105,7 +108,8 @@ impl ControlPlane {
             process: Uuid::new_v4(),
             lifecycle: Mutex::new(Lifecycle::Unjoined),
             pki,
-            channels: ChannelCache::new(dialer.clone()),
+            channels: ChannelCache::new(dialer.clone(), runtime.clone()),
+            runtime,
             dialer,
             membership_lock: tokio::sync::Mutex::default(),
         }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use ashlar_io::latency::Histogram;
 use parking_lot::Mutex;
 
+use crate::loop_progress::LoopProgress;
+
 /// A thread-safe latency histogram.
 #[derive(Debug, Default)]
 pub(crate) struct LatencyRecorder(Mutex<Histogram>);
@@ -27,4 +29,5 @@ pub(crate) struct RaftCounters {
     pub(crate) fsyncs: LatencyRecorder,
     /// Number of Raft terms started.
     pub(crate) elections: AtomicU64,
+    pub(crate) progress: LoopProgress,
 }

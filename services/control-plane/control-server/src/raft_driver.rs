@@ -26,6 +26,7 @@ use crate::peers::{self, PeerEvent, Peers};
 use crate::raft_counters::RaftCounters;
 use crate::rollback_guard::RollbackGuard;
 use crate::route_table::RouteTable;
+use crate::runtimes::{FailoverRuntime, WorkClass};
 use crate::storage::DynStorage;
 
 /// Capacity of the driver's request queue.
@@ -37,6 +38,16 @@ const INBOX_BYTES: usize = 256 << 20;
 /// Each message counts as at least this large, so that half of the queue is left for other requests.
 const MESSAGE_BYTES_MIN: usize = 2 * INBOX_BYTES / QUEUE_MAX;
 
+/// Maximum number of reads and membership changes that management work has in the queue. Further ones wait outside it.
+const MANAGEMENT_REQUESTS_MAX: usize = 256;
+
+/// Size of the entries that management work has proposed and that are not applied yet. The log is ordered, so a
+/// failover waits for them. A larger entry is proposed alone.
+const MANAGEMENT_ENTRY_BYTES: usize = 1 << 20;
+
+/// Each such entry counts as at least this large, so that at most 16 share a sync.
+const ENTRY_BYTES_MIN: usize = MANAGEMENT_ENTRY_BYTES / 16;
+
 /// A member with type-erased storage.
 pub type LocalMember = Member<DynStorage>;
 
@@ -45,16 +56,19 @@ type ReadCallback = Box<dyn FnOnce(Option<&LocalMember>) + Send>;
 
 type Reply<T> = oneshot::Sender<Result<T, RaftError>>;
 
+/// What a request holds of a limit on management work. Requests that failover depends on have no such limit.
+type Share = Option<OwnedSemaphorePermit>;
+
 enum DriverRequest {
     Message(Envelope, OwnedSemaphorePermit),
     Peer(PeerEvent),
     Report(NodeId, Box<NodeReport>),
     Advertise(String),
     TransferLeadership(MemberId),
-    Propose(Box<Entry>, Reply<Completion>),
-    ChangeMembers(MemberChange, Reply<Completion>),
-    Read(ReadCallback),
-    ReadLocal(ReadCallback),
+    Propose(Box<Entry>, Reply<Completion>, Share),
+    ChangeMembers(MemberChange, Reply<Completion>, Share),
+    Read(ReadCallback, Share),
+    ReadLocal(ReadCallback, Share),
 }
 
 /// A request to the Raft driver failed or has an unknown outcome.
@@ -114,6 +128,11 @@ pub struct RaftHandle {
     driver: thread::Thread,
     /// The free part of [`INBOX_BYTES`].
     inbox: Arc<Semaphore>,
+    runtime: FailoverRuntime,
+    /// The free part of [`MANAGEMENT_REQUESTS_MAX`].
+    management_requests: Arc<Semaphore>,
+    /// The free part of [`MANAGEMENT_ENTRY_BYTES`].
+    management_entries: Arc<Semaphore>,
     raft_status: watch::Receiver<RaftStatus>,
     leaderless_since: watch::Receiver<Option<Instant>>,
     revision: watch::Receiver<StateRevision>,
@@ -143,6 +162,12 @@ impl RaftHandle {
     }
 }
 
+struct PendingProposal {
+    reply: Reply<Completion>,
+    since: Instant,
+    _share: Share,
+}
+
 struct RaftDriver {
     member: LocalMember,
     reconcilers: Reconcilers,
@@ -155,8 +180,7 @@ struct RaftDriver {
     is_muted: bool,
     rollback_guard: RollbackGuard,
     counters: Arc<RaftCounters>,
-    /// Pending proposals and their start times.
-    proposals: BTreeMap<Ticket, (Reply<Completion>, Instant)>,
+    proposals: BTreeMap<Ticket, PendingProposal>,
     reads: BTreeMap<Ticket, ReadCallback>,
     raft_status: watch::Sender<RaftStatus>,
     /// Since when the member has known no leader, if it knows none.
@@ -172,6 +196,7 @@ pub(crate) struct DriverSetup<'a> {
     pub(crate) reconcilers: Reconcilers,
     /// The address at which this member is now, which may differ from the registered one.
     pub(crate) address: &'a str,
+    pub(crate) runtime: FailoverRuntime,
     pub(crate) dialer: Dialer,
     pub(crate) routes: Arc<RouteTable>,
     /// Peer addresses at join time, used until the state arrives.
@@ -181,8 +206,8 @@ pub(crate) struct DriverSetup<'a> {
 }
 
 impl RaftHandle {
-    /// Spawns the driver thread, whose transport runs on the current tokio runtime. `on_exit` is called if the member
-    /// fails or is removed.
+    /// Spawns the driver thread, which inherits the caller's priority. `on_exit` is called if the member fails or is
+    /// removed.
     pub(crate) fn start(
         setup: DriverSetup<'_>,
         on_exit: impl FnOnce(ExitReason) + Send + 'static,
@@ -191,13 +216,13 @@ impl RaftHandle {
             member,
             reconcilers,
             address,
+            runtime,
             dialer,
             routes,
             seed_peers,
             rollback_guard,
             counters,
         } = setup;
-        let runtime = tokio::runtime::Handle::current();
         let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let (raft_status, status_receiver) = watch::channel(member.status());
         let (leaderless_since, leaderless_receiver) =
@@ -206,15 +231,16 @@ impl RaftHandle {
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
         // Events wait for the next tick. Dropping one on a full queue is safe: the condition will be detected again.
-        let peers = Peers::new(runtime.clone(), dialer, Arc::clone(&routes), move |event| {
+        let peers = Peers::new(runtime.handle().clone(), dialer, Arc::clone(&routes), move |event| {
             let _ = sender.try_send(DriverRequest::Peer(event));
         });
         let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
-        runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
-        runtime.spawn(peers::follow_routes(Arc::downgrade(&peers), routes.subscribe()));
+        runtime.handle().spawn(peers::keep_alive(Arc::downgrade(&peers)));
+        runtime.handle().spawn(peers::follow_routes(Arc::downgrade(&peers), routes.subscribe()));
         let registered = member.state().members.get(&member.identity().id);
-        let driver = RaftDriver {
+        counters.progress.record(Instant::now());
+        let mut driver = RaftDriver {
             is_muted: registered.is_some_and(|registered| registered.address != address),
             member,
             reconcilers,
@@ -231,7 +257,10 @@ impl RaftHandle {
             is_stopping: Arc::clone(&is_stopping),
         };
         let thread = thread::Builder::new().name("control".to_owned()).spawn(move || {
-            if let Err(reason) = driver.run() {
+            let result = driver.run();
+            // This closes the databases.
+            Arc::clone(&driver.counters).progress.wait_for_disk(|| drop(driver));
+            if let Err(reason) = result {
                 on_exit(reason);
             }
         })?;
@@ -240,12 +269,34 @@ impl RaftHandle {
             requests,
             driver: thread.thread().clone(),
             inbox: Arc::new(Semaphore::new(INBOX_BYTES)),
+            runtime,
+            management_requests: Arc::new(Semaphore::new(MANAGEMENT_REQUESTS_MAX)),
+            management_entries: Arc::new(Semaphore::new(MANAGEMENT_ENTRY_BYTES)),
             raft_status: status_receiver,
             leaderless_since: leaderless_receiver,
             revision: revisions,
             is_stopping,
             thread: Mutex::new(Some(thread)),
         })
+    }
+
+    /// Waits until the caller may queue a request other than a proposal.
+    async fn admit_request(&self) -> Share {
+        match self.runtime.caller_class() {
+            WorkClass::Failover => None,
+            WorkClass::Management => Arc::clone(&self.management_requests).acquire_owned().await.ok(),
+        }
+    }
+
+    /// Waits until the caller may propose `entry`.
+    async fn admit_entry(&self, entry: &Entry) -> Share {
+        if self.runtime.caller_class() == WorkClass::Failover {
+            return None;
+        }
+        // The member reports an entry that cannot be encoded.
+        let bytes = entry.encode().map_or(0, |encoded| encoded.len());
+        let bytes = bytes.clamp(ENTRY_BYTES_MIN, MANAGEMENT_ENTRY_BYTES) as u32;
+        Arc::clone(&self.management_entries).acquire_many_owned(bytes).await.ok()
     }
 
     fn submit(&self, request: DriverRequest) -> Result<(), RaftError> {
@@ -346,10 +397,11 @@ impl RaftHandle {
 
     /// Proposes an entry and waits for its result.
     pub async fn propose(&self, entry: Entry) -> Result<Result<Outcome, Rejection>, RaftError> {
+        let share = self.admit_entry(&entry).await;
         // Refresh the timestamp: the caller's may be old or from an unsynchronized clock (CONTROL C8).
         let entry = Entry { now_ms: now_ms(), ..entry };
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::Propose(Box::new(entry), reply))?;
+        self.submit(DriverRequest::Propose(Box::new(entry), reply, share))?;
         match response.await.unwrap_or(Err(RaftError::Stopped))? {
             Completion::Applied(outcome) => Ok(outcome),
             Completion::Dropped => {
@@ -362,7 +414,7 @@ impl RaftHandle {
     /// Commits a membership change and returns the IDs of added members.
     pub async fn change(&self, change: MemberChange) -> Result<Vec<MemberId>, RaftError> {
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::ChangeMembers(change, reply))?;
+        self.submit(DriverRequest::ChangeMembers(change, reply, self.admit_request().await))?;
         match response.await.unwrap_or(Err(RaftError::Stopped))? {
             Completion::MembersChanged(new) => Ok(new),
             Completion::Dropped => {
@@ -372,15 +424,13 @@ impl RaftHandle {
         }
     }
 
-    /// Performs a linearizable read.
+    /// Performs a linearizable read. See [`Self::read_local`] for what `query` may do.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&LocalMember) -> T + Send + 'static,
     ) -> Result<T, RaftError> {
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::Read(Box::new(move |member| {
-            let _ = reply.send(member.map(query));
-        })))?;
+        self.submit(DriverRequest::Read(read_callback(query, reply), self.admit_request().await))?;
         let result = response.await.map_err(|_| RaftError::Stopped)?;
         result.ok_or_else(|| {
             RaftError::Busy(
@@ -390,17 +440,26 @@ impl RaftHandle {
         })
     }
 
-    /// Reads the local member, whose state may be stale.
+    /// Reads the local member, whose state may be stale. `query` runs on the Raft thread, so its cost must not
+    /// grow with the number of volumes or with a request. Clones of the state and the reports are cheap.
     pub async fn read_local<T: Send + 'static>(
         &self,
         query: impl FnOnce(&LocalMember) -> T + Send + 'static,
     ) -> Result<T, RaftError> {
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::ReadLocal(Box::new(move |member| {
-            let _ = reply.send(member.map(query));
-        })))?;
+        self.submit(DriverRequest::ReadLocal(read_callback(query, reply), self.admit_request().await))?;
         response.await.ok().flatten().ok_or(RaftError::Stopped)
     }
+}
+
+fn read_callback<T: Send + 'static>(
+    query: impl FnOnce(&LocalMember) -> T + Send + 'static,
+    reply: oneshot::Sender<Option<T>>,
+) -> ReadCallback {
+    Box::new(move |member| {
+        // The caller may have been canceled.
+        let _ = reply.send(member.map(query));
+    })
 }
 
 /// Returns the error for a control directory that was replaced by an older copy.
@@ -409,7 +468,7 @@ pub(crate) fn rollback_error() -> FatalError {
 }
 
 impl RaftDriver {
-    fn run(mut self) -> Result<(), ExitReason> {
+    fn run(&mut self) -> Result<(), ExitReason> {
         let mut next_tick = Instant::now() + TICK;
         while !self.is_stopping.load(Ordering::Acquire) {
             thread::park_timeout(next_tick.saturating_duration_since(Instant::now()));
@@ -419,6 +478,7 @@ impl RaftDriver {
                 self.handle(request)?;
             }
             let now = Instant::now();
+            self.counters.progress.record(now);
             if now >= next_tick {
                 // Skip missed ticks (CONTROL C1).
                 next_tick = now + TICK;
@@ -429,7 +489,8 @@ impl RaftDriver {
             if self.member.is_removed() {
                 return Err(ExitReason::Removed);
             }
-            self.rollback_guard.record(self.member.applied().index);
+            let applied = self.member.applied().index;
+            self.counters.progress.wait_for_disk(|| self.rollback_guard.record(applied));
             self.dispatch(output);
         }
         Ok(())
@@ -454,14 +515,14 @@ impl RaftDriver {
                 self.peers.lock().advertise(&address);
             }
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
-            DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
-                Ok(ticket) => self.track_proposal(ticket, reply),
+            DriverRequest::Propose(entry, reply, share) => match self.member.propose(&entry) {
+                Ok(ticket) => self.track_proposal(ticket, reply, share),
                 Err(error) => {
                     let _ = reply.send(Err(error.into()));
                 }
             },
-            DriverRequest::ChangeMembers(change, reply) => match self.member.change_members(&change) {
-                Ok(ticket) => self.track_proposal(ticket, reply),
+            DriverRequest::ChangeMembers(change, reply, share) => match self.member.change_members(&change) {
+                Ok(ticket) => self.track_proposal(ticket, reply, share),
                 Err(error) => {
                     let error = match error {
                         MemberChangeError::NotLeader { leader } => RaftError::NotLeader { leader },
@@ -471,17 +532,18 @@ impl RaftDriver {
                     let _ = reply.send(Err(error));
                 }
             },
-            DriverRequest::Read(query) => {
+            // The share ends here, so that reads which wait for a quorum do not hold up local ones.
+            DriverRequest::Read(query, _share) => {
                 let ticket = self.member.read();
                 self.reads.insert(ticket, query);
             }
-            DriverRequest::ReadLocal(query) => query(Some(&self.member)),
+            DriverRequest::ReadLocal(query, _share) => query(Some(&self.member)),
         }
         Ok(())
     }
 
-    fn track_proposal(&mut self, ticket: Ticket, reply: Reply<Completion>) {
-        self.proposals.insert(ticket, (reply, Instant::now()));
+    fn track_proposal(&mut self, ticket: Ticket, reply: Reply<Completion>, share: Share) {
+        self.proposals.insert(ticket, PendingProposal { reply, since: Instant::now(), _share: share });
     }
 
     fn dispatch(&mut self, output: Output) {
@@ -506,7 +568,7 @@ impl RaftDriver {
         drop(peers);
         for (ticket, completion) in output.completions {
             self.reconcilers.on_completion(ticket, &completion);
-            if let Some((reply, since)) = self.proposals.remove(&ticket) {
+            if let Some(PendingProposal { reply, since, .. }) = self.proposals.remove(&ticket) {
                 if matches!(completion, Completion::Applied(_) | Completion::MembersChanged(_)) {
                     self.counters.commits.record(since.elapsed());
                 }

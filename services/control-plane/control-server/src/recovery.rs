@@ -27,6 +27,7 @@ use crate::leader::raft_error_status;
 use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
 use crate::pki::{Keyring, Pki, PkiError, anonymous_config};
 use crate::plane::ControlPlane;
+use crate::runtimes::FailoverRuntime;
 use crate::split_brain;
 use crate::storage::OpenStorage;
 
@@ -122,7 +123,7 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
 pub async fn check_cluster_down(directory: &Path, salvage: &SalvagedState) -> Result<(), ControlPlaneError> {
     let SalvagedState { identity, state, .. } = salvage;
     let Ok(Some(keyring)) = Keyring::load(directory) else { return check_no_leader(state).await };
-    let dialer = Dialer::Member(Arc::new(Pki::from_keyring(keyring)?));
+    let dialer = Dialer::Member(Arc::new(Pki::from_keyring(keyring)?), FailoverRuntime::current());
     let others = split_brain::peer_addresses(*identity, state);
     match split_brain::find_active_member(&dialer, *identity, others).await {
         Some(address) => Err(ControlPlaneError::StillRunning(address)),

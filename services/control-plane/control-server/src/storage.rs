@@ -16,7 +16,7 @@ pub type DynStorage = Box<dyn Storage + Send>;
 /// Opens the log and state databases in a directory.
 pub type OpenStorage = fn(&Path) -> Result<DynStorage, StorageFailure>;
 
-/// A storage wrapper that measures log write latency.
+/// A storage wrapper that measures log write latency, and records when the member waits for the disk.
 pub(crate) struct TimedStorage {
     pub(crate) disk: DynStorage,
     pub(crate) counters: Arc<RaftCounters>,
@@ -24,25 +24,25 @@ pub(crate) struct TimedStorage {
 
 impl Storage for TimedStorage {
     fn load(&mut self) -> Result<StorageContents, StorageFailure> {
-        self.disk.load()
+        self.counters.progress.wait_for_disk(|| self.disk.load())
     }
 
     fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
         let start = Instant::now();
-        self.disk.write_log(write)?;
+        self.counters.progress.wait_for_disk(|| self.disk.write_log(write))?;
         self.counters.fsyncs.record(start.elapsed());
         Ok(())
     }
 
     fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
-        self.disk.write_state(changes)
+        self.counters.progress.wait_for_disk(|| self.disk.write_state(changes))
     }
 
     fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        self.disk.sync_state()
+        self.counters.progress.wait_for_disk(|| self.disk.sync_state())
     }
 
     fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
-        self.disk.replace_state(rows)
+        self.counters.progress.wait_for_disk(|| self.disk.replace_state(rows))
     }
 }

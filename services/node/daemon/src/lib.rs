@@ -10,6 +10,7 @@
 //! | `health_check` | the answer to `/healthz` and the systemd watchdog |
 //! | [`limits`] | resource limits and the shutdown timeout |
 //! | [`log`] | log format and level |
+//! | `management` | the runtime for API calls and metrics scrapes |
 //! | [`metrics`] | Prometheus metrics |
 //! | [`node`] | startup, reload and shutdown |
 //! | [`notify`] | systemd readiness and watchdog notifications |
@@ -27,6 +28,7 @@ pub mod dev;
 mod health_check;
 pub mod limits;
 pub mod log;
+mod management;
 pub mod metrics;
 pub mod node;
 pub mod notify;

@@ -164,7 +164,7 @@ fn run_dev_cluster(args: &DevArgs) -> ExitCode {
     }
 }
 
-/// Creates the control runtime and runs the node on it.
+/// Creates the failover runtime and runs the node on it.
 fn serve(
     source: &ConfigSource,
     config: &Config,
@@ -174,12 +174,12 @@ fn serve(
     limits::raise(&config.cores);
     limits::raise_priority();
     limits::resist_memory_pressure();
-    // One worker is enough for the control path and leaves the CPUs to the data cores.
+    // One worker is enough for the traffic between members, and leaves the CPUs to the data cores.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!(%error, "failed to start control runtime");
+            tracing::error!(%error, "failed to start failover runtime");
             return ExitCode::FAILURE;
         }
     };

@@ -22,6 +22,7 @@ use crate::config::{Config, ConfigSource};
 use crate::health_check::Phase;
 use crate::limits::DRAIN_TIMEOUT;
 use crate::log::LevelHandle;
+use crate::management::ManagementRuntime;
 use crate::metrics::LastReload;
 use crate::metrics::server::{self, Source as _};
 use crate::notify;
@@ -45,6 +46,9 @@ pub enum NodeError {
     /// The storage engine, the cluster port, a portal or the management API failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
+    /// The thread for API calls and metrics scrapes failed to start.
+    #[error("failed to start the management thread: {0}")]
+    Management(#[source] io::Error),
     /// Signal handlers could not be installed.
     #[error("failed to install signal handlers: {0}")]
     Signals(#[source] io::Error),
@@ -59,6 +63,7 @@ pub struct Node {
     cores: Cores,
     target: Target<VolumeOpener>,
     cluster: Cluster,
+    management: ManagementRuntime,
     /// The configuration with which the node started.
     config: Config,
     observer: Arc<Observer>,
@@ -107,15 +112,23 @@ impl Node {
         })?;
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
-        let (cluster, mut pending) =
-            Cluster::start(config, cores.handle(), &target, restore, request_metrics.clone()).await?;
+        let management = ManagementRuntime::start().map_err(NodeError::Management)?;
+        let (cluster, mut pending) = Cluster::start(
+            config,
+            cores.handle(),
+            &target,
+            restore,
+            request_metrics.clone(),
+            management.handle(),
+        )
+        .await?;
         let observer = Arc::new(Observer::new(cores.handle(), &cluster, request_metrics));
         let metrics = match config.metrics {
             None => None,
             Some(address) => {
                 let listening = server::listen(address);
                 let (listener, bound) = listening.map_err(|source| NodeError::Metrics { address, source })?;
-                tokio::spawn(server::serve(listener, Arc::clone(&observer)));
+                tokio::spawn(server::serve(listener, Arc::clone(&observer), management.handle().clone()));
                 Some(bound)
             }
         };
@@ -132,8 +145,16 @@ impl Node {
         observer.set_phase(Phase::Serving);
         let watched = Arc::clone(&observer);
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
-        let node =
-            Self { source: source.clone(), cores, target, cluster, config: config.clone(), observer, level };
+        let node = Self {
+            source: source.clone(),
+            cores,
+            target,
+            cluster,
+            management,
+            config: config.clone(),
+            observer,
+            level,
+        };
         Ok((node, addresses))
     }
 
@@ -168,7 +189,9 @@ impl Node {
     }
 
     async fn try_reload(&self) -> Result<(), Box<dyn Error>> {
-        let config = self.source.load()?;
+        // The agent shares this thread, and the file may be on a slow disk.
+        let source = self.source.clone();
+        let config = tokio::task::spawn_blocking(move || source.load()).await??;
         self.target.set_dhchap_algorithms(config.dhchap.clone()).await?;
         self.level.set(config.log.level);
         for key in settings_requiring_restart(&self.config, &config) {
@@ -197,6 +220,7 @@ impl Node {
         drop(self.observer);
         let cores = self.cores;
         let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;
+        self.management.stop().await;
         match stopped {
             Ok(result) => result?,
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),

@@ -58,7 +58,7 @@ impl Observer {
         Self {
             sampler: Arc::clone(&cluster.sampler),
             busy_ns: Mutex::new(vec![0; cores.thread_counters().len()]),
-            health: HealthCheck::new(cores),
+            health: HealthCheck::new(cores, Arc::clone(&cluster.plane)),
             plane: Arc::clone(&cluster.plane),
             agent: cluster.handle.clone(),
             calls,

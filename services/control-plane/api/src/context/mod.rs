@@ -59,7 +59,7 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates the handlers, and starts the backup jobs of this node.
+    /// Creates the handlers, and starts the backup jobs of this node. Call it within the management runtime.
     ///
     /// # Errors
     /// Fails if a thread cannot be started.

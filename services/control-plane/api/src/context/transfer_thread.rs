@@ -1,8 +1,8 @@
 //! The thread that runs imports, exports and backups.
 //!
-//! They copy and compress bulk data, which must not delay a failover on the control thread. The thread and the blocking
-//! pool that it starts have a lower priority. Calls to other members are made on the API's runtime, because a
-//! connection stays on the runtime that first used it, and Raft shares it.
+//! They copy and compress bulk data, which must not delay API calls. The thread and the blocking pool that it starts
+//! have a lower priority. Calls to other members are made on the API's runtime, because a connection stays on the
+//! runtime that first used it, and the handlers share it.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -18,6 +18,7 @@ use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::State;
 use ashlar_control::{Command, Outcome, Rejection};
+use ashlar_control_server::runtimes::run_on;
 use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
 use ashlar_transfer::{ProcessBucket, Supervisor};
@@ -30,7 +31,6 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt as _, stream};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tonic::Status;
 use tracing::{Instrument as _, Span};
 use uuid::Uuid;
@@ -143,9 +143,7 @@ impl TransferClient {
     where
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let mut task = JoinSet::new();
-        task.spawn_on(call(self.api.clone()), &self.api_runtime);
-        task.join_next().await.and_then(Result::ok).ok_or_else(stopped)?
+        run_on(&self.api_runtime, call(self.api.clone())).await.ok_or_else(stopped)?
     }
 }
 

@@ -17,6 +17,9 @@ use crate::context::target_view::TargetView;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Delay before a sample is added again while a handler is reading the history.
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
+
 /// Takes samples on request and periodically.
 pub struct Sampler {
     cores: CoresHandle,
@@ -44,7 +47,15 @@ impl Sampler {
         loop {
             timers::tick(SAMPLE_INTERVAL).await;
             let after = self.read(|target| target.active_metrics());
-            self.recent.lock().add(&before, &after, clock::now_ms());
+            // This task shares the wakeups of the failover runtime, so it must not block on a handler (CONTROL C78).
+            while self
+                .recent
+                .try_lock()
+                .map(|mut recent| recent.add(&before, &after, clock::now_ms()))
+                .is_none()
+            {
+                tokio::time::sleep(LOCK_RETRY_DELAY).await;
+            }
             before = after;
         }
     }

@@ -1,10 +1,13 @@
-//! The three gRPC servers of a node, and the services that each one exposes.
+//! The four gRPC servers of a node, and the services that each one exposes.
 //!
 //! | listener | callers | authorized by |
 //! |---|---|---|
 //! | Unix socket | local administrators | file permissions |
 //! | cluster port, client ALPN | remote clients | a credential's role and project |
 //! | cluster port, member ALPN | other members | a registered key or a certificate from the cluster CA |
+//! | cluster port, forwarded ALPN | the handlers of other members, and joining nodes | the same, or a join token |
+//!
+//! Only the server for members runs on the failover runtime (CONTROL C78).
 
 pub(crate) mod request_metrics;
 mod socket;
@@ -42,6 +45,7 @@ use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use axum::middleware::from_fn_with_state;
 use futures_util::TryStreamExt as _;
 use tokio::net::UnixListener;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::service::Routes;
@@ -91,15 +95,20 @@ pub struct Listeners {
     pub socket: UnixListener,
     /// TLS connections of remote clients.
     pub clients: mpsc::Receiver<TlsConnection>,
-    /// TLS connections of members and joining nodes.
+    /// TLS connections of Raft and the agents of other members.
     pub members: mpsc::Receiver<TlsConnection>,
+    /// TLS connections of the handlers of other members, and of joining nodes.
+    pub forwarded: mpsc::Receiver<TlsConnection>,
 }
 
-/// Spawns the servers, which run until the runtime shuts down.
-pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
-    let Listeners { socket, clients, members } = listeners;
+/// Spawns the servers, which run until their runtimes shut down. That for members runs on the current one.
+pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics, management: &Handle) {
+    let Listeners { socket, clients, members, forwarded } = listeners;
     let server = for_network(Server::builder()).add_routes(with_audit(member_routes(&api)));
-    spawn("members", server.serve_with_incoming(ReceiverStream::new(members)));
+    spawn("members", server.clone().serve_with_incoming(ReceiverStream::new(members)));
+
+    let _management = management.enter();
+    spawn("forwarded", server.serve_with_incoming(ReceiverStream::new(forwarded)));
 
     let limited = || {
         Server::builder().concurrency_limit_per_connection(CONCURRENT_REQUESTS_MAX).timeout(REQUEST_TIMEOUT)

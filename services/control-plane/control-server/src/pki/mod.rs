@@ -50,8 +50,9 @@ pub use self::crypto::fingerprint;
 pub use self::error::PkiError;
 pub(crate) use self::issuance::state_and_voters;
 pub(crate) use self::keyring::{Keyring, join_key};
-pub(crate) use self::tls::{ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config};
+pub(crate) use self::tls::{ALPN_FORWARDED, ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config};
 pub use self::trust::{Peer, PeerError};
+use crate::runtimes::WorkClass;
 
 /// Returns the CA fingerprint in a join secret, or `None` if it is missing or was cut off.
 pub(crate) fn ca_fingerprint_in(secret: &str) -> Option<&str> {
@@ -167,8 +168,11 @@ impl Pki {
     }
 
     /// Returns the client configuration for member connections.
-    pub(crate) fn client(&self) -> Option<Arc<ClientConfig>> {
-        self.config(|configs| &configs.client)
+    pub(crate) fn client(&self, class: WorkClass) -> Option<Arc<ClientConfig>> {
+        match class {
+            WorkClass::Failover => self.config(|configs| &configs.client),
+            WorkClass::Management => self.config(|configs| &configs.forwarded),
+        }
     }
 
     /// Returns the client configuration for data links.
@@ -213,7 +217,7 @@ impl Pki {
         self.active().map(|active| active.keyring.trust.report()).unwrap_or_default()
     }
 
-    /// Waits for the round of probes that is in progress, if any.
+    /// Waits for the round of probes that is in progress, if any. Call it only on the failover runtime.
     pub(crate) async fn wait_for_probes(&self) {
         drop(self.removals.round().lock().await);
     }

@@ -63,17 +63,15 @@ impl ControlPlane {
         if !self.pki.removals.is_round_due() {
             return;
         }
-        let guard = Arc::clone(self.pki.removals.round()).lock_owned().await;
-        if !self.pki.removals.is_round_due() {
-            return;
-        }
         // A separate task completes the round even if the waiting call is canceled.
-        let round = tokio::spawn(async move {
-            if let Some(reports) = self.probe_removals().await {
+        let round = self.runtime.handle().clone().spawn(async move {
+            let _guard = self.pki.removals.round().lock().await;
+            if self.pki.removals.is_round_due()
+                && let Some(reports) = self.probe_removals().await
+            {
                 self.pki.add_reports(reports);
                 self.pki.removals.confirm();
             }
-            drop(guard);
         });
         // A panic has already been reported.
         let _ = round.await;

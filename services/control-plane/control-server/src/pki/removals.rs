@@ -5,7 +5,6 @@
 //! only suspends trust until the local state has caught up.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -27,7 +26,7 @@ pub(super) struct Removals {
     reports: Mutex<Reports>,
     /// The time of the last contact with a leader, or the end of the last round.
     confirmed: Mutex<Option<Instant>>,
-    round: Arc<tokio::sync::Mutex<()>>,
+    round: tokio::sync::Mutex<()>,
 }
 
 impl Removals {
@@ -35,8 +34,8 @@ impl Removals {
         *self.confirmed.lock() = Some(Instant::now());
     }
 
-    /// Held during a round.
-    pub(super) fn round(&self) -> &Arc<tokio::sync::Mutex<()>> {
+    /// Held during a round. Lock it only on the failover runtime: a waiter that is not polled blocks those behind it.
+    pub(super) fn round(&self) -> &tokio::sync::Mutex<()> {
         &self.round
     }
 

@@ -95,7 +95,7 @@ async fn only_data_links_use_aes_128() {
     let server = node(1, ca, &[]);
     let client = pki(&node(2, ca, &[]));
     let link = client.link().expect("node has a certificate");
-    let member = client.client().expect("node has a certificate");
+    let member = client.client(WorkClass::Failover).expect("node has a certificate");
     assert_eq!(handshake(link, &server).await, Some(CipherSuite::TLS13_AES_128_GCM_SHA256));
     assert_eq!(handshake(member, &server).await, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
     assert_eq!(handshake(api_client(ca), &server).await, Some(CipherSuite::TLS13_AES_256_GCM_SHA384));
@@ -109,7 +109,7 @@ async fn clients_tokens_and_stopped_nodes_follow_rotations() {
     let server = node(1, &cas[EARLIER_CAS_MAX + 1], &signer.ca_keys);
     for (index, ca) in cas.iter().enumerate() {
         let joining = join_config(&fingerprint(&der(ca))).expect("build configuration");
-        let stopped = pki(&node(2, ca, &[])).client().expect("node has a certificate");
+        let stopped = pki(&node(2, ca, &[])).client(WorkClass::Failover).expect("node has a certificate");
         let accepted = [
             accepts(api_client(ca), &server).await,
             accepts(joining, &server).await,
@@ -128,7 +128,7 @@ async fn retired_ca_admits_only_registered_keys() {
     let mut local = node(1, &cas[1], &cas);
     let just_joined = node(4, &cas[1], &cas);
     local.follow(&state(&cas[1], &[&local, &was_down]));
-    let client = pki(&local).client().expect("node has a certificate");
+    let client = pki(&local).client(WorkClass::Failover).expect("node has a certificate");
     for (peer, is_member) in [(&was_down, true), (&just_joined, true), (&forged, false)] {
         assert_eq!(local.trust.authenticate(&chain(peer)).is_ok(), is_member);
         assert_eq!(accepts(Arc::clone(&client), peer).await, is_member);

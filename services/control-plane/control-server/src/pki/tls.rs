@@ -18,9 +18,10 @@ use super::error::PkiError;
 use super::keyring::Keyring;
 use super::trust::{Trust, is_signed_by};
 
-/// ALPN protocols (RFC 7301) for API clients, members and data links.
+/// ALPN protocols (RFC 7301) for API clients, members, the management calls of members, and data links.
 const ALPN_CLIENT: &[u8] = b"h2";
 pub(crate) const ALPN_MEMBER: &[u8] = b"ashlar-member/1";
+pub(crate) const ALPN_FORWARDED: &[u8] = b"ashlar-forwarded/1";
 pub(crate) const ALPN_LINK: &[u8] = b"ashlar-link/2";
 
 /// How a server is recognized as a member.
@@ -132,6 +133,7 @@ impl ClientCertVerifier for Verifier {
 pub(super) struct TlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
+    pub(super) forwarded: Arc<ClientConfig>,
     pub(super) link: Arc<ClientConfig>,
 }
 
@@ -148,7 +150,7 @@ impl TlsConfigs {
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&version::TLS13])?;
         let server = server.with_client_cert_verifier(Arc::<Verifier>::clone(&verifier));
         let mut server = server.with_single_cert(all.clone(), key.clone_key())?;
-        server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_LINK].map(Vec::from).into();
+        server.alpn_protocols = [ALPN_CLIENT, ALPN_MEMBER, ALPN_FORWARDED, ALPN_LINK].map(Vec::from).into();
         let client_config = |provider, protocol: &[u8]| {
             let client =
                 ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&version::TLS13])?;
@@ -161,9 +163,15 @@ impl TlsConfigs {
             Ok::<_, TlsError>(client)
         };
         let client = client_config(provider(), ALPN_MEMBER)?;
+        let forwarded = client_config(provider(), ALPN_FORWARDED)?;
         // The server follows the client's order of cipher suites.
         let link = client_config(link_provider(), ALPN_LINK)?;
-        Ok(Some(Self { server: Arc::new(server), client: Arc::new(client), link: Arc::new(link) }))
+        Ok(Some(Self {
+            server: Arc::new(server),
+            client: Arc::new(client),
+            forwarded: Arc::new(forwarded),
+            link: Arc::new(link),
+        }))
     }
 }
 

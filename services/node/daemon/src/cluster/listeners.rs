@@ -21,6 +21,7 @@ use super::local_addresses::{AdvertisedAddresses, report_missing};
 use super::portal_plan::{PlannedPortal, plan_portals};
 use super::{ClusterError, assigned_addresses};
 use crate::config::Config;
+use crate::state_directory::DirectoryError;
 
 /// A listening socket for cluster traffic.
 #[derive(Clone)]
@@ -67,6 +68,19 @@ fn bind_sockets(config: &Config, existing: &[ClusterSocket]) -> Result<Vec<Clust
 
 fn shared_listeners(sockets: &[ClusterSocket]) -> Vec<Arc<TcpListener>> {
     sockets.iter().map(|socket| Arc::clone(&socket.listener)).collect()
+}
+
+/// Stores the addresses without blocking the agent's thread on the disk.
+async fn save_addresses(config: &Config, assigned: &[IpAddr]) -> Result<(), ClusterError> {
+    let directory = config.state_directory.clone();
+    let assigned = assigned.to_vec();
+    match tokio::task::spawn_blocking(move || assigned_addresses::save(&directory, &assigned)).await {
+        Ok(saved) => Ok(saved?),
+        Err(error) => {
+            let path = config.state_directory.clone();
+            Err(DirectoryError::System { operation: "write to", path, source: error.into() }.into())
+        }
+    }
 }
 
 impl Listeners {
@@ -141,8 +155,11 @@ impl Listeners {
         let config = self.config.with_addresses(&assigned);
         let sockets = bind_sockets(&config, &self.sockets)?;
         let portals = self.add_portals(&config).await;
-        let result = portals.and_then(|portals| {
-            assigned_addresses::save(&config.state_directory, &assigned)?;
+        let portals = match portals {
+            Ok(portals) => save_addresses(&config, &assigned).await.map(|()| portals),
+            failed => failed,
+        };
+        let result = portals.map(|portals| {
             tracing::info!(addresses = ?assigned, "listen addresses changed");
             self.assigned = assigned;
             self.portals = portals;
@@ -150,7 +167,6 @@ impl Listeners {
             self.sockets = sockets;
             self.missing_watcher.abort();
             self.missing_watcher = report_missing(&config, Arc::clone(&self.report));
-            Ok(())
         });
         // After a failure, this closes the new portals instead.
         let port_ids = self.portals.iter().map(|open| (open.bound, open.planned.portal.port_id));

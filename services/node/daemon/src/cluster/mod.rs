@@ -61,6 +61,7 @@ use ashlar_volume::{
     RestoreSettings,
 };
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::environment::NodeEnvironment;
@@ -236,6 +237,7 @@ impl Cluster {
         target: &Target<VolumeOpener>,
         restore: RestoreSettings,
         request_metrics: RequestMetrics,
+        management: &Handle,
     ) -> Result<(Self, PendingListeners), ClusterError> {
         let settings = &config.cluster;
         let connector = PeerConnector::new(settings.data);
@@ -278,16 +280,15 @@ impl Cluster {
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
         let sampler = Sampler::start(cores.clone(), Box::new(target.clone()), network, handle.clone());
         let cluster = Self { plane, handle, transfers, sampler, agent };
-        let socket = ashlar_api::listen(&config.state_directory)
-            .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
         let (tls, incoming_tls) = mpsc::channel(CLIENT_BACKLOG);
         let (members, incoming_members) = mpsc::channel(1);
+        let (forwarded, incoming_forwarded) = mpsc::channel(CLIENT_BACKLOG);
         let (clients, incoming_clients) = mpsc::channel(CLIENT_BACKLOG);
         tokio::spawn(accept_tls(
             Arc::clone(&cluster.plane),
             incoming_tls,
-            TlsRoutes { members, clients, links: links.clone() },
+            TlsRoutes { members, forwarded, clients, links: links.clone() },
         ));
         tokio::spawn(accept_loop(
             listeners.subscribe(),
@@ -296,6 +297,9 @@ impl Cluster {
         let allocator = cluster.agent.engine().platform().core_allocator().clone();
         tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
         let (address_requests, requests) = mpsc::channel(1);
+        let in_management = management.enter();
+        let socket = ashlar_api::listen(&config.state_directory)
+            .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let api = Api::new(
             Arc::clone(&cluster.plane),
             cluster.handle.clone(),
@@ -306,8 +310,14 @@ impl Cluster {
             address_requests,
         )
         .map_err(ClusterError::TransferThread)?;
-        let sources = ashlar_api::Listeners { socket, clients: incoming_clients, members: incoming_members };
-        ashlar_api::serve(api, sources, request_metrics);
+        drop(in_management);
+        let sources = ashlar_api::Listeners {
+            socket,
+            clients: incoming_clients,
+            members: incoming_members,
+            forwarded: incoming_forwarded,
+        };
+        ashlar_api::serve(api, sources, request_metrics, management);
         Ok((cluster, PendingListeners { listeners, requests }))
     }
 

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control_server::runtimes::run_on;
 use ashlar_http::{KeepAlive, Limits};
 use axum::Router;
 use axum::extract::State;
@@ -15,6 +16,7 @@ use axum::routing::get;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 
 use super::{Snapshot, render};
 
@@ -50,10 +52,11 @@ pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, bound))
 }
 
-/// Serves requests until the runtime shuts down.
-pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>) {
+/// Serves requests until the runtime shuts down. Only scrapes run on `management`, so that a flood of API calls cannot
+/// fail a health check (CONTROL C79).
+pub async fn serve<S: Source>(listener: TcpListener, source: Arc<S>, management: Handle) {
     let router = Router::new()
-        .route("/metrics", get(metrics::<S>))
+        .route("/metrics", get(move |source, headers| metrics_on::<S>(management, source, headers)))
         .route("/healthz", get(health::<S>))
         .with_state(source);
     ashlar_http::serve(&listener, None, router, LIMITS).await;
@@ -92,6 +95,11 @@ async fn respond(snapshot: Snapshot, compressed: bool) -> Result<Response, Box<d
         Ok(response)
     });
     task.await?
+}
+
+async fn metrics_on<S: Source>(runtime: Handle, source: State<Arc<S>>, headers: HeaderMap) -> Response {
+    let response = run_on(&runtime, metrics(source, headers)).await;
+    response.unwrap_or_else(|| StatusCode::SERVICE_UNAVAILABLE.into_response())
 }
 
 async fn metrics<S: Source>(State(source): State<Arc<S>>, headers: HeaderMap) -> Response {
