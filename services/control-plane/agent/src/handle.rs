@@ -25,8 +25,11 @@ use crate::history::transfers::DataRequest;
 use crate::node::roster::StoredCluster;
 use crate::volume_statuses::VolumeSelection;
 
-/// Maximum number of queued requests, and of requests in progress.
+/// Maximum number of requests in progress for each queue whose requests mostly wait for devices or other nodes.
 const REQUESTS_MAX: usize = 1024;
+
+/// The same for each queue whose requests read all volumes on the agent's thread, which a takeover then waits for.
+const SCANS_MAX: usize = 4;
 
 type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
@@ -50,30 +53,75 @@ enum Request {
     RemoveDevice(DeviceId, Reply<()>),
 }
 
+/// Requests wait only for those of their own queue (CONTROL C78).
+#[derive(Debug, Clone)]
+struct Queues {
+    /// From the agents of other nodes, which includes their takeovers.
+    peers: mpsc::Sender<Request>,
+    statuses: mpsc::Sender<Request>,
+    /// Apart from the statuses, because these can wait for a quorum.
+    path_reports: mpsc::Sender<Request>,
+    others: mpsc::Sender<Request>,
+}
+
+impl Queues {
+    fn select(&self, request: &Request) -> &mpsc::Sender<Request> {
+        match request {
+            Request::OpenReplicas(..) | Request::ServeAgent(..) => &self.peers,
+            Request::VolumeStatuses(..)
+            | Request::ReplicaUsage(..)
+            | Request::DeviceStatuses(..)
+            | Request::StoredClusters(..) => &self.statuses,
+            Request::ReportHostPaths(..) => &self.path_reports,
+            Request::ViewUsage(..)
+            | Request::ChangedRanges(..)
+            | Request::Transfer(..)
+            | Request::OpenEpoch(..)
+            | Request::BackUpRecord(..)
+            | Request::Timings(..)
+            | Request::AddDevice(..)
+            | Request::ImportDevices(..)
+            | Request::RemoveDevice(..) => &self.others,
+        }
+    }
+}
+
+/// Starts a task that serves `limit` requests at a time. As many can be queued, and further callers wait.
+fn start_queue<E: Environment>(agent: &Rc<Agent<E>>, limit: usize) -> mpsc::Sender<Request> {
+    let (sender, mut receiver) = mpsc::channel(limit);
+    let server = Rc::clone(agent);
+    agent.engine().spawn(async move {
+        let requests = stream::poll_fn(|context| receiver.poll_recv(context));
+        requests.for_each_concurrent(limit, |request| serve(&server, request)).await;
+    });
+    sender
+}
+
 /// Calls the [`Agent`] methods of the same names. A request runs to completion even if its caller is canceled. In
 /// addition to the errors of those methods, each fails with [`AgentError::Stopped`] during shutdown.
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
     local: Primary,
     keyring: watch::Receiver<Keyring>,
-    requests: mpsc::Sender<Request>,
+    queues: Queues,
 }
 
 impl AgentHandle {
     /// Starts serving requests on the agent's thread.
     pub fn new<E: Environment>(agent: &Rc<Agent<E>>) -> Self {
-        let (requests, mut receiver) = mpsc::channel(REQUESTS_MAX);
-        let server = Rc::clone(agent);
-        agent.engine().spawn(async move {
-            let requests = stream::poll_fn(|context| receiver.poll_recv(context));
-            requests.for_each_concurrent(REQUESTS_MAX, |request| serve(&server, request)).await;
-        });
-        Self { local: agent.local(), keyring: agent.watch_keyring(), requests }
+        let queues = Queues {
+            peers: start_queue(agent, REQUESTS_MAX),
+            statuses: start_queue(agent, SCANS_MAX),
+            path_reports: start_queue(agent, SCANS_MAX),
+            others: start_queue(agent, REQUESTS_MAX),
+        };
+        Self { local: agent.local(), keyring: agent.watch_keyring(), queues }
     }
 
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, AgentError> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(request(reply)).await.map_err(|_| AgentError::Stopped)?;
+        let request = request(reply);
+        self.queues.select(&request).send(request).await.map_err(|_| AgentError::Stopped)?;
         response.await.map_err(|_| AgentError::Stopped)?
     }
 
