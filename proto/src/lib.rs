@@ -12,6 +12,7 @@ pub mod reason;
 pub mod rpc;
 pub mod short_id;
 pub mod size;
+pub mod text;
 pub mod trace;
 mod volume_spec;
 

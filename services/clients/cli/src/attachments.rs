@@ -11,6 +11,7 @@ use ashlar_attach::paths::RECONCILE_INTERVAL;
 use ashlar_attach::persistent::{Attacher, Cluster, Record};
 use ashlar_client::api::status_to_failure;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
 use ashlar_client::project;
 use ashlar_client::reconnecting::ReconnectingClient;
 use ashlar_host_tools::attachment::{AttachmentIdentity, discover_paths};
@@ -139,10 +140,10 @@ pub(crate) fn reconcile() -> Outcome {
             passes.tick().await;
             let problems = attacher.reconcile().await?;
             for problem in reported.difference(&problems) {
-                eprintln!("resolved: {problem}");
+                output::note(&format!("resolved: {problem}"));
             }
             for problem in problems.difference(&reported) {
-                eprintln!("{problem}");
+                output::note(problem);
             }
             reported = problems;
         }

@@ -137,7 +137,7 @@ fn append(path: &Path, key: &MasterKey) -> Result<(), KeyringError> {
 
 fn warn_if_public(path: &Path) {
     if let Some(warning) = Keyring::permission_warning(path) {
-        let _ = writeln!(io::stderr(), "ashlar: warning: {warning}");
+        output::note(&format!("ashlar: warning: {warning}"));
     }
 }
 
@@ -166,11 +166,10 @@ fn generate(path: &Path, format: Format) -> Outcome {
         return output::print_document(&json!({ "id": id }));
     }
     // Only the ID goes to standard output, for scripts. A failed hint must not hide it.
-    let _ = writeln!(
-        io::stderr(),
+    output::note(&format!(
         "added a master key to {}; back the file up, copy it to all nodes, and run `ashlar key activate {id}`",
         path.display()
-    );
+    ));
     output::print(&format!("{id}\n"))
 }
 

@@ -1,5 +1,8 @@
 //! The `ashlar` command-line tool.
 
+// Only `ashlar_client::output` escapes what it prints.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 mod attachments;
 mod backup;
 mod cluster;
@@ -37,7 +40,6 @@ mod watch;
 #[cfg(test)]
 mod width_checks;
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
 use ashlar_client::exit::Outcome;
@@ -218,8 +220,7 @@ fn main() -> ExitCode {
     match run(&cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Ignore write errors: stderr may be closed.
-            let _ = writeln!(std::io::stderr(), "ashlar: {failure}");
+            output::note(&format!("ashlar: {failure}"));
             failure.code()
         }
     }

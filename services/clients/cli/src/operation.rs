@@ -87,7 +87,7 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
             let all = ListOperationsResponse { operations, ..ListOperationsResponse::default() };
             if all.operations.is_empty() && format == Format::Table {
                 // Standard output stays empty, so that scripts can test it.
-                eprintln!("no operations are in progress");
+                output::note("no operations are in progress");
             }
             format.render(&all, |all| all.operations.iter().map(render).collect())
         }),

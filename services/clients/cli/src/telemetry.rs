@@ -1,5 +1,6 @@
 //! Trace export for API calls (docs/how-to/tracing.md).
 
+use ashlar_client::output;
 use ashlar_telemetry::{Exporter, Settings};
 use tracing_subscriber::prelude::*;
 
@@ -13,7 +14,7 @@ pub(crate) fn start() -> Option<Exporter> {
     let instance = std::process::id().to_string();
     let settings = Settings { endpoint, sample_ratio: 1.0, service: "ashlar", instance };
     let Ok(exporter) = Exporter::start(settings) else {
-        eprintln!("ashlar: tracing is disabled: {ENDPOINT_VARIABLE} must be http://HOST:PORT");
+        output::note(&format!("ashlar: tracing is disabled: {ENDPOINT_VARIABLE} must be http://HOST:PORT"));
         return None;
     };
     tracing_subscriber::registry().with(exporter.layer()).init();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_client::api::{ApiArgs, EndpointArgs};
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
 use ashlar_client::units::parse_duration;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::Readiness;
@@ -90,7 +91,7 @@ impl WaitArgs {
                         format!("timed out after {limit:?}: {state}"),
                     ));
                 }
-                None => eprintln!("ashlar: still {action}: {state}"),
+                None => output::note(&format!("ashlar: still {action}: {state}")),
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -180,7 +181,7 @@ impl Waiter<'_> {
                 return Err(Failure::new(Exit::Unavailable, action, reason));
             }
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
-                eprintln!("ashlar: still {action}: {state}");
+                output::note(&format!("ashlar: still {action}: {state}"));
                 last_progress = Instant::now();
             }
             std::thread::sleep(POLL_INTERVAL);

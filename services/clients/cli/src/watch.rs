@@ -1,6 +1,5 @@
 //! `--watch`: refreshes a command's output periodically.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
@@ -8,9 +7,6 @@ use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, PipeState, wrap_to_terminal};
 use ashlar_client::units::parse_duration;
 use clap::Args;
-
-/// Moves to the upper left corner and clears the terminal (ECMA-48).
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Minimum refresh interval, to limit API load.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -48,10 +44,9 @@ impl WatchArgs {
     /// Prints the output of `render`, once or, with `--watch`, until stdout is closed.
     pub(crate) fn show(&self, render: impl Fn() -> Outcome<String>) -> Outcome {
         let Some(interval) = self.watch else { return output::print(&wrap_to_terminal(render()?)) };
-        let prefix = if std::io::stdout().is_terminal() { CLEAR } else { "" };
         loop {
             let text = wrap_to_terminal(render()?);
-            if output::print_streaming(&format!("{prefix}{text}"))? == PipeState::Closed {
+            if output::redraw(&text)? == PipeState::Closed {
                 return Ok(());
             }
             std::thread::sleep(interval.max(INTERVAL_MIN));

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::output;
+
 /// Time between two redraws.
 pub const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -31,7 +33,7 @@ impl Progress {
 
     /// Prints a line to stderr, above the bar.
     pub fn println(&self, line: &str) {
-        self.0.suspend(|| eprintln!("{line}"));
+        self.0.suspend(|| output::note(line));
     }
 
     /// Sets the number of completed bytes.

@@ -117,7 +117,7 @@ fn ask(question: &str, word: &str, format: Format) -> Outcome {
         return Err(refused("the plan is not confirmed")
             .hint("check it, make sure that the old cluster is gone, and use --yes and --old-cluster-gone"));
     }
-    eprint!("\n{question} Type \"{word}\": ");
+    output::prompt(&format!("\n{question} Type \"{word}\": "));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(|error| Failure::new(Exit::Failed, ACTION, error))?;
     if answer.trim() == word { Ok(()) } else { Err(refused("canceled")) }

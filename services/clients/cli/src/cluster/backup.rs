@@ -111,7 +111,7 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
         Format::Table => output::print(&output::wrap_to_terminal(warning)),
         // Keep the warning out of the structured output.
         Format::Structured => {
-            eprint!("ashlar: {warning}");
+            output::prompt(&format!("ashlar: {warning}"));
             Ok(())
         }
     }

@@ -99,9 +99,9 @@ fn recover(args: &RecoverArgs, format: Format) -> Outcome {
         LocalClusterServiceClient::new(channel).recover_cluster(request).await
     })?;
     let cluster = waiter.poll("waiting for the recovered cluster to become ready", node_readiness)?;
-    eprintln!(
+    output::note(
         "ashlar: devices store no backup targets; once the volumes are back, `ashlar cluster check` names \
-         those whose backups have stopped"
+         those whose backups have stopped",
     );
     output::print(&format.render(&cluster, render)?)
 }

@@ -112,7 +112,7 @@ pub(super) fn init(args: &InitArgs, format: Format) -> Outcome {
     let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
     output::print(&format.render(&cluster, super::render)?)?;
     if format == Format::Table && cluster.members.iter().all(|member| is_loopback(&member.address)) {
-        eprintln!("{LOOPBACK_NOTE}");
+        output::note(LOOPBACK_NOTE);
     }
     Ok(())
 }
@@ -141,7 +141,7 @@ pub(super) fn token(args: &TokenArgs, format: Format) -> Outcome {
         output::print(&format!("ashlar cluster join {}\n", shell_word(&response.token)))?;
     }
     if first.token.split_once('/').is_some_and(|(address, _)| is_loopback(address)) {
-        eprintln!("{LOOPBACK_NOTE}, and create new tokens");
+        output::note(&format!("{LOOPBACK_NOTE}, and create new tokens"));
     }
     Ok(())
 }

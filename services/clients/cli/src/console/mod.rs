@@ -3,7 +3,6 @@
 mod login;
 mod terminal;
 
-use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -145,8 +144,7 @@ fn announce(console: &Console, format: Format) -> Outcome {
     if let Some(fingerprint) = fingerprint {
         notes += &format!("SHA-256 fingerprint of the certificate: {fingerprint}\n");
     }
-    // Ignore write errors: stderr may be closed.
-    let _ = std::io::stderr().write_all(notes.as_bytes());
+    output::prompt(&notes);
     output::print(&format!("{}\n", link.unwrap_or(url)))
 }
 

@@ -171,7 +171,7 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     let plan = backups.plan(&selection, &salvage.volumes()).inspect_err(|_| {
         // There will be no summary, and the warnings may explain why the volume was not found.
         for warning in &warnings {
-            eprintln!("ashlar: warning: {warning}");
+            output::note(&format!("ashlar: warning: {warning}"));
         }
     })?;
     if plan.segments.is_empty() {

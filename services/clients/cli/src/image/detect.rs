@@ -18,6 +18,7 @@ use std::io::{Error, Result};
 use ashlar_backup::BLOCK_BYTES;
 use ashlar_client::image_format::{Compression, FileKind, ImageFormat};
 use ashlar_client::image_probe;
+use ashlar_client::output;
 
 use super::input::Input;
 use super::{SECTOR_BYTES, invalid};
@@ -90,9 +91,9 @@ pub(super) fn format(input: &Input, declared: Option<ImageFormat>) -> Result<Ima
     let unit_bytes = if footer.is_some() { BLOCK_BYTES as u64 } else { ROUND_BYTES };
     match (named, kind) {
         (Some(RAW), _) if may_be_disk(input, SECTOR_BYTES) => {
-            eprintln!(
+            output::note(&format!(
                 "warning: this has the signature of a {kind}, but is imported as raw because of its name"
-            );
+            ));
             Ok(ImageFormat::Raw)
         }
         (Some(named @ FileKind::Image(format)), _) if has_signature(named) => Ok(format),

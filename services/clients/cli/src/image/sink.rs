@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf, absolute};
 
 use ashlar_client::image_format::{FileKind, ImageFormat};
+use ashlar_client::output;
 use ashlar_client::stdio::is_stdio;
 use clap::Args;
 use rustix::fs::{Advice, FallocateFlags, OFlags};
@@ -187,10 +188,10 @@ impl Sink {
                  for one; write a .raw or .qcow2 file, or use --allow-ambiguous and import it with {options}"
             )));
         }
-        eprintln!(
+        output::note(&format!(
             "warning: the disk starts like a {kind}; give copies of this export a name that ends in .raw, or \
              import them with {options}"
-        );
+        ));
         Ok(())
     }
 

@@ -1,7 +1,5 @@
 //! `ashlar snapshot diff`: the changed or allocated ranges of a snapshot.
 
-use std::io::{self, Write};
-
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
@@ -41,7 +39,7 @@ pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
             snapshot.volume, base.volume
         );
         // The result is still useful if stderr is closed.
-        let _ = writeln!(io::stderr(), "ashlar: {note}");
+        output::note(&format!("ashlar: {note}"));
     }
     // Use UIDs, because a name can pass to another snapshot between two pages.
     let name = snapshot.name;

@@ -97,7 +97,7 @@ pub(super) fn attach(args: &AttachArgs, format: Format) -> Outcome {
     };
     let attached = attachments::run(&action, async |attacher| attacher.attach(&request).await)?;
     for warning in &attached.warnings {
-        eprintln!("ashlar: warning: {warning}");
+        output::note(&format!("ashlar: warning: {warning}"));
     }
     if format == Format::Table {
         return output::print(&summary(&attached));

@@ -209,7 +209,7 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     let summary = format!("{name} exported to {path}: {} of data{verified}", format_bytes(data_bytes));
     // Standard output has other names too, such as /dev/stdout.
     if is_stream {
-        eprintln!("{summary}");
+        output::note(&summary);
         return Ok(());
     }
     output::print_success(&summary)

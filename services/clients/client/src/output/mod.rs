@@ -1,11 +1,15 @@
 //! Command output as a table, JSON or YAML.
+//!
+//! All output passes through [`print()`], [`redraw`] or [`note`], which escape control characters. Commands can
+//! therefore include any text from the cluster.
 
 mod layout;
 mod yaml;
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::sync::OnceLock;
 
+use ashlar_proto::text::escape;
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
@@ -18,6 +22,12 @@ use crate::exit::{Exit, Failure, Outcome};
 
 /// Table width when stdout is not a terminal.
 const TABLE_COLUMNS_MAX: u16 = 80;
+
+/// The control characters with which commands lay out their output.
+const LAYOUT: [char; 2] = ['\n', '\t'];
+
+/// Moves to the upper left corner and clears the terminal (ECMA-48).
+const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -131,6 +141,27 @@ pub fn print(text: &str) -> Outcome {
 
 /// Like [`print()`], but reports a broken pipe so that streaming commands can stop.
 pub fn print_streaming(text: &str) -> Outcome<PipeState> {
+    write_stdout(&escape(text, &LAYOUT))
+}
+
+/// Like [`print_streaming`], but first clears the screen if stdout is a terminal.
+pub fn redraw(text: &str) -> Outcome<PipeState> {
+    let prefix = if io::stdout().is_terminal() { CLEAR } else { "" };
+    write_stdout(&format!("{prefix}{}", escape(text, &LAYOUT)))
+}
+
+/// Writes a line to stderr.
+pub fn note(line: &str) {
+    prompt(&format!("{line}\n"));
+}
+
+/// Like [`note`], without ending the line.
+pub fn prompt(text: &str) {
+    // Stderr may be closed, and there is nowhere to report that.
+    let _ = io::stderr().write_all(escape(text, &LAYOUT).as_bytes());
+}
+
+fn write_stdout(text: &str) -> Outcome<PipeState> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(PipeState::Open),

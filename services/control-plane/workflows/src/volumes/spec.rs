@@ -51,7 +51,7 @@ pub fn describe_spec(spec: volumes::VolumeSpec) -> VolumeSpec {
 fn parse_spec(spec: VolumeSpec) -> Result<SpecPatch, Status> {
     Ok(SpecPatch {
         replica_count: parse_replica_count(spec.replica_count)?,
-        domain: parse_failure_domain(&spec.failure_domain),
+        domain: parse_failure_domain(&spec.failure_domain)?,
         class: parse_optional_name("class", &spec.class)?.map(Some),
         node: parse_optional_name("pinned_node", &spec.pinned_node)?.map(Some),
         preferred_topology: Some(parse_topology(spec.preferred_topology)?)
@@ -292,11 +292,14 @@ fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
 }
 
 /// Parses a failure domain. An empty one selects the default.
-fn parse_failure_domain(text: &str) -> Option<FailureDomain> {
+fn parse_failure_domain(text: &str) -> Result<Option<FailureDomain>, Status> {
     match text {
-        "" => None,
-        "node" => Some(FailureDomain::Node),
-        "device" => Some(FailureDomain::Device),
-        key => Some(FailureDomain::Topology(key.to_owned())),
+        "" => Ok(None),
+        "node" => Ok(Some(FailureDomain::Node)),
+        "device" => Ok(Some(FailureDomain::Device)),
+        key if key.contains(char::is_control) => {
+            Err(invalid(format!("failure_domain: {key:?} has control characters")))
+        }
+        key => Ok(Some(FailureDomain::Topology(key.to_owned()))),
     }
 }

@@ -2,8 +2,6 @@
 
 mod writer;
 
-use std::io::IsTerminal;
-
 use ashlar_api::AUDIT_TARGET;
 use ashlar_telemetry::Exporter;
 use tracing::level_filters::LevelFilter;
@@ -40,7 +38,8 @@ pub fn start(settings: LogSettings, format: Option<LogFormat>, exporter: Option<
     let layer = tracing_subscriber::fmt::layer().with_writer(writer::start());
     let layer = match format.unwrap_or(settings.format) {
         LogFormat::Json => layer.json().flatten_event(true).boxed(),
-        LogFormat::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
+        // The writer could not tell colors from the escape sequences of a caller.
+        LogFormat::Text => layer.with_ansi(false).boxed(),
     };
     let subscriber = Registry::default().with(level).with(layer).with(exporter.map(Exporter::layer));
     // Fails only if a subscriber is already installed, as can happen in tests.

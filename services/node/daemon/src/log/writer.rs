@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use ashlar_proto::text::escape;
 use parking_lot::Mutex;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 
@@ -40,6 +41,12 @@ pub fn finish() {
     let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
 }
 
+/// Escapes an event, so that text from a caller or a host can neither forge another nor control a terminal.
+fn one_line(event: &[u8]) -> String {
+    let text = String::from_utf8_lossy(event);
+    format!("{}\n", escape(text.trim_end_matches('\n'), &[]))
+}
+
 /// Standard error, with a warning after lines were dropped.
 struct Stderr {
     dropped: Arc<OnceLock<ErrorCounter>>,
@@ -47,8 +54,10 @@ struct Stderr {
 }
 
 impl Write for Stderr {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        io::stderr().write(line)
+    /// Called once for each event.
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(one_line(event).as_bytes())?;
+        Ok(event.len())
     }
 
     /// Called whenever the queue has drained, so the warning itself is not dropped.
@@ -60,5 +69,18 @@ impl Write for Stderr {
             tracing::warn!(lines, "dropped log lines because standard error is read too slowly");
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_stays_on_one_line() {
+        assert_eq!(
+            one_line(b"WARN host=a\nINFO forged\x1b[2J\n"),
+            "WARN host=a\\u000aINFO forged\\u001b[2J\n"
+        );
     }
 }

@@ -375,6 +375,10 @@ impl VolumeService for Api {
         check_host_may_format(self, &request).await?;
         let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
         let volume = resolve_mutable_volume(self, resource_id("volumes", &name)?).await?;
+        // A line break would let a host forge lines in the description of the volume.
+        if filesystem.contains(char::is_control) {
+            return Err(Reason::InvalidField.status("filesystem: must not have control characters"));
+        }
         let format = Format { filesystem, is_done: done };
         workflows::submit(self, Command::Volume(VolumeCommand::RecordFormat { volume, host, format }))
             .await?;
