@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::credentials::{Permissions, Role, fetch_all, refreshed, register, revoke};
+use ashlar_client::credentials::{Lifetime, Permissions, Role, fetch_all, refreshed, register, revoke};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -54,9 +54,12 @@ pub(crate) struct CreateArgs {
     /// Volume that the host may attach. Can be repeated
     #[arg(long = "volume", value_name = "VOLUME", value_delimiter = ',', requires = "host")]
     volumes: Vec<String>,
-    /// Credential lifetime
-    #[arg(long, value_name = "TIME", default_value = "8760h", value_parser = parse_duration)]
-    ttl: Duration,
+    /// Credential lifetime [default: a year, or what remains of your own credential]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    ttl: Option<Duration>,
+    /// Let it expire later than your own credential. Only for cluster administrators
+    #[arg(long)]
+    outlive_creator: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -175,7 +178,8 @@ fn create(args: &CreateArgs) -> Outcome {
         None => Permissions::Role(args.role),
     };
     let project = ashlar_client::project::selected().map(ToString::to_string);
-    let registered = register(&args.node, &args.name, permissions, project.as_deref(), args.ttl);
+    let lifetime = Lifetime { ttl: args.ttl, may_outlive_creator: args.outlive_creator };
+    let registered = register(&args.node, &args.name, permissions, project.as_deref(), lifetime);
     let created = registered.and_then(|(credential, contents)| {
         let text = serde_json::to_vec_pretty(&contents);
         let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;

@@ -62,6 +62,15 @@ pub enum Permissions {
     },
 }
 
+/// How long a new credential is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lifetime {
+    /// `None` selects a year, or what remains of the caller's credential.
+    pub ttl: Option<Duration>,
+    /// Whether it may expire later than the caller's credential.
+    pub may_outlive_creator: bool,
+}
+
 /// Generates a key and registers its certificate. Returns the credential and the contents of its file. The
 /// credential is limited to `project`, if there is one.
 pub fn register(
@@ -69,16 +78,17 @@ pub fn register(
     name: &str,
     permissions: Permissions,
     project: Option<&str>,
-    ttl: Duration,
+    lifetime: Lifetime,
 ) -> Outcome<(Credential, CredentialFile)> {
     let action = &format!("creating credential {name}");
     let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
-    let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
+    let seconds = lifetime.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX));
     let mut request = CreateCredentialRequest {
         display_name: name.to_owned(),
         project: project.unwrap_or_default().to_owned(),
         certificate: certificate.der().to_vec(),
-        ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
+        ttl: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
+        outlive_creator: lifetime.may_outlive_creator,
         ..CreateCredentialRequest::default()
     };
     match permissions {

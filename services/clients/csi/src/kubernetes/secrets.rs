@@ -139,7 +139,9 @@ impl CredentialSecret<'_> {
                 let (random, ..) = Uuid::new_v4().as_fields();
                 let name = format!("{}{random:08x}", self.prefix());
                 let permissions = credentials::Permissions::Role(self.role);
-                let registered = credentials::register(api, &name, permissions, self.project, LIFETIME);
+                // `plan` derives the age of a credential from its expiry, so each must get the full lifetime.
+                let lifetime = credentials::Lifetime { ttl: Some(LIFETIME), may_outlive_creator: true };
+                let registered = credentials::register(api, &name, permissions, self.project, lifetime);
                 let (_, file) = match (registered, self.project) {
                     (Err(failure), Some(project)) if failure.exit() == Exit::NotFound => {
                         // The next call issues the credential.

@@ -50,6 +50,8 @@ struct RemoteCaller {
     path: Arc<str>,
     /// The project to which the caller was limited when the call started.
     project: Option<String>,
+    /// When that credential expires, in milliseconds since the Unix epoch.
+    expires_at_ms: u64,
 }
 
 /// The credential whose role and project apply to a call.
@@ -77,6 +79,11 @@ pub(crate) fn client_certificate<T>(request: &tonic::Request<T>) -> Option<&[u8]
 /// Returns the name of a remote client's credential. In a delegated call, it is that of the user.
 pub(crate) fn credential_name<T>(request: &tonic::Request<T>) -> Option<&str> {
     request.extensions().get::<RemoteCaller>().map(|caller| caller.name.as_str())
+}
+
+/// Returns when a remote client's credential expires, in milliseconds since the Unix epoch.
+pub(crate) fn credential_expiry_ms<T>(request: &tonic::Request<T>) -> Option<u64> {
+    request.extensions().get::<RemoteCaller>().map(|caller| caller.expires_at_ms)
 }
 
 /// A slot for one watch stream, with the caller's credential if the call is remote.
@@ -210,7 +217,7 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
     }
     let path: Arc<str> = request.uri().path().into();
     authorize(&principal, &path)?;
-    let Principal { name, credential: Credential { role, project, .. }, .. } = principal;
+    let Principal { name, credential: Credential { role, project, expires_at_ms, .. }, .. } = principal;
     let extensions = request.extensions_mut();
     // Some handlers apply further role-specific restrictions.
     extensions.insert(role);
@@ -229,6 +236,7 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
         name,
         path,
         project,
+        expires_at_ms,
     });
     Ok(request)
 }

@@ -27,7 +27,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
-use crate::authorization::{client_certificate, credential_name};
+use crate::authorization::{client_certificate, credential_expiry_ms, credential_name};
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::features::hosts::attachments::check_own_nqn;
@@ -155,11 +155,43 @@ fn parse_project(scope: &Scope, role: CredentialRole, requested: &str) -> Result
     Ok(Some(project.to_owned()))
 }
 
+/// Returns when a new credential expires. `creator_ms` is the expiry of the caller's, unless the caller is on a node.
+/// Without that bound, the holder of a credential could extend its access for ever.
+fn parse_expiry(
+    scope: &Scope,
+    request: &CreateCredentialRequest,
+    now_ms: u64,
+    creator_ms: Option<u64>,
+) -> Result<u64, Status> {
+    let seconds = request.ttl.map_or(TTL_S, |ttl| ttl.seconds);
+    if !(1..=TTL_S_MAX).contains(&seconds) {
+        let text = format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s");
+        return Err(Reason::InvalidField.status(text));
+    }
+    let wanted_ms = now_ms.saturating_add(seconds.unsigned_abs() * 1000);
+    let Some(creator_ms) = creator_ms.filter(|creator_ms| *creator_ms < wanted_ms) else {
+        return Ok(wanted_ms);
+    };
+    if request.ttl.is_none() && !request.outlive_creator {
+        return Ok(creator_ms);
+    }
+    let action = format!(
+        "create a credential that outlives its creator, which expires {}",
+        timestamp(creator_ms / 1000)
+    );
+    scope.check_unlimited(&action)?;
+    if request.outlive_creator {
+        return Ok(wanted_ms);
+    }
+    Err(Reason::NotAllowed.status(format!("cannot {action}; omit --ttl, or pass --outlive-creator")))
+}
+
 /// Validates a request and builds the credential to store.
 fn parse_request(
     state: &State,
     scope: &Scope,
     request: &CreateCredentialRequest,
+    creator_expiry_ms: Option<u64>,
 ) -> Result<credentials::Credential, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
@@ -185,18 +217,15 @@ fn parse_request(
     }
     ParsedCertificate::try_from(&CertificateDer::from(&*request.certificate))
         .map_err(|error| invalid(format!("certificate: invalid DER encoding: {error}")))?;
-    let seconds = request.ttl.map_or(TTL_S, |ttl| ttl.seconds);
-    if !(1..=TTL_S_MAX).contains(&seconds) {
-        return Err(invalid(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s")));
-    }
-    let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
+    let now_ms = now_ms();
+    let expires_at_ms = parse_expiry(scope, request, now_ms, creator_expiry_ms)?;
     let project = parse_project(scope, role, &request.project)?;
     let host = parse_host(state, &volume_scope(scope, project.as_ref()), request)?;
     Ok(credentials::Credential {
         certificate: fingerprint(&request.certificate),
         role,
         expires_at_ms,
-        ttl_s: seconds.unsigned_abs(),
+        ttl_s: expires_at_ms.saturating_sub(now_ms) / 1000,
         host,
         project,
     })
@@ -242,9 +271,10 @@ impl CredentialService for Api {
         request: Request<CreateCredentialRequest>,
     ) -> Result<Response<CreateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
+        let creator_expiry_ms = credential_expiry_ms(&request);
         let request = request.into_inner();
         let state = self.plane.read(State::clone).await?;
-        let credential = parse_request(&state, &self.scope, &request)?;
+        let credential = parse_request(&state, &self.scope, &request, creator_expiry_ms)?;
         self.plane.wait_for_certificate().await?;
         let name = stored_name(&state, &self.scope, &request.display_name, &credential)?;
         let created = to_proto(&state, &name, &credential);

@@ -45,6 +45,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use super::stored_clusters::{check_no_stored_replicas, load_roster};
+use crate::authorization::credential_expiry_ms;
 use crate::context::Api;
 use crate::features::health::evaluate_health;
 use crate::features::nodes::addresses::{
@@ -172,7 +173,9 @@ impl ClusterService for Api {
             return Err(Reason::InvalidField.status(text));
         }
         let secret = self.plane.generate_join_secret().await?;
-        let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
+        let wanted_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
+        // A token gives full access, so it must end with the access of its creator.
+        let expires_at_ms = wanted_ms.min(credential_expiry_ms(&request).unwrap_or(u64::MAX));
         self.commit(Command::Cluster(ClusterCommand::AddToken {
             hash: fingerprint(secret.as_bytes()),
             expires_at_ms,

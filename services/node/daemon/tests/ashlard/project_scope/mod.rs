@@ -286,3 +286,40 @@ fn limited_administrator_can_lock_out_neither_other_projects_nor_itself() {
     assert!(is_refused(&fixture.call(&limited, "CredentialService/DeleteCredential", own.clone())));
     fixture.run("CredentialService/DeleteCredential", own);
 }
+
+#[test]
+fn only_a_cluster_administrator_creates_what_outlives_its_credential() {
+    const CREATE: &str = "CredentialService/CreateCredential";
+    let fixture = Fixture::start(&["red"]);
+    for (name, project) in [("tenant", "red"), ("operator", "")] {
+        let request = CreateCredentialRequest {
+            display_name: name.to_owned(),
+            project: project.to_owned(),
+            role: CredentialRole::Admin.into(),
+            ttl: Some(prost_types::Duration { seconds: 1800, nanos: 0 }),
+            ..Default::default()
+        };
+        let creator = caller(&fixture.runtime, register(&fixture.member, request));
+        let all = fixture.run("CredentialService/ListCredentials", json!({}));
+        let mut all = all["credentials"].as_array().into_iter().flatten();
+        let expiry = all.find(|item| item["displayName"] == name).expect(name)["expireTime"].clone();
+        let create = |name: &str, ttl: Option<&str>, outlives: bool| {
+            let request = json!({
+                "display_name": name, "role": "CREDENTIAL_ROLE_ADMIN", "ttl": ttl, "outlive_creator": outlives
+            });
+            fixture.call(&creator, CREATE, request)
+        };
+        let default = create("default", None, false).expect("create credential");
+        assert_eq!(default["credential"]["expireTime"], expiry);
+        create("shorter", Some("60s"), false).expect("create credential");
+        assert!(is_refused(&create("longer", Some("3600s"), false)));
+        if project.is_empty() {
+            let successor = create("successor", None, true).expect("create credential");
+            assert!(successor["credential"]["expireTime"].as_str() > expiry.as_str());
+            let token = fixture.call(&creator, "ClusterService/CreateJoinToken", json!({ "ttl": "3600s" }));
+            assert_eq!(token.expect("create token")["expireTime"], expiry);
+        } else {
+            assert!(is_refused(&create("successor", None, true)));
+        }
+    }
+}
