@@ -163,7 +163,8 @@ async fn verify_runs<C: DataClient>(
     Ok(verified)
 }
 
-/// Verifies the next runs of a backup, from the newest to the oldest.
+/// Verifies the next runs of a backup, from the newest to the oldest. The page token is trusted, so the caller must
+/// have authenticated it.
 ///
 /// # Errors
 /// Fails if there is no such backup, it is damaged, or the target fails.
@@ -174,9 +175,12 @@ pub async fn verify_backup(
     let state = client.read().await?;
     let StoredBackup { target, repository, name, manifest } =
         find_stored(client, &state, &request.name).await?;
+    // The token of another backup would name runs that this one does not have.
+    let prefix = format!("{target}/{}/", name.uid());
+    let invalid = || Reason::InvalidField.status(format!("invalid page_token: it is not for backup {name}"));
     let first = match request.page_token.as_str() {
         "" => manifest.head.clone(),
-        token => parse_token(token).ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?,
+        token => token.strip_prefix(&prefix).and_then(parse_token).ok_or_else(invalid)?,
     };
     let VerifiedRuns { bytes, next, damage } =
         verify_runs(client, &target, &repository, &name.series, first).await?;
@@ -193,7 +197,8 @@ pub async fn verify_backup(
     if let Some(Damage { cause, .. }) = damage {
         return Err(Reason::BackupDamaged.status(format!("target {target}: {cause}")));
     }
-    let token = |Link { run, digest }| format!("{}-{}-{}-{}", run.chain, run.position, run.attempt, digest.0);
+    let token =
+        |Link { run, digest }| format!("{prefix}{}-{}-{}-{}", run.chain, run.position, run.attempt, digest.0);
     Ok(VerifyBackupResponse {
         backup: Some(stored_to_proto(&state, &target, &name, Ok(&manifest))),
         verified_bytes: bytes,

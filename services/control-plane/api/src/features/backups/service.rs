@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 use crate::authorization::delegation;
 use crate::context::Api;
 use crate::features::volumes::requests::describe_volume;
+use crate::pagination::{sign_token, verify_token};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -118,10 +119,14 @@ impl BackupService for Api {
         &self,
         request: Request<v1::VerifyBackupRequest>,
     ) -> Reply<v1::VerifyBackupResponse> {
-        let request = request.into_inner();
-        self.run_transfer(async move |client| workflows::backups::verify_backup(client, &request).await)
-            .await
-            .map(Response::new)
+        let mut request = request.into_inner();
+        // The token says what has been verified and what digest comes next, so it decides whether a backup is damaged.
+        request.page_token = verify_token(&request.page_token)?.to_owned();
+        let mut response = self
+            .run_transfer(async move |client| workflows::backups::verify_backup(client, &request).await)
+            .await?;
+        response.next_page_token = sign_token(&response.next_page_token)?;
+        Ok(Response::new(response))
     }
 
     async fn restore_backup(
