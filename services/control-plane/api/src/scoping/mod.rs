@@ -110,6 +110,11 @@ pub(crate) fn with_scope(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
 }
 
 impl Api {
+    /// Returns the API without the caller's scope, for lookups whose results the caller does not get.
+    pub(crate) fn unlimited(&self) -> Self {
+        Self { scope: Scope::Cluster, ..self.clone() }
+    }
+
     /// Returns the protection that the caller can waive for a copy (CONTROL C70).
     pub(crate) fn authority<T>(&self, request: &tonic::Request<T>) -> Authority {
         if is_delegated(request) {

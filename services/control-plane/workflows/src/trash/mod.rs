@@ -169,7 +169,8 @@ pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) ->
         return Err(Reason::NameTaken
             .status(format!("another volume is named {name}; choose a different name with --name")));
     }
-    change_trash(client, TrashCommand::Undelete { volume, name }).await?;
+    let stays_closed = client.scope().limit().is_some();
+    change_trash(client, TrashCommand::Undelete { volume, name, stays_closed }).await?;
     Ok(volume)
 }
 

@@ -109,6 +109,9 @@ pub fn mask_field(path: &str) -> &str {
 
 /// Validates a request for an empty volume. The name is `NAME` or `PROJECT/NAME`.
 pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<NewVolume, Status> {
+    if request.allow_any_host {
+        check_may_open(scope)?;
+    }
     let qualified = scope.qualify(&request.display_name)?;
     let QualifiedName { project, name } = QualifiedName::parse(&qualified);
     Ok(NewVolume {
@@ -125,7 +128,12 @@ pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<Ne
 }
 
 /// Returns the changes that give the fields in `mask` the values of `desired`.
-pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumePatch, Status> {
+pub fn validate_update(
+    scope: &Scope,
+    before: &Volume,
+    desired: &Volume,
+    mask: &[String],
+) -> Result<VolumePatch, Status> {
     // Labels are validated once they are merged with those that stay.
     let given = parse_spec(VolumeSpec { labels: HashMap::new(), ..desired.spec().clone() })?;
     let mut labels = before.spec().labels.clone();
@@ -150,10 +158,19 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
     if labels != before.spec().labels {
         patch.spec.labels = Some(parse_labels(labels)?);
     }
+    if allows_any_host && !before.allow_any_host {
+        check_may_open(scope)?;
+    }
     if *nqns != before.host_nqns || allows_any_host != before.allow_any_host {
         patch.hosts = Some(parse_hosts(nqns, allows_any_host)?);
     }
     Ok(patch)
+}
+
+/// A volume that allows any host is in the discovery logs of all projects' hosts, which may connect to it by themselves
+/// (CONTROL C65).
+fn check_may_open(scope: &Scope) -> Result<(), Status> {
+    scope.check_unlimited("allow any host instead of listing hosts by NQN")
 }
 
 /// Sets one label as `desired` has it, or removes it.

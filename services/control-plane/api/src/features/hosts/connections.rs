@@ -66,7 +66,11 @@ pub(super) async fn cluster_connections(api: &Api) -> Result<ListConnectionsResp
             let volume = volumes.get(&connection.subsystem_nqn);
             // A discovery controller belongs to no project.
             let is_listed = match volume {
-                Some(volume) => api.scope.lists(volume.project()),
+                // A host that the volume does not list may be of another project.
+                Some(volume) => {
+                    api.scope.lists(volume.project())
+                        && (api.scope.limit().is_none() || volume.grants.lists(&connection.host_nqn))
+                }
                 None => api.scope.project().is_none(),
             };
             if is_listed {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::hosts::{HostAttachment, HostCommand};
+use ashlar_control::hosts::{HostAttachment, HostCommand, UNLISTED_HOST};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_proto::control::v1::ConfirmRevokedRequest;
@@ -90,13 +90,20 @@ pub(crate) async fn wait_for_all_revocations(
     if allowed_any_host {
         wait_for_revocation(api, id, PROBE_HOST_NQN).await?;
     }
-    let volume = describe_volume(api, id).await?;
+    // This must also wait for the hosts that the caller may not see.
+    let volume = describe_volume(&api.unlimited(), id).await?;
     for host in &volume.revoking_host_nqns {
         complete_revocation(api, id, host.clone()).await?;
     }
     let is_revoked = |host: &&String| !volume.host_nqns.contains(host);
     for host in volume.connected_host_nqns.iter().filter(is_revoked) {
-        wait_for_revocation(api, id, host).await?;
+        let revoked = wait_for_revocation(api, id, host).await;
+        revoked.map_err(|status| match Reason::from_status(&status) {
+            Some(reason @ Reason::HostRemains) if api.scope.limit().is_some() => {
+                reason.status(status.message().replace(host, UNLISTED_HOST))
+            }
+            _ => status,
+        })?;
     }
     Ok(())
 }

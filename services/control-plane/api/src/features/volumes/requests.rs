@@ -20,6 +20,7 @@ use ashlar_workflows::trash::check_hosts_can_change;
 use ashlar_workflows::volumes::spec::{describe_spec, validate_update};
 use tonic::Status;
 
+use super::reservations::redact_host_id;
 use super::status::add_live_status;
 use crate::context::Api;
 use crate::context::stale_reads::Patience;
@@ -121,7 +122,7 @@ async fn try_update(api: &Api, id: VolumeId, desired: &Volume, mask: &[String]) 
     let state = api.plane.read(State::clone).await?;
     let record = find_in_scope(&state, &api.scope, id)?;
     let before = to_proto(&state, id, record);
-    let mut patch = validate_update(&before, desired, mask)?;
+    let mut patch = validate_update(&api.scope, &before, desired, mask)?;
     patch.basis = Some(PatchBasis::of(&patch, record));
     let is_updated = |field: &str| mask.iter().any(|path| path == field);
     if is_updated("project") {
@@ -155,6 +156,22 @@ pub(crate) fn hide_sources(scope: &Scope, volume: &mut Volume) {
     for range in volume.lost_ranges.iter_mut().filter(|range| !scope.may_name(&range.inherited_from)) {
         range.inherited_from.clear();
         range.snapshot.clear();
+    }
+}
+
+/// Removes the hosts that a volume does not list, for a caller that is limited to a project. They may be of another
+/// project, if the volume allows or has allowed any host.
+pub(crate) fn hide_unlisted_hosts(scope: &Scope, volume: &mut Volume) {
+    if scope.limit().is_none() {
+        return;
+    }
+    let listed = || volume.host_nqns.iter().chain(&volume.revoking_host_nqns);
+    volume.connected_host_nqns.retain(|nqn| listed().any(|own| own == nqn));
+    let registrants = volume.reservation.iter_mut().flat_map(|reservation| &mut reservation.registrants);
+    for registrant in registrants {
+        if !listed().any(|own| own.ends_with(&registrant.host_id)) {
+            redact_host_id(registrant);
+        }
     }
 }
 

@@ -36,9 +36,7 @@ fn type_to_proto(rtype: reservation::ReservationType) -> ReservationType {
     }
 }
 
-/// Truncates the host IDs, because a host's NQN usually ends with its ID.
-pub(crate) fn redact_host_ids(reservation: &mut Reservation) {
-    for Registrant { host_id, .. } in &mut reservation.registrants {
-        *host_id = host_id.chars().take(HOST_ID_CHARS_SHOWN).chain(['…']).collect();
-    }
+/// Truncates a host ID, because a host's NQN usually ends with its ID.
+pub(crate) fn redact_host_id(Registrant { host_id, .. }: &mut Registrant) {
+    *host_id = host_id.chars().take(HOST_ID_CHARS_SHOWN).chain(['…']).collect();
 }

@@ -502,7 +502,7 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
         return;
     }
     if let Some(reservation) = &mut volume.reservation {
-        crate::features::volumes::reservations::redact_host_ids(reservation);
+        reservation.registrants.iter_mut().for_each(super::reservations::redact_host_id);
     }
     let lists = [
         &mut volume.host_nqns,

@@ -18,7 +18,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::report::with_hosts;
-use super::requests::{find, hide_sources, resource_name};
+use super::requests::{find, hide_sources, hide_unlisted_hosts, resource_name};
 use crate::context::Api;
 use crate::context::node_timeouts::NodeTimeouts;
 use crate::convert::to_status;
@@ -80,6 +80,7 @@ pub(crate) async fn add_observed_status(api: &Api, observation: Option<Observati
     }
     for volume in volumes {
         hide_sources(&api.scope, volume);
+        hide_unlisted_hosts(&api.scope, volume);
     }
 }
 

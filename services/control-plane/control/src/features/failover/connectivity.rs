@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ashlar_io::Bug;
-use ashlar_nvme::{connect_command, redact_host_nqn};
+use ashlar_nvme::connect_command;
 
 use super::{HostPath, PathState, VolumePaths, queries};
 use crate::ClusterView;
-use crate::hosts::HostAttachment;
+use crate::hosts::{HostAttachment, shown_nqn};
 use crate::ids::{NodeId, VolumeId};
 use crate::nodes::SchedulingState;
 use crate::report::BlackHole;
@@ -303,7 +303,12 @@ impl<'a> Connectivity<'a> {
             portal.and_then(|portal| connect_command(portal, &subsystem(self.id)))
         };
         let command = command.unwrap_or_else(|| format!("ashlar volume connect {volume} | sh"));
-        MissingPath { host: redact_host_nqn(host.nqn), volume, node: state.node_name(node), command }
+        MissingPath {
+            host: shown_nqn(state, self.volume, host.nqn),
+            volume,
+            node: state.node_name(node),
+            command,
+        }
     }
 }
 

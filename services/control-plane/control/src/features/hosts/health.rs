@@ -86,7 +86,7 @@ fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found
         }
         for &node in paths.keys() {
             let Some(direction) = failover::black_hole(view, id, nqn, node) else { continue };
-            let host = redact_host_nqn(nqn);
+            let host = admission::shown_nqn(view.state, volume, nqn);
             let name = view.state.node_name(node);
             let path = match direction {
                 BlackHole::FromHost => format!("from host {host} to node {name}"),

@@ -14,8 +14,10 @@ pub(crate) use apply::keys::{adopt_keys, foreign_host, share_if_foreign};
 pub(crate) use apply::registry::add_host;
 pub use command::{GrantHost, HostCommand, NewAttachment};
 pub(crate) use health::check_health;
-pub use queries::admission::{Admission, admission, all_hosts, find_host, other_project_listing};
-pub(crate) use queries::admission::{omit_host_keys, volume_listing};
+pub use queries::admission::{
+    Admission, UNLISTED_HOST, admission, all_hosts, find_host, other_project_listing,
+};
+pub(crate) use queries::admission::{omit_host_keys, shown_nqn, volume_listing};
 pub use queries::registrations::{csi_node_renewed_ms, knows_csi_node, needs_registration};
 pub use state::attachment::{HostAttachment, HostBinding, Sharing, is_attachment};
 pub use state::grants::{ANY_HOST, Grant, Grants};

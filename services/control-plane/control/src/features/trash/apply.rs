@@ -18,7 +18,9 @@ use crate::volumes::{self, Presence};
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(crate) fn apply(state: &mut State, change: &TrashCommand) -> Result<(), Rejection> {
     match change {
-        TrashCommand::Undelete { volume, name } => undelete(state, *volume, name)?,
+        TrashCommand::Undelete { volume, name, stays_closed } => {
+            undelete(state, *volume, name, *stays_closed)?
+        }
         TrashCommand::Purge { volumes, cause } => {
             for reference in volumes {
                 if !is_current(state, *reference) && !state.has_bug(Bug::PurgeUndeletedVolume) {
@@ -76,7 +78,7 @@ pub(crate) fn add(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection> {
+fn undelete(state: &mut State, id: VolumeId, name: &str, stays_closed: bool) -> Result<(), Rejection> {
     let entry = queries::trashed_volume(state, id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
     volumes::check_name(state, name)?;
     // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
@@ -95,7 +97,7 @@ fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection
     for (nqn, saved) in &grants {
         volume.grants.add(nqn).is_read_only = saved.is_read_only;
     }
-    if entry.allows_any_host && volume.spec.required_security.is_empty() {
+    if entry.allows_any_host && !stays_closed && volume.spec.required_security.is_empty() {
         volume.grants.add(ANY_HOST);
     }
     // The primary has opened the volume without its NVMe reservations, so it must reopen it.

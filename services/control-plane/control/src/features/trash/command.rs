@@ -14,6 +14,9 @@ pub enum TrashCommand {
         volume: VolumeId,
         /// The name that it gets, which may be its former one.
         name: String,
+        /// Set if it must not allow any host, even if it did before. Only a cluster administrator may cause that.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        stays_closed: bool,
     },
     /// Deletes volumes permanently. If one has left the trash since, the others stay too.
     Purge { volumes: Vec<TrashRef>, cause: PurgeCause },

@@ -206,7 +206,8 @@ proptest! {
         prop_assert_eq!(&cluster.spec_of(volume), &old);
 
         let mask = Vec::from_iter(MUTABLE_SETTINGS.iter().map(|field| format!("spec.{field}")));
-        let patch = validate_update(&api_volume(&old), &api_volume(&new), &mask).expect("valid update");
+        let patch = validate_update(&Scope::Cluster, &api_volume(&old), &api_volume(&new), &mask);
+        let patch = patch.expect("valid update");
         cluster.execute(&Request::UpdateVolume { volume, patch });
         let expected = VolumeSpec { block_size: old.block_size, preferred_topology: old.preferred_topology, ..new };
         prop_assert_eq!(cluster.spec_of(volume), expected);

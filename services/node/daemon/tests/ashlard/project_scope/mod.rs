@@ -1,6 +1,7 @@
 //! Every method with every role, inside and outside the project of the credential (CONTROL C69).
 
 mod delegation;
+mod open_volumes;
 mod requests;
 mod tenant;
 

@@ -3,9 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ashlar_nvme::redact_host_nqn;
+
 use crate::hosts::{Host, HostBinding, KeyVersion, Keys, Mechanism, Registration};
 use crate::state::{State, VolumeKey};
 use crate::volumes::Volume;
+
+/// Stands for the NQN of a host that a volume does not list, in a message that a tenant can read.
+pub const UNLISTED_HOST: &str = "(unlisted)";
 
 /// Who may connect to a volume, and with which keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -42,6 +47,16 @@ pub fn find_host<'a>(state: &'a State, nqn: &str) -> Option<&'a Host> {
     match state.registered_hosts.get(nqn)? {
         Registration::Keyed(host) => Some(host),
         Registration::CsiNode(_) => None,
+    }
+}
+
+/// Returns how the conditions and errors of a volume name one of its hosts. One that it does not list may be of another
+/// project (CONTROL C65).
+pub(crate) fn shown_nqn(state: &State, volume: &Volume, nqn: &str) -> String {
+    if volume.grants.lists(nqn) || state.projects.is_empty() {
+        redact_host_nqn(nqn)
+    } else {
+        UNLISTED_HOST.to_owned()
     }
 }
 

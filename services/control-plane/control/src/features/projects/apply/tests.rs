@@ -75,7 +75,11 @@ fn trash(number: u128) -> Command {
 }
 
 fn undelete(number: u128, name: &str) -> Command {
-    Command::Trash(TrashCommand::Undelete { volume: volume(number), name: name.to_owned() })
+    Command::Trash(TrashCommand::Undelete {
+        volume: volume(number),
+        name: name.to_owned(),
+        stays_closed: false,
+    })
 }
 
 fn grant(number: u128, nqn: &str) -> Command {
@@ -465,4 +469,14 @@ fn adoption_gives_no_project_a_host_that_several_use() {
     report(&mut restored, &newest);
     let host = hosts::find_host(&restored, NQN).expect("host is registered");
     assert_eq!((host.project.as_str(), &host.keys), (DEFAULT_PROJECT, &Keys::Lost));
+}
+
+#[test]
+fn messages_name_an_unlisted_host_only_if_there_is_one_project() {
+    let shown = |state: &State| hosts::shown_nqn(state, &state.volumes[&volume(1)], NQN);
+    assert_eq!(shown(&cluster(1)), NQN);
+    let mut state = tenants(1);
+    assert_eq!(shown(&state), hosts::UNLISTED_HOST);
+    apply_ok(&mut state, grant(1, NQN));
+    assert_eq!(shown(&state), NQN);
 }

@@ -46,7 +46,10 @@ fn delete(state: &mut State, number: u128) {
 }
 
 fn undelete(state: &mut State, number: u128, name: &str) -> Result<Outcome, Rejection> {
-    change(state, TrashCommand::Undelete { volume: volume(number), name: name.to_owned() })
+    change(
+        state,
+        TrashCommand::Undelete { volume: volume(number), name: name.to_owned(), stays_closed: false },
+    )
 }
 
 fn trashed(state: &State) -> Vec<u128> {
