@@ -37,6 +37,16 @@ fn volumes_with_one_name_are_told_apart_and_a_tenant_needs_no_prefix() {
             assert!(output.contains(" db ") && !output.contains("shop"), "{line}: {output}");
         }
     }
+    let warning = |nqn: &str| {
+        let output = cluster.command(&["volume", "grant", "default/db", nqn]).output().expect("run ashlar");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    admin("host create nqn.2014-08.org.example:keyed");
+    assert_eq!(warning("nqn.2014-08.org.example:keyed"), "");
+    let text = warning("nqn.2014-08.org.example:\u{202e}bare");
+    assert!(text.contains("example:\\u202ebare has no keys"), "{text}");
+    admin("volume revoke default/db --all");
     let status = tenant("status");
     assert!(status.contains("of its quota of 48 MiB") && !status.contains("nodes:"), "{status}");
     cluster.expect_failure(&words("volume list --project shpo"), 3);

@@ -128,6 +128,7 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
             format!("volume {} would be created: {} (dry run)", volume.display_name, placement(&volume));
         return output::print_updated(&volume, &summary);
     }
+    super::update::warn_of_hosts_without_keys(&args.node, &volume, &volume.host_nqns);
     print_created(&volume, "created")
 }
 

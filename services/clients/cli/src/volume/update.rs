@@ -6,8 +6,9 @@ use ashlar_client::display::allowed_hosts;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output;
-use ashlar_client::requests::{fetch_volume, update_volume};
+use ashlar_client::requests::{fetch_projects, fetch_volume, update_volume};
 use ashlar_client::units::{format_bytes, parse_volume_size};
+use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     GrantHostRequest, MoveVolumeRequest, RecoverVolumeRequest, RevokeHostRequest, Volume,
@@ -131,6 +132,20 @@ fn update(node: &ApiArgs, action: &str, desired: Volume, fields: &[&str]) -> Out
     node.call(action, async |channel| update_volume(channel, desired, fields).await)
 }
 
+/// Warns if a volume lists one of `hosts` without keys, in a cluster with several projects.
+pub(super) fn warn_of_hosts_without_keys(node: &ApiArgs, volume: &Volume, hosts: &[String]) {
+    let Some(host) = hosts.iter().find(|host| !volume.keyed_host_nqns.contains(host)) else { return };
+    // The change has succeeded, so a failure to list the projects is not an error.
+    let Ok(listed) = node.call("listing projects", fetch_projects) else { return };
+    // A tenant sees only its own project, but the default one always exists.
+    if listed.projects.iter().any(|project| project.display_name != DEFAULT_PROJECT) {
+        output::note(&format!(
+            "ashlar: warning: host {host} has no keys, so anyone in another project who learns its NQN can connect \
+             in its place; run `ashlar host create {host}`, or use `ashlar volume attach`"
+        ));
+    }
+}
+
 /// Runs `ashlar volume rename`.
 pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcome {
     let mut desired =
@@ -142,6 +157,9 @@ pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcom
         fields.push("project");
     }
     let volume = update(node, &format!("renaming volume {name}"), desired, &fields)?;
+    if fields.contains(&"project") {
+        warn_of_hosts_without_keys(node, &volume, &volume.host_nqns);
+    }
     output::print_updated(&volume, &format!("volume {name} renamed to {}", argument(&volume)))
 }
 
@@ -201,17 +219,18 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
     let action = format!("granting {host} access to volume {name}");
     let resource = format!("volumes/{name}");
     let host_nqn = host.clone();
-    if *only {
+    let volume = if *only {
         let desired = Volume { name: resource, host_nqns: vec![host_nqn], ..Volume::default() };
-        let volume = update(node, &action, desired, &["host_nqns", "allow_any_host"])?;
-        return print_allowed_hosts(name, &volume);
-    }
-    let volume = node.call(&action, async |channel| {
-        let request =
-            GrantHostRequest { name: resource, host_nqn, read_only: *read_only, ..Default::default() };
-        let response = VolumeServiceClient::new(channel).grant_host(request).await?;
-        Ok(response.into_inner().volume.unwrap_or_default())
-    })?;
+        update(node, &action, desired, &["host_nqns", "allow_any_host"])?
+    } else {
+        node.call(&action, async |channel| {
+            let request =
+                GrantHostRequest { name: resource, host_nqn, read_only: *read_only, ..Default::default() };
+            let response = VolumeServiceClient::new(channel).grant_host(request).await?;
+            Ok(response.into_inner().volume.unwrap_or_default())
+        })?
+    };
+    warn_of_hosts_without_keys(node, &volume, std::slice::from_ref(host));
     print_allowed_hosts(name, &volume)
 }
 
