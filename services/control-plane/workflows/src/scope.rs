@@ -1,7 +1,7 @@
 //! The projects that a caller can reach, and what a name means to it (CONTROL C69).
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::projects::{self, DEFAULT_PROJECT, QualifiedName};
+use ashlar_control::projects::{self, DEFAULT_PROJECT, DeletedProject, QualifiedName};
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_proto::reason::Reason;
@@ -49,6 +49,12 @@ impl Scope {
     /// Returns whether listings include the objects of `project`.
     pub fn lists(&self, project: &str) -> bool {
         self.project().is_none_or(|own| own == project)
+    }
+
+    /// Returns the deleted project that had the name of the one to which the caller is limited. The caller must not see
+    /// what that has left behind (CONTROL C65).
+    pub fn predecessor(&self, state: &State) -> Option<DeletedProject> {
+        state.deleted_projects.get(self.limit()?).copied()
     }
 
     /// Returns the volumes that the caller may see, including hidden ones and those that await adoption.

@@ -54,7 +54,7 @@ impl EventService for Api {
         let size = if page_size == 0 { PAGE_DEFAULT } else { page_size.min(PAGE_MAX) };
         let read = self.read_state(allow_stale).await?;
         let earlier = read.state.events.range(..before).rev();
-        let listed = earlier.filter(|(_, event)| is_listed(&self.scope, &event.kind));
+        let listed = earlier.filter(|(_, event)| is_listed(&read.state, &self.scope, event));
         let mut page = Vec::from_iter(listed.take(size as usize + 1));
         let last = truncate_page(&mut page, size as usize);
         let next_page_token = last.map(|(number, _)| number.to_string()).unwrap_or_default();
@@ -169,7 +169,7 @@ fn read_batch(state: &State, scope: &Scope, mut next: u64) -> Option<Batch> {
             let response = WatchEventsResponse { revision: last.revision, events };
             return Some(Batch { response, next: *number });
         }
-        if is_listed(scope, &event.kind) {
+        if is_listed(state, scope, event) {
             events.push(to_proto(event));
         }
         next = number + 1;
@@ -194,7 +194,11 @@ fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
 }
 
 /// Returns whether the caller gets an event. It belongs to the project that its volume or host had at the time.
-fn is_listed(scope: &Scope, kind: &EventKind) -> bool {
+fn is_listed(state: &State, scope: &Scope, event: &state::Event) -> bool {
+    if scope.predecessor(state).is_some_and(|deleted| event.revision <= deleted.revision) {
+        return false;
+    }
+    let kind = &event.kind;
     let stored_name = match kind {
         EventKind::Host { host, .. } => Some(host),
         _ => volume_of(kind).map(|volume| &volume.name),

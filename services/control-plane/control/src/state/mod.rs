@@ -29,7 +29,7 @@ use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentI
 use crate::nodes::{Device, Node, Pool, SchedulingState};
 use crate::pki::{CaGeneration, CertificateAuthority, MemberKey};
 use crate::policies::Policy;
-use crate::projects::Project;
+use crate::projects::{DeletedProject, Project};
 use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReplicaMove};
 use crate::reconcile::FailureKey;
 use crate::recovery::{Adoption, ReportStatus};
@@ -81,6 +81,8 @@ pub struct State {
     pub member_keys: Table<DiskId, MemberKey>,
     /// Projects by name. The default project has a row only if it has a quota.
     pub projects: Table<String, Project>,
+    /// The names that projects have had, even if they are in use again.
+    pub deleted_projects: Table<String, DeletedProject>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
     /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
@@ -157,6 +159,7 @@ impl State {
             certificate_authorities: Table::default(),
             member_keys: Table::default(),
             projects: Table::default(),
+            deleted_projects: Table::default(),
             credentials: Table::default(),
             registered_hosts: Table::default(),
             revoked_host_keys: Table::default(),

@@ -126,6 +126,7 @@ impl State {
         changes.take("ca", &mut self.certificate_authorities)?;
         changes.take("member_key", &mut self.member_keys)?;
         changes.take("project", &mut self.projects)?;
+        changes.take("deleted_project", &mut self.deleted_projects)?;
         changes.take("credential", &mut self.credentials)?;
         changes.take("host", &mut self.registered_hosts)?;
         changes.take("revoked_host_key", &mut self.revoked_host_keys)?;
@@ -186,6 +187,7 @@ impl State {
         put_all("ca", &self.certificate_authorities, &mut rows)?;
         put_all("member_key", &self.member_keys, &mut rows)?;
         put_all("project", &self.projects, &mut rows)?;
+        put_all("deleted_project", &self.deleted_projects, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
         put_all("host", &self.registered_hosts, &mut rows)?;
         put_all("revoked_host_key", &self.revoked_host_keys, &mut rows)?;
@@ -256,6 +258,7 @@ impl State {
                 b"ca" => restore(&mut state.certificate_authorities, key, value),
                 b"member_key" => restore(&mut state.member_keys, key, value),
                 b"project" => restore(&mut state.projects, key, value),
+                b"deleted_project" => restore(&mut state.deleted_projects, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
                 b"host" => restore(&mut state.registered_hosts, key, value),
                 b"revoked_host_key" => restore(&mut state.revoked_host_keys, key, value),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
+use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName};
 use ashlar_control::backups::{
     BackupTarget, BucketAddressing, JobFailure, RestoreGoal, Series, SeriesJob, SeriesKey, Unrestored,
     VERIFY_INTERVAL_DEFAULT_S, VolumeBackup,
@@ -15,12 +15,14 @@ use ashlar_control::state::State;
 use ashlar_control::volumes::{Contents, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 use uuid::Uuid;
 
 use super::damage::{own_series, read_own_manifest};
-use super::projects::{is_relative, lookup_project, project_of, stored_name, stored_selector};
+use super::projects::{
+    is_of_predecessor, is_relative, lookup_project, project_of, stored_name, stored_selector,
+};
 use super::targets::{open_target, select};
 use super::{SeriesRef, job_failure, series_name, target_status};
 use crate::client::DataClient;
@@ -367,6 +369,27 @@ impl Filter<'_> {
     }
 }
 
+/// Leaves out the foreign backups for which [`is_of_predecessor`] holds.
+async fn without_predecessor<B: Bucket>(
+    state: &State,
+    scope: &Scope,
+    repository: &Repository<B>,
+    names: Vec<BackupName>,
+) -> Result<Vec<BackupName>, BackupError> {
+    if scope.predecessor(state).is_none() {
+        return Ok(names);
+    }
+    let reads = stream::iter(names).map(|name| async move {
+        let manifest = match repository.manifest(&name).await {
+            Err(error) if !error.is_damage() => return Err(error),
+            result => result.ok(),
+        };
+        Ok((!is_of_predecessor(state, scope, manifest.as_ref())).then_some(name))
+    });
+    let kept: Vec<Option<BackupName>> = reads.buffered(READS_MAX).try_collect().await?;
+    Ok(kept.into_iter().flatten().collect())
+}
+
 /// Looks up a complete backup in the targets. A volume name selects its newest one.
 pub(super) async fn locate_backup(
     client: &impl DataClient,
@@ -391,6 +414,8 @@ pub(super) async fn locate_backup(
         let is_wanted =
             |series: &SeriesName| !own_ids.contains(&series.id) && scope.contains(project_of(series));
         let foreign = repository.find(&foreign_selector, |series| Some(series).filter(is_wanted)).await;
+        let foreign = foreign.map_err(target_status(target))?;
+        let foreign = without_predecessor(state, scope, &repository, foreign).await;
         let foreign = foreign.map_err(target_status(target))?;
         let candidates = newest_own(state, scope, target, &own_selector, |backup| {
             backup.is_stored() && backup.name.is_candidate(&own_selector)
@@ -519,15 +544,19 @@ async fn list_target(
                 page.backups.extend(wanted.take(left).map(|backup| backup.to_proto()));
             }
             (None, Some(repository)) => {
-                let names = match repository.backups(&series).await {
+                let wanted = async {
+                    let mut names = repository.backups(&series).await?;
+                    names.retain(|name| filter.has_backup(name));
+                    without_predecessor(state, filter.scope, repository, names).await
+                };
+                let wanted = match wanted.await {
                     Ok(names) => names,
                     Err(error) => {
                         page.target_errors.push(format!("target {target}: {error}"));
                         continue;
                     }
                 };
-                let wanted = names.into_iter().filter(|name| filter.has_backup(name));
-                let reads = stream::iter(wanted.take(left)).map(|name| async move {
+                let reads = stream::iter(wanted.into_iter().take(left)).map(|name| async move {
                     let manifest = repository.manifest(&name).await;
                     stored_to_proto(state, target, &name, manifest.as_ref().map_err(Clone::clone))
                 });

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::SeriesName;
+use ashlar_backup::{Manifest, SeriesName};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::projects::{self, DEFAULT_PROJECT, QualifiedName};
 use ashlar_control::state::State;
@@ -33,6 +33,16 @@ pub(super) fn check_owner(scope: &Scope, owner: &str) -> Result<(), Status> {
         return Ok(());
     }
     scope.check_unlimited("restore a backup whose volume has moved to another project")
+}
+
+/// Returns whether a foreign backup may be that of a deleted project, whose name the caller's project has taken.
+/// `manifest` is `None` if it cannot be read.
+pub(super) fn is_of_predecessor(state: &State, scope: &Scope, manifest: Option<&Manifest>) -> bool {
+    let Some(deleted) = scope.predecessor(state) else { return false };
+    manifest.is_none_or(|manifest| {
+        // A volume that has been moved into the project brings its backups along.
+        manifest.created_ms <= deleted.deleted_ms && !scope.has_volume(state, VolumeId(manifest.volume))
+    })
 }
 
 /// Returns the project of names that have none, as [`Scope::lookup_project`] does. Since backups outlive their volumes,

@@ -2,8 +2,8 @@
 
 use super::state::is_project_name;
 use super::{
-    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectChange, QualifiedName, SharedTable,
-    queries, shares,
+    DEFAULT_PROJECT, DeletedProject, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectChange, QualifiedName,
+    SharedTable, queries, shares,
 };
 use crate::backups::Series;
 use crate::hosts::{self, is_attachment};
@@ -11,6 +11,9 @@ use crate::ids::VolumeId;
 use crate::recovery;
 use crate::state::{Rejection, State, invalid};
 use crate::volumes::Volume;
+
+/// Number of deleted projects that are remembered, in about 500 kB. Only a cluster administrator can add one.
+const DELETED_PROJECTS_MAX: usize = 4096;
 
 pub(crate) fn apply(state: &mut State, name: &str, change: ProjectChange) -> Result<(), Rejection> {
     match change {
@@ -80,7 +83,27 @@ fn delete(state: &mut State, name: &str) -> Result<(), Rejection> {
     }
     state.projects.remove(&name.to_owned());
     state.registered_hosts.retain(|key, _| QualifiedName::parse(key).project != name);
+    // A series remains until its objects are collected, and is listed with the last backup that has failed.
+    let failed =
+        state.backups.series.iter().filter(|(_, series)| series.project() == name && series.failed.is_some());
+    for key in Vec::from_iter(failed.map(|(key, _)| key.clone())) {
+        if let Some(series) = state.backups.series.get_mut(&key) {
+            series.failed = None;
+        }
+    }
+    remember_deletion(state, name);
     Ok(())
+}
+
+fn remember_deletion(state: &mut State, name: &str) {
+    let deleted = DeletedProject { revision: state.revision, deleted_ms: state.now_ms };
+    state.deleted_projects.insert(name.to_owned(), deleted);
+    if state.deleted_projects.len() > DELETED_PROJECTS_MAX
+        && let Some((oldest, _)) = state.deleted_projects.iter().min_by_key(|(_, deleted)| deleted.revision)
+    {
+        let oldest = oldest.clone();
+        state.deleted_projects.remove(&oldest);
+    }
 }
 
 /// Whatever remained would pass to the next project of that name.

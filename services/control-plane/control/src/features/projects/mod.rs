@@ -19,5 +19,6 @@ pub use queries::{
 pub(crate) use shares::table_shares;
 pub use shares::{Share, SharedTable, Shares};
 pub use state::{
-    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_project_name,
+    DEFAULT_PROJECT, DeletedProject, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName,
+    is_project_name,
 };

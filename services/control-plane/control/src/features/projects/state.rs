@@ -7,6 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::revision::StateRevision;
 use crate::volumes::Volume;
 
 /// The project that always exists.
@@ -36,6 +37,17 @@ pub struct Project {
     /// The limit for [`ProjectUsage::bytes`], if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
+}
+
+/// When the last project of a name was deleted. The events and backups from before carry the same name, but do not
+/// belong to its successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeletedProject {
+    /// The last revision at which it existed.
+    pub revision: StateRevision,
+    /// In milliseconds since the Unix epoch.
+    pub deleted_ms: u64,
 }
 
 /// What a project has. Volumes in the trash count only with their snapshots.

@@ -20,6 +20,7 @@ use self::requests::{CLIENT_NQN, Caller, REQUESTS};
 use self::tenant::{Names, Naming, Tenant};
 use crate::cluster::{Member, TIMEOUT};
 use crate::credentials::{create_db, methods, register, single_node};
+use crate::replication::eventually;
 use crate::volumes::temp_dir;
 
 /// The methods whose objects no tenant has: operations end too soon, and no blocks are lost.
@@ -323,4 +324,42 @@ fn only_a_cluster_administrator_creates_what_outlives_its_credential() {
             assert!(is_refused(&create("successor", None, true)));
         }
     }
+}
+
+#[test]
+fn new_project_inherits_neither_the_events_nor_the_backups_of_its_namesake() {
+    let fixture = Fixture::start(&["red"]);
+    let volume =
+        |name: &str| json!({ "display_name": name, "size_bytes": 4 << 20, "spec": { "replica_count": 1 } });
+    fixture.run("VolumeService/CreateVolume", volume("red/secret"));
+    let backup =
+        json!({ "target": "backupTargets/t", "display_name": "one", "volumes": ["volumes/red/secret"] });
+    let create = || fixture.call(&fixture.administrator, "BackupService/CreateBackup", backup.clone());
+    eventually("the backup is accepted", create, Result::is_ok);
+    let name = json!({ "name": "backupTargets/t/backups/red/secret@one" });
+    let get = || fixture.run("BackupService/GetBackup", name.clone());
+    eventually("the backup is complete", get, |found| found["backup"]["state"] == "BACKUP_STATE_COMPLETE");
+
+    // The cluster forgets the backups of a target that is removed, so they do not keep the project.
+    let url = fixture.run("BackupService/ListBackupTargets", json!({}))["targets"][0]["url"].clone();
+    fixture.run("BackupService/DeleteBackupTarget", json!({ "name": "backupTargets/t", "force": true }));
+    fixture.run("VolumeService/DeleteVolume", json!({ "name": "volumes/red/secret", "purge": true }));
+    let project = json!({ "name": "projects/red" });
+    let delete = || fixture.call(&fixture.administrator, "ProjectService/DeleteProject", project.clone());
+    eventually("the project is empty", delete, Result::is_ok);
+    fixture.run("ProjectService/CreateProject", json!({ "display_name": "red" }));
+    fixture.run("BackupService/SetBackupTarget", json!({ "target": { "display_name": "t", "url": url } }));
+
+    let tenant = fixture.limited("red", Role::Admin, "");
+    fixture.call(&tenant, "VolumeService/CreateVolume", volume("fresh")).expect("create volume");
+    let seen = |caller: &Caller, method| fixture.call(caller, method, json!({})).expect(method).to_string();
+    for method in ["EventService/ListEvents", "BackupService/ListBackups"] {
+        assert!(seen(&fixture.administrator, method).contains("secret"), "{method}");
+        assert!(!seen(&tenant, method).contains("secret"), "{method}");
+    }
+    assert!(seen(&tenant, "EventService/ListEvents").contains("fresh"));
+    let restore = json!({ "source": name["name"], "volume": { "display_name": "stolen" } });
+    let refusal =
+        fixture.call(&tenant, "BackupService/RestoreBackup", restore).expect_err("it is not visible");
+    assert_eq!(refusal.code(), Code::NotFound, "{refusal}");
 }
