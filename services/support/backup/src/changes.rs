@@ -9,15 +9,12 @@ use std::ops::Range;
 use crate::bucket::Bucket;
 use crate::chunk::BLOCK_BYTES;
 use crate::error::BackupError;
-use crate::key::Digest;
+use crate::key::{DIGEST_BYTES, Digest};
 use crate::names::{RunId, SeriesName};
 use crate::repository::Repository;
 
 /// Number of ranges beyond which a run has no list. That is twice the blocks of data that a run can have.
 const RANGES_MAX: usize = 65_536;
-
-/// The length of the digest with which the object starts.
-const DIGEST_BYTES: usize = 64;
 
 /// Returns `None` unless the ranges are aligned and ascend. Without a key, a list can be forged.
 fn parse(table: &[u8]) -> Option<Vec<Range<u64>>> {

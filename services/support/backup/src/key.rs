@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::BackupError;
 
+/// The length of a [`Digest`].
+pub(crate) const DIGEST_BYTES: usize = 64;
+
 /// The BLAKE3 hash of an object's name and contents, in hexadecimal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use crate::error::BackupError;
-use crate::key::{Digest, Key, check_key};
+use crate::key::{DIGEST_BYTES, Digest, Key, check_key};
 use crate::names::RunId;
 use crate::settings::StoredSettings;
 
@@ -20,6 +20,12 @@ const TEXT_BYTES_MAX: usize = 256;
 
 /// Maximum size of all labels: several times what a volume can have.
 const LABEL_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum number of labels. Each takes far more memory than a short key and value.
+const LABELS_MAX: usize = 256;
+
+/// Maximum number of chunks in a run: eight times what Ashlar writes. A restore holds the indexes of 256 runs.
+const RUN_CHUNKS_MAX: usize = 1024;
 
 /// The end of the year 9999, and of Protobuf's timestamps.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
@@ -83,8 +89,10 @@ impl Index {
             entry.start < entry.end
                 && (entry.start | entry.end).is_multiple_of(BLOCK_BYTES as u64)
                 && entry.bytes as usize <= CHUNK_BYTES_MAX
+                && entry.digest.0.len() <= DIGEST_BYTES
         };
-        !self.chunks.is_empty()
+        (1..=RUN_CHUNKS_MAX).contains(&self.chunks.len())
+            && self.previous.as_ref().is_none_or(|previous| previous.digest.0.len() <= DIGEST_BYTES)
             && self.chunks.iter().all(is_valid)
             && self.chunks.is_sorted_by(|before, after| before.end == after.start)
     }
@@ -152,6 +160,7 @@ impl Manifest {
         let label_bytes: usize = self.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         self.created_ms <= TIME_MS_MAX
             && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
+            && self.labels.len() <= LABELS_MAX
             && label_bytes <= LABEL_BYTES_MAX
             && self.settings.as_ref().is_none_or(StoredSettings::is_valid)
     }

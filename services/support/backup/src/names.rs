@@ -26,6 +26,9 @@ pub(crate) const VOLUMES: &str = "volumes";
 /// The directory of all [`NameRecord`]s.
 pub(crate) const NAMES: &str = "names";
 
+/// Maximum length of a part of a name, as in a file system. The name of a series is copied for each of its backups.
+const NAME_BYTES_MAX: usize = 255;
+
 /// Returns whether an object is a chunk, whose name is its number.
 pub(crate) fn is_chunk(name: &str) -> bool {
     name.rsplit('/').next().is_some_and(|last| last.parse::<usize>().is_ok())
@@ -33,7 +36,8 @@ pub(crate) fn is_chunk(name: &str) -> bool {
 
 /// Returns whether a name from a listing is safe in paths and on terminals.
 fn is_plain(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_alphanumeric())
+    name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 

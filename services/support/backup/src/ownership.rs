@@ -72,6 +72,7 @@ impl Survey {
 impl<B: Bucket> Repository<B> {
     async fn owners(&self, series: &SeriesName) -> Result<BTreeSet<Owner>, BackupError> {
         let entries = self.bucket.list(&series.owner_records()).await?;
+        self.charge(entries.len() * size_of::<Owner>())?;
         Ok(entries.iter().filter_map(|entry| Owner::parse(entry)).collect())
     }
 

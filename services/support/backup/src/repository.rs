@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
@@ -19,6 +20,9 @@ use crate::names::{BackupName, ChunkId, MARKER, NAMES, NameRecord, RunId, Series
 /// Number of name records that are read at a time.
 const NAME_CHECKS_MAX: usize = 16;
 
+/// Maximum number of runs in a chain: four times those of the largest volume. A restore keeps a record of each.
+const CHAIN_RUNS_MAX: u64 = 1 << 21;
+
 pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let mut line = serde_json::to_vec(value).map_err(|error| BackupError::Invalid(error.to_string()))?;
     line.push(b'\n');
@@ -34,6 +38,8 @@ pub(crate) fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T,
 pub struct Repository<B> {
     pub(crate) bucket: B,
     pub(crate) key: Option<Key>,
+    /// What remains of [`Self::with_metadata_limit`], in bytes.
+    metadata_allowance: AtomicUsize,
 }
 
 /// The result of [`Repository::put_chunk`].
@@ -52,7 +58,22 @@ pub struct StoredChunk {
 impl<B: Bucket> Repository<B> {
     /// Uses a bucket without checking it.
     pub fn new(bucket: B, key: Option<Key>) -> Self {
-        Self { bucket, key }
+        Self { bucket, key, metadata_allowance: AtomicUsize::new(usize::MAX) }
+    }
+
+    /// Limits the total size of the manifests, settings and lists of backups that are returned from now on. This is for
+    /// a caller that keeps them, since the target decides how many there are.
+    #[must_use]
+    pub fn with_metadata_limit(self, bytes: usize) -> Self {
+        Self { metadata_allowance: AtomicUsize::new(bytes), ..self }
+    }
+
+    /// Counts metadata against the limit.
+    pub(crate) fn charge(&self, bytes: usize) -> Result<(), BackupError> {
+        let take = |left: usize| left.checked_sub(bytes);
+        let taken = self.metadata_allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let cause = "the backups have too much metadata to hold in memory; select fewer volumes";
+        taken.map(drop).map_err(|_| BackupError::Invalid(cause.to_owned()))
     }
 
     /// See [`Bucket::limit_bandwidth`].
@@ -178,6 +199,8 @@ impl<B: Bucket> Repository<B> {
     /// Lists the backups of a series, oldest first.
     pub async fn backups(&self, series: &SeriesName) -> Result<Vec<BackupName>, BackupError> {
         let entries = self.bucket.list(&series.manifests()).await?;
+        let entry_bytes = size_of::<BackupName>() + series.volume.len() + series.display_name().len();
+        self.charge(entries.iter().map(|entry| entry_bytes + entry.len()).sum())?;
         let mut backups = Vec::from_iter(entries.iter().filter_map(|entry| BackupName::parse(series, entry)));
         backups.sort();
         Ok(backups)
@@ -242,6 +265,7 @@ impl<B: Bucket> Repository<B> {
         let name = backup.manifest();
         let key = self.key.as_ref();
         let bytes = self.bucket.get(&name).await?;
+        self.charge(bytes.len())?;
         let line_bytes = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let (line, digest) = bytes.split_at(line_bytes);
         let header: Header = decode(&name, line)?;
@@ -280,6 +304,11 @@ impl<B: Bucket> Repository<B> {
 
     async fn read_index(&self, series: &SeriesName, link: &Link) -> Result<Index, BackupError> {
         let name = series.index(link.run);
+        if link.run.position >= CHAIN_RUNS_MAX {
+            return Err(BackupError::Invalid(format!(
+                "cannot read {name}: its chain has more than {CHAIN_RUNS_MAX} runs; use another backup"
+            )));
+        }
         let bytes = self.bucket.get(&name).await?;
         let index: Index = decode(&name, &bytes)?;
         let previous_position = index.previous.as_ref().map(|previous| previous.run.position);

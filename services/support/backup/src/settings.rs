@@ -76,7 +76,9 @@ impl<B: Bucket> Repository<B> {
     /// Returns the settings record of a series that has this revision.
     pub async fn settings(&self, series: &SeriesName, revision: u64) -> Result<StoredSettings, BackupError> {
         let name = series.settings_record(revision);
-        let stored: StoredSettings = decode(&name, &self.bucket.get(&name).await?)?;
+        let bytes = self.bucket.get(&name).await?;
+        self.charge(bytes.len())?;
+        let stored: StoredSettings = decode(&name, &bytes)?;
         if stored.revision == revision { Ok(stored) } else { Err(BackupError::Altered(name)) }
     }
 

@@ -436,3 +436,37 @@ async fn forged_index_that_misstates_its_chunks_is_an_error() {
         assert!(matches!(restore(&target, 1).await, Err(BackupError::Altered(_))), "{forged:?}");
     }
 }
+
+#[tokio::test]
+async fn target_cannot_make_a_reader_hold_unlimited_metadata() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    target.initialize().await.expect("set up target");
+    let head = put_run(&target, 1, None, &[(0, 1)]).await;
+    let genuine = target.index(&series(), &head).await.expect("read index");
+
+    let block = |number: u64| number * BLOCK_BYTES as u64;
+    let entry =
+        |number| ChunkEntry { start: block(number), end: block(number + 1), ..genuine.chunks[0].clone() };
+    let long = ashlar_backup::Digest("0".repeat(65));
+    let previous = Some(head.clone());
+    for forged in [
+        Index { previous: previous.clone(), chunks: (0..1025).map(entry).collect() },
+        Index { previous, chunks: vec![ChunkEntry { digest: long.clone(), ..entry(0) }] },
+        Index { previous: Some(Link { digest: long, ..head.clone() }), ..genuine.clone() },
+    ] {
+        let link = target.put_index(&series(), RunId { position: 1, ..head.run }, &forged).await;
+        let read = target.index(&series(), &link.expect("store index")).await;
+        assert!(matches!(read, Err(BackupError::Altered(_))), "{read:?}");
+    }
+    let endless = Link { run: RunId { position: u64::MAX, ..head.run }, ..head.clone() };
+    assert!(matches!(target.index(&series(), &endless).await, Err(BackupError::Invalid(_))));
+    assert_eq!(SeriesName::parse(&format!("{}.{}", "a".repeat(256), Uuid::nil())), None);
+
+    target.put_manifest(&backup(1), manifest(&head)).await.expect("store manifest");
+    let bytes = fs::read(directory.path().join(backup(1).manifest())).expect("read manifest").len();
+    let limited = target.with_metadata_limit(bytes);
+    limited.manifest(&backup(1)).await.expect("read manifest");
+    assert!(matches!(limited.manifest(&backup(1)).await, Err(BackupError::Invalid(_))));
+    assert!(matches!(limited.backups(&series()).await, Err(BackupError::Invalid(_))));
+}

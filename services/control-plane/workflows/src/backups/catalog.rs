@@ -552,7 +552,9 @@ async fn list_target(
                 let wanted = match wanted.await {
                     Ok(names) => names,
                     Err(error) => {
-                        page.target_errors.push(format!("target {target}: {error}"));
+                        if page.target_errors.len() < PAGE_MAX {
+                            page.target_errors.push(format!("target {target}: {error}"));
+                        }
                         continue;
                     }
                 };

@@ -35,6 +35,9 @@ use crate::policies::policy_to_proto;
 use crate::scope::Scope;
 use crate::volumes::spec::validate_create;
 
+/// The metadata that a plan may read from its target. It is enough for 30,000 volumes with 100 backups each.
+const METADATA_BYTES_MAX: usize = 1 << 30;
+
 /// The age up to which a backup suggests that its cluster is running, unless its policy has a longer interval.
 const RECENT_S: u64 = 15 * 60;
 
@@ -476,7 +479,7 @@ pub async fn plan_recovery(
     let scope = client.scope();
     let target = &only_target(state, scope, &request.target)?;
     let failed = target_status(target);
-    let repository = open_target(client, state, target).await?;
+    let repository = open_target(client, state, target).await?.with_metadata_limit(METADATA_BYTES_MAX);
     let mut stored = repository.series().await.map_err(failed)?;
     stored.retain(|series| scope.lists(project_of(series)));
     let request = &with_stored_names(request, lookup_project(scope, state, &stored));
