@@ -122,7 +122,10 @@ mod tests {
         let [host, other_host] = [host, other_host].map(|nqn| HostSlot::Host { nqn, is_anonymous: true });
         let table = HostTable::default();
         let acquire = |slot, subsystem| table.acquire_slot(slot, subsystem, &Limits::default());
-        assert_eq!((0..).take_while(|_| acquire(&host, &subsystem)).count(), CONTROLLERS_PER_SUBSYSTEM);
+        for _ in 0..CONTROLLERS_PER_SUBSYSTEM {
+            assert!(acquire(&host, &subsystem));
+        }
+        assert!(!acquire(&host, &subsystem));
         assert!(acquire(&other_host, &subsystem));
         assert!(acquire(&host, &other_subsystem));
         table.release_slot(&host, &subsystem);
