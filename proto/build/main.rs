@@ -20,6 +20,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/integrity.proto",
     "ashlar/v1/key.proto",
     "ashlar/v1/latency.proto",
+    "ashlar/v1/limits.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/policy.proto",

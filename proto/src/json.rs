@@ -9,6 +9,7 @@ use serde::ser::Error as _;
 use serde_json::Value;
 
 use crate::DESCRIPTORS;
+use crate::limits::MethodLimits;
 
 static POOL: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
 
@@ -17,13 +18,11 @@ pub fn descriptor_pool() -> Option<&'static DescriptorPool> {
     POOL.as_ref()
 }
 
-/// Decodes a request of `method` (`Service/Method`). Returns `None` if the method is unknown or the request is
-/// malformed.
+/// Decodes a request of `method` (`Service/Method`). Returns `None` if the method is unknown, or the request is
+/// malformed or exceeds a limit.
 pub fn decode_request(method: &str, request: &[u8]) -> Option<DynamicMessage> {
-    let (service, method) = method.split_once('/')?;
-    let service = descriptor_pool()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
-    let input = service.methods().find(|candidate| candidate.name() == method)?.input();
-    DynamicMessage::decode(input, request).ok()
+    let limits = MethodLimits::find(&format!("/ashlar.v1.{method}"))?;
+    DynamicMessage::decode(limits.method().input(), limits.filter(request).ok()?).ok()
 }
 
 /// Converts `message` to JSON.

@@ -5,6 +5,7 @@ pub mod credential;
 pub mod delegation;
 pub mod device_path;
 mod json;
+pub mod limits;
 pub mod names;
 pub mod project;
 pub mod readiness;

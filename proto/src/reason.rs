@@ -149,7 +149,7 @@ reasons! {
     HostInUse = "HOST_IN_USE", FailedPrecondition;
     /// The host's keys are revoked or lost.
     NoKeys = "NO_KEYS", FailedPrecondition;
-    /// The credential has made too many such requests. A later retry succeeds.
+    /// The credential has made too many such requests, or has too many in progress. A later retry succeeds.
     RateLimited = "RATE_LIMITED", ResourceExhausted;
     /// A member does not support the required feature level.
     NotUpgraded = "NOT_UPGRADED", FailedPrecondition;

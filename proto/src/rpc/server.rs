@@ -9,11 +9,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
 use prost::bytes::Bytes;
 use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder};
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Request, Response, Status};
 
 use super::{BytesCodec, ResponseStream, Streaming, decode, encode};
+use crate::limits::MethodLimits;
 
 /// A request whose messages are still encoded.
 pub(crate) type Call = Request<tonic::Streaming<Bytes>>;
@@ -30,7 +32,7 @@ type Router<H> = fn(Arc<H>, String, Call) -> Reply;
 pub struct Server<H: ?Sized> {
     handlers: Arc<H>,
     router: Router<H>,
-    /// Overrides tonic's limit of 4 MiB.
+    /// Overrides the limit of the method, or tonic's of 4 MiB if it has none.
     request_bytes_max: Option<usize>,
 }
 
@@ -39,7 +41,7 @@ impl<H: ?Sized> Server<H> {
         Self { handlers, router, request_bytes_max: None }
     }
 
-    /// Accepts request messages of up to `bytes`, instead of 4 MiB.
+    /// Accepts request messages of up to `bytes`, instead of the default.
     pub fn max_decoding_message_size(self, bytes: usize) -> Self {
         Self { request_bytes_max: Some(bytes), ..self }
     }
@@ -81,13 +83,48 @@ impl StreamingService<Bytes> for Handler {
     }
 }
 
+/// Applies the limits of a method to each request message, before it is decoded.
+#[derive(Clone, Copy)]
+struct RequestCodec {
+    /// `None` for the methods that members call on each other.
+    limits: Option<&'static MethodLimits>,
+}
+
+impl Codec for RequestCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = BytesCodec;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> BytesCodec {
+        BytesCodec
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Decoder for RequestCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        match (BytesCodec.decode(buffer)?, self.limits) {
+            (Some(message), Some(limits)) => limits.filter(&message).map(Some),
+            (message, _) => Ok(message),
+        }
+    }
+}
+
 fn serve(
     handler: Handler,
     request_bytes_max: Option<usize>,
     request: http::Request<Body>,
 ) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> {
-    let mut grpc = Grpc::new(BytesCodec);
-    if let Some(bytes) = request_bytes_max {
+    let limits = MethodLimits::find(request.uri().path());
+    let mut grpc = Grpc::new(RequestCodec { limits });
+    if let Some(bytes) = request_bytes_max.or(limits.map(MethodLimits::request_bytes_max)) {
         grpc = grpc.max_decoding_message_size(bytes);
     }
     Box::pin(async move { Ok(grpc.streaming(handler, request).await) })
@@ -181,5 +218,15 @@ mod tests {
         }
         let limited = ImageServiceServer::new(Images).max_decoding_message_size(3);
         assert_eq!(call(limited, "ExportImage", EXPORT).await.code(), Code::OutOfRange);
+    }
+
+    #[tokio::test]
+    async fn request_beyond_the_limits_of_its_method_reaches_no_handler() {
+        // The prefix announces 1 MiB, which is refused without waiting for it.
+        let status = call(ImageServiceServer::new(Images), "ExportImage", "\0\0\x10\0\0").await;
+        assert_eq!(status.code(), Code::OutOfRange);
+        let two_sources = "\0\0\0\0\x08\x0a\x02db\x0a\x02db";
+        let status = call(ImageServiceServer::new(Images), "ExportImage", two_sources).await;
+        assert_eq!(status.code(), Code::InvalidArgument);
     }
 }

@@ -32,7 +32,7 @@ const POLLED_METHOD: &str = "AttachmentService/GetAttachment";
 
 /// Size of the largest request whose arguments are recorded. The handlers accept no larger one, so a caller cannot hide
 /// its arguments by padding them.
-const REQUEST_BYTES_MAX: usize = (4 << 20) + MESSAGE_PREFIX_BYTES;
+const REQUEST_BYTES_MAX: usize = ashlar_proto::limits::REQUEST_BYTES_MAX + MESSAGE_PREFIX_BYTES;
 
 /// The same for an anonymous caller, which must not cause much work.
 const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
