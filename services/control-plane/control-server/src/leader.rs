@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::MemberId;
-use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
+use ashlar_control::raft::{Envelope, Identity, MemberChangeError, encode_proposal};
 use ashlar_control::recovery::Revision;
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
@@ -230,16 +230,16 @@ impl ControlPlane {
     pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
         let request = (!command.is_idempotent()).then(|| Uuid::new_v4().to_string());
         let entry = Entry { now_ms: now_ms(), request, command };
+        let encoded = encode_proposal(&entry).map_err(|error| raft_error_status(error.into()))?;
         self.call_leader(Delivery::Direct, |leader| {
             let entry = entry.clone();
-            let request = entry.encode().map(|entry| self.peer_request(ProposeRequest { entry }));
+            let request = self.peer_request(ProposeRequest { entry: encoded.clone() });
             Box::pin(async move {
                 let codec_error = |error: serde_json::Error| Status::internal(error.to_string());
                 match leader {
                     Leader::Local(raft) => commit(&raft, entry).await,
                     Leader::Remote(_, channel) => {
-                        let response =
-                            MemberServiceClient::new(channel).propose(request.map_err(codec_error)?).await?;
+                        let response = MemberServiceClient::new(channel).propose(request).await?;
                         serde_json::from_slice(&response.get_ref().result).map_err(codec_error)
                     }
                 }
@@ -394,7 +394,10 @@ mod tests {
 
     #[test]
     fn oversized_proposal_is_invalid_and_not_retried() {
-        let status = raft_error_status(ProposeError::TooLarge { bytes: 1 << 30 }.into());
+        let command =
+            Command::Cluster(ClusterCommand::AddToken { hash: "a".repeat(16 << 20), expires_at_ms: 0 });
+        let error = encode_proposal(&Entry { now_ms: 0, request: None, command }).map(drop);
+        let status = raft_error_status(error.expect_err("the entry is too large").into());
         assert_eq!(Reason::from_status(&status), Some(Reason::InvalidField));
         assert!(!is_transient(&status));
         assert!(is_transient(&raft_error_status(ProposeError::Busy.into())));

@@ -51,7 +51,10 @@ pub enum ProposeError {
         leader: Option<MemberId>,
     },
     /// The command exceeds the size limit.
-    #[error("command size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}")]
+    #[error(
+        "failed to propose a change of {bytes} bytes: a Raft entry can have at most {COMMAND_BYTES_MAX}; split the \
+         request into smaller ones"
+    )]
     TooLarge {
         /// The encoded size.
         bytes: usize,
@@ -64,6 +67,18 @@ pub enum ProposeError {
     /// Serialization failed.
     #[error("failed to encode command: {0}")]
     Encode(#[from] serde_json::Error),
+}
+
+/// Serializes an entry that is to be proposed.
+///
+/// # Errors
+/// Fails if the entry is too large.
+pub fn encode_proposal(entry: &Entry) -> Result<Vec<u8>, ProposeError> {
+    let data = entry.encode()?;
+    if data.len() > COMMAND_BYTES_MAX {
+        return Err(ProposeError::TooLarge { bytes: data.len() });
+    }
+    Ok(data)
 }
 
 pub(super) fn leader_name(leader: Option<MemberId>) -> String {
@@ -152,10 +167,7 @@ impl<S: Storage> Member<S> {
     /// Fails if this member is not the leader or is overloaded, or the command is too large.
     pub fn propose(&mut self, entry: &Entry) -> Result<Ticket, ProposeError> {
         self.check_leader().map_err(|leader| ProposeError::NotLeader { leader })?;
-        let data = entry.encode()?;
-        if data.len() > COMMAND_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes: data.len() });
-        }
+        let data = encode_proposal(entry)?;
         self.node.propose(Vec::new(), data).map_err(|_| ProposeError::Busy)?;
         Ok(self.track_last_proposal())
     }

@@ -57,7 +57,7 @@ pub use address_book::{AddressBook, EXCHANGE_INTERVAL};
 pub use envelope::{Body, Envelope, Outgoing, Priority};
 pub use error::FatalError;
 pub use log::Position;
-pub use member::{LogSize, Member, ProposeError, RaftStatus, Role};
+pub use member::{LogSize, Member, ProposeError, RaftStatus, Role, encode_proposal};
 pub use membership::{MemberChange, MemberChangeError};
 pub use pending::{Completion, Ticket};
 pub use ready::Output;
