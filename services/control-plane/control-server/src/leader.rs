@@ -12,7 +12,7 @@ use ashlar_control::raft::{Envelope, Identity, MemberChangeError, encode_proposa
 use ashlar_control::recovery::Revision;
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
-use ashlar_control::state::{Outcome, Rejection, State};
+use ashlar_control::state::{Outcome, Rejection, State, request_id};
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
@@ -228,7 +228,19 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the node is not in a cluster or there is no leader.
     pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
-        let request = (!command.is_idempotent()).then(|| Uuid::new_v4().to_string());
+        self.propose_for_project(None, command).await
+    }
+
+    /// Like [`Self::propose`], for a caller that may be limited to `project`.
+    ///
+    /// # Errors
+    /// Also fails if the command is too large, without sending it to the leader.
+    pub async fn propose_for_project(
+        &self,
+        project: Option<&str>,
+        command: Command,
+    ) -> Result<Result<Outcome, Rejection>, Status> {
+        let request = (!command.is_idempotent()).then(|| request_id(project, Uuid::new_v4()));
         let entry = Entry { now_ms: now_ms(), request, command };
         let encoded = encode_proposal(&entry).map_err(|error| raft_error_status(error.into()))?;
         self.call_leader(Delivery::Direct, |leader| {

@@ -108,7 +108,7 @@ impl Api {
 
     /// Commits a command and converts a rejection to a gRPC status.
     pub(crate) async fn commit(&self, command: Command) -> Result<Outcome, Status> {
-        self.plane.propose(command).await?.map_err(|rejection| {
+        self.plane.propose_for_project(self.scope.limit(), command).await?.map_err(|rejection| {
             let reason = match rejection {
                 Rejection::InvalidToken => Reason::BadToken,
                 Rejection::NotFound(_) => Reason::NoSuchResource,

@@ -37,7 +37,7 @@ impl Client for Api {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
-        self.plane.propose(command).await
+        self.plane.propose_for_project(self.scope.limit(), command).await
     }
 
     async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {

@@ -53,23 +53,16 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
     // Keep time monotonic even though leaders' clocks differ (CONTROL C8).
     state.now_ms = state.now_ms.max(entry.now_ms);
     state.requests.expire(state.now_ms);
-    if let Some(request) = &entry.request {
-        if let Some(result) = state.requests.find(request) {
-            return result;
+    match entry.request.as_ref().and_then(|request| state.requests.find(request)) {
+        Some(Ok(outcome)) => return Ok(outcome),
+        // The caller may have seen the rejection, so the command must stay without effect. The cache does not have the
+        // cause, which a trial finds again unless the state has changed (CONTROL C9).
+        Some(Err(cached)) => {
+            return execute_within_limits(before, &mut state.clone(), &entry.command).and(Err(cached));
         }
-        if state.requests.is_full() {
-            state.requests.evict_oldest();
-        }
+        None => {}
     }
-    let mut result = execute(state, &entry.command);
-    if result.is_ok()
-        && let Err(rejection) = projects::check_limits(before, state, &entry.command)
-    {
-        // Only the time and the request cache outlast a rejection.
-        *state =
-            State { now_ms: state.now_ms, requests: std::mem::take(&mut state.requests), ..before.clone() };
-        result = Err(rejection);
-    }
+    let result = execute_within_limits(before, state, &entry.command);
     let changed = match &result {
         Ok(Outcome::Done) => true,
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),
@@ -82,9 +75,21 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
     }
     state.update_index();
     if let Some(request) = &entry.request {
-        state.requests.insert(request, state.now_ms, result.clone());
+        state.requests.insert(request, state.now_ms, &result);
     }
     result
+}
+
+/// Executes a command, and undoes it if a project then exceeds a limit.
+fn execute_within_limits(before: &State, state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
+    let outcome = execute(state, command)?;
+    if let Err(rejection) = projects::check_limits(before, state, command) {
+        // Only the time and the request cache outlast a rejection.
+        *state =
+            State { now_ms: state.now_ms, requests: std::mem::take(&mut state.requests), ..before.clone() };
+        return Err(rejection);
+    }
+    Ok(outcome)
 }
 
 /// Applies a command without deduplication or a new revision.

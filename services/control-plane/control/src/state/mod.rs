@@ -44,7 +44,7 @@ pub use event::{
 pub use list::List;
 pub(crate) use outcome::invalid;
 pub use outcome::{Outcome, Rejection};
-pub use request_cache::{CachedResult, RequestCache};
+pub use request_cache::{CachedResult, RequestCache, request_id};
 pub(crate) use rows::is_default;
 pub use rows::{Changes, Row, RowError};
 pub use table::Table;
