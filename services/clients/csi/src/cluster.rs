@@ -42,6 +42,8 @@ fn to_csi_status(status: &Status) -> Status {
         (Code::Unknown | Code::Cancelled, _) => Code::Unavailable,
         // The volume has no primary, as during a failover.
         (_, Some(Reason::NotInSync)) => Code::Unavailable,
+        // `ResourceExhausted` would report a lack of capacity.
+        (_, Some(Reason::RateLimited)) => Code::Unavailable,
         // CSI's code for parameters that are incompatible with the content source.
         (_, Some(Reason::CloneDependency)) => Code::InvalidArgument,
         // The pod of a strictly local claim is on a worker without storage. This code has it scheduled again.

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `server` | the listeners, the services on each, and request metrics |
 //! | `authorization` | what a caller may do, by its [role](roles) |
-//! | `scoping` | the project of each call, and each project's share of long calls |
+//! | `scoping` | the project of each call, and each caller's share of the node's calls |
 //! | `audit` | the audit log |
 //! | `context` | [`Api`], through which handlers and workflows reach the node and the cluster |
 //! | `sampler` | the readings of this node's I/O counters |

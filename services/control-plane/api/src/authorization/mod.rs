@@ -31,6 +31,7 @@ use self::host_scope::HostCredential;
 use self::roles::Reach;
 use crate::audit::{set_principal, set_project};
 use crate::scoping::ProjectLimit;
+use crate::scoping::admission::run_admitted;
 use crate::scoping::project_slots::{ProjectSlots, Slot};
 
 /// Maximum number of concurrent watches per node. Every state change wakes all of them.
@@ -192,13 +193,13 @@ fn authorize(principal: &Principal, path: &str) -> Result<(), Status> {
     }
 }
 
-/// Restricts `routes` to clients whose credential allows the method.
+/// Restricts `routes` to clients whose credential allows the method, and to their share of the node.
 pub(crate) fn with_client_auth(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(plane, authorize_client)))
 }
 
 /// Adds what handlers need to know about a remote client to its request, if it may make the call.
-async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Request, Status> {
+async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(RemoteCaller, Request), Status> {
     let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
     let certificates = tls_info.and_then(TlsConnectInfo::peer_certs);
     let certificate = certificates.as_ref().and_then(|all| all.first());
@@ -230,20 +231,23 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
     if delegation.is_some() {
         extensions.insert(Delegated);
     }
-    extensions.insert(RemoteCaller {
+    let caller = RemoteCaller {
         certificate: certificate.as_ref().into(),
         delegation,
         name,
         path,
         project,
         expires_at_ms,
-    });
-    Ok(request)
+    };
+    extensions.insert(caller.clone());
+    Ok((caller, request))
 }
 
 async fn authorize_client(State(plane): State<Arc<ControlPlane>>, request: Request, next: Next) -> Response {
     match admit_client(&plane, request).await {
-        Ok(request) => next.run(request).await,
+        Ok((RemoteCaller { name, project, .. }, request)) => {
+            run_admitted(&name, &project.map_or(Scope::Cluster, Scope::Limited), request, next).await
+        }
         Err(status) => status.into_http::<Body>(),
     }
 }

@@ -109,7 +109,7 @@ impl Api {
         &self,
         work: impl AsyncFnOnce(&TransferClient) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let share = CALLS.wait_for_share(&self.scope).await;
+        let share = CALLS.wait_for_share(&self.scope, 1).await;
         let (reply, response) = oneshot::channel();
         let span = Span::current();
         let api = self.clone();
@@ -161,7 +161,7 @@ impl Client for TransferClient {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
-        self.on_api_runtime(|api| async move { api.plane.propose(command).await }).await
+        self.on_api_runtime(|api| async move { api.propose(command).await }).await
     }
 
     async fn live_nodes(&self) -> Result<BTreeSet<NodeId>, Status> {

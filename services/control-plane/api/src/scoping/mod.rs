@@ -4,6 +4,7 @@
 //! call, around an [`Api`] that has this scope. A handler therefore has nothing to remember, and the tasks and streams
 //! that it starts keep the scope.
 
+pub(crate) mod admission;
 pub(crate) mod project_slots;
 
 use std::convert::Infallible;

@@ -56,6 +56,7 @@ use self::socket::SocketConnection;
 use crate::audit::with_audit;
 use crate::authorization::{with_client_auth, with_member_auth};
 use crate::context::{Api, RequestOrigin};
+use crate::scoping::admission::SLOT_BYTES;
 use crate::scoping::{Scoped, with_scope};
 
 /// Maximum size of a message between members, which must fit the largest command or snapshot chunk.
@@ -189,7 +190,11 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
     };
     // Python's client knows only the older version.
     match reflection().build_v1().and_then(|v1| Ok((v1, reflection().build_v1alpha()?))) {
-        Ok((v1, v1alpha)) => routes = routes.add_service(v1).add_service(v1alpha),
+        Ok((v1, v1alpha)) => {
+            routes = routes
+                .add_service(v1.max_decoding_message_size(SLOT_BYTES))
+                .add_service(v1alpha.max_decoding_message_size(SLOT_BYTES));
+        }
         Err(error) => tracing::error!(%error, "failed to enable gRPC reflection"),
     }
     let routes = with_scope(routes, Arc::clone(&api.plane));
