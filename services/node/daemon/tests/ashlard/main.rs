@@ -19,6 +19,7 @@ mod process;
 mod project_scope;
 mod reconciliation;
 mod replication;
+mod request_limits;
 mod revocation;
 mod sample_metrics;
 mod single_node;
