@@ -251,7 +251,7 @@ fn verify(args: &VerifyArgs, attached: &SessionHandle, seed: u64) -> Outcome<Ver
         worker::install(worker_config, floors, newest, worker_done);
         Ok(())
     })?;
-    let mut run = Run { args, attached, config, done, file: state.file, newest };
+    let mut run = Run { args, attached, config, done, file: state.file, last_save: Instant::now(), newest };
     let write = match args.phase {
         Phase::Write | Phase::Both => {
             run.check_unused()?;
@@ -276,6 +276,8 @@ struct Run<'a> {
     config: WorkerConfig,
     done: ByteCounter,
     file: Option<StateFile>,
+    /// The last periodic update of `file`. A pass can be shorter than [`SAVE_INTERVAL`].
+    last_save: Instant,
     newest: Generation,
 }
 
@@ -385,28 +387,29 @@ impl Run<'_> {
             let done = self.done.clone();
             let cores = self.attached.cores();
             let mut file = self.file.take();
+            let mut last_save = self.last_save;
             std::thread::spawn(move || {
                 let progress = Progress::new(label, total);
-                let mut saved = Instant::now();
                 let mut result = Ok(());
                 while !ended.load(Ordering::Acquire) {
                     progress.set(done.bytes() - before);
-                    if saved.elapsed() >= SAVE_INTERVAL && result.is_ok() {
+                    if last_save.elapsed() >= SAVE_INTERVAL && result.is_ok() {
                         result = save(&cores, file.as_mut());
-                        saved = Instant::now();
+                        last_save = Instant::now();
                     }
                     std::thread::park_timeout(REDRAW_INTERVAL);
                 }
-                (file, result)
+                (file, last_save, result)
             })
         };
         let result = self.attached.start(work).wait();
         ended.store(true, Ordering::Release);
         watcher.thread().unpark();
-        let (file, saved) = watcher.join().map_err(|_| {
+        let (file, last_save, saved) = watcher.join().map_err(|_| {
             Failure::new(Exit::Failed, "updating the state file", "background thread panicked")
         })?;
         self.file = file;
+        self.last_save = last_save;
         let result = result.map_err(core_failure)?;
         if result.is_err() {
             // Save the writes acknowledged before the failure for a later check. The I/O error takes precedence over a
