@@ -93,6 +93,8 @@ fencing_changes_only_its_annotation_and_taint() {
     local patch other='{ "key": "other", "effect": "NoSchedule" }'
     local ours='{ "key": "node.kubernetes.io/out-of-service", "value": "ashlar", "effect": "NoExecute" }'
     kubectl patch node worker --patch "{ \"spec\": { \"taints\": [$other] } }" > /dev/null
+    # Otherwise, removing all labels would change nothing, and be allowed.
+    kubectl label node worker other=true > /dev/null
     for patch in "{ \"metadata\": { \"labels\": { \"$STORAGE_LABEL\": \"true\" } } }" \
         '{ "metadata": { "labels": null } }' '{ "metadata": { "annotations": { "other": "" } } }' \
         '{ "spec": { "unschedulable": true } }' '{ "spec": { "taints": [] } }'; do
