@@ -382,6 +382,7 @@ test('runbook commands work', () => {
     VOLUME: 'db',
     SNAPSHOT: 'nightly',
     NODE: idle,
+    LOST_NODE: dead,
     MEMBER: String(member),
     NEW: 'second',
     OLD: 'viewer',
@@ -391,7 +392,7 @@ test('runbook commands work', () => {
     '/etc/ashlar/ashlard.toml': file(dead, 'ashlard.toml'),
     'http://NODE:9420/healthz': `http://127.0.0.1:${metrics[NODES.indexOf(survivor)]}/healthz`,
   };
-  const others = { 'volume move': { NODE: survivor }, 'volume delete': { VOLUME: 'scratch' } };
+  const others = { 'volume move': { NODE: survivor }, 'volume delete': { VOLUME: 'unused' } };
   // Run `remove` last, because a removed node cannot be drained.
   const isLast = ({ command }) => command.includes('remove');
   for (const { command, isBlock } of commands(repoPath('docs/runbooks')).sort((a, b) => isLast(a) - isLast(b))) {
@@ -401,10 +402,13 @@ test('runbook commands work', () => {
     for (const option of args.filter((word) => program !== 'curl' && word.startsWith('-')))
       assert.match(help, new RegExp(`^ +(-\\w, )?${option}\\b`, 'm'), command);
     if (!isBlock) continue;
+    if (verbs.trim() === 'volume delete') ashlar('volume', 'create', 'unused', '--size', '4m', '--replicas', '1');
     const execute = () => run(program, ...args.map((word) => ({ ...names, ...others[verbs.trim()] })[word] ?? word));
     // No data is lost in this cluster, so recovery must be rejected.
     if (verbs.trim() === 'volume recover')
       assert.throws(execute, /the latest data is still available on reachable nodes/);
+    // Neither is a node lost: the one that was stopped is running again.
+    else if (verbs.trim() === 'node mark-lost') assert.throws(execute, /still accepts connections/);
     // The check fails if it finds a condition, which depends on the commands before it.
     else if (verbs.trim() === 'cluster check') {
       try {
