@@ -9,8 +9,9 @@ use ashlar_control::pki::{CaGeneration, CertificateAuthority, Holdings, MemberKe
 use ashlar_proto::SERVER_NAME;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{CipherSuite, RootCertStore};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use uuid::Uuid;
@@ -87,6 +88,36 @@ fn api_client(ca: &CaKey) -> ClientConfig {
     let builder =
         ClientConfig::builder_with_provider(crypto::provider()).with_safe_default_protocol_versions();
     builder.expect("select TLS versions").with_root_certificates(roots).with_no_client_auth()
+}
+
+/// Presents the certificate of `owner`, and signs with the key of `signer`.
+fn presenting(owner: &Keyring, signer: &Keyring) -> Arc<SingleCertAndKey> {
+    let key = PrivateKeyDer::from_pem_slice(signer.node_key.0.as_bytes()).expect("parse key");
+    let key = crypto::provider().key_provider.load_private_key(key).expect("load key");
+    Arc::new(CertifiedKey::new(chain(owner), key).into())
+}
+
+/// Certificates are public, and the verifier is our own. The API identifies its clients with the same one.
+#[tokio::test]
+async fn certificate_is_useless_without_its_key() {
+    let ca = &generate_cas(1)[0];
+    let [first, second, thief] = [1, 2, 3].map(|number| node(number, ca, &[]));
+    let succeeds = async |client_signer: &Keyring, server_signer: &Keyring| {
+        let client = pki(&first).client(WorkClass::Failover).expect("node has a certificate");
+        let mut client = Arc::unwrap_or_clone(client);
+        client.client_auth_cert_resolver = presenting(&first, client_signer);
+        let mut server = Arc::unwrap_or_clone(pki(&second).server().expect("node has a certificate"));
+        server.cert_resolver = presenting(&second, server_signer);
+        let (client_io, server_io) = tokio::io::duplex(1 << 16);
+        let name = ServerName::try_from(SERVER_NAME).expect("parse server name");
+        let client = TlsConnector::from(Arc::new(client)).connect(name, client_io);
+        let server = TlsAcceptor::from(Arc::new(server)).accept(server_io);
+        let (client_result, server_result) = tokio::join!(client, server);
+        client_result.is_ok() && server_result.is_ok()
+    };
+    assert!(succeeds(&first, &second).await);
+    assert!(!succeeds(&thief, &second).await, "the server accepts a copied certificate");
+    assert!(!succeeds(&first, &thief).await, "the client accepts a copied certificate");
 }
 
 #[tokio::test]
