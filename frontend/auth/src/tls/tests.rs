@@ -137,6 +137,31 @@ fn replayed_handshake_is_rejected() {
 }
 
 #[test]
+fn tls_1_2_is_rejected() {
+    /// The level `fatal`, and the alert `protocol_version`.
+    const ALERT: [u8; 2] = [2, 70];
+    // A ClientHello without extensions that offers TLS_PSK_WITH_AES_128_GCM_SHA256.
+    let headers = [22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3];
+    let client_hello = [&headers[..], &[7; 32], &[0, 0, 2, 0x00, 0xA8, 1, 0]].concat();
+    let step = ServerHandshake::default().step(&client_hello, |_| keys().to_vec());
+    assert!(step.result.is_err());
+    assert!(step.output.ends_with(&ALERT), "{:?}", step.output);
+}
+
+/// Without one, whoever learns the PSK could decrypt recorded connections.
+#[test]
+fn handshake_has_a_key_exchange() {
+    /// The start of the extension `key_share` in a ServerHello, for X25519 (RFC 8446 §4.2.8).
+    const KEY_SHARE: [u8; 8] = [0, 51, 0, 36, 0, 29, 0, 32];
+    let [_, key, _] = keys();
+    let mut client =
+        Engine::new(Role::Client, Some(derive(&key, WithDigest, Standard))).expect("start client");
+    let reply = ServerHandshake::default().step(&client.step(&[]).output, |_| vec![key.clone()]);
+    let server_hello = &split(&reply.output)[0];
+    assert!(server_hello.windows(KEY_SHARE.len()).any(|bytes| bytes == KEY_SHARE), "{server_hello:?}");
+}
+
+#[test]
 fn endless_client_hello_is_rejected() {
     let mut server = ServerHandshake::default();
     assert!(server.step(&[22, 3, 1, 0, 4, 1, 0, 1, 0], |_| Vec::new()).result.is_ok());
