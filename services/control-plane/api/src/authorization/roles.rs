@@ -194,3 +194,42 @@ pub fn lookup(path: &str) -> Option<Method> {
     let method = path.strip_prefix(PACKAGE).unwrap_or(path);
     METHODS.iter().find(|(name, ..)| *name == method).copied()
 }
+
+/// The daemon's tests check that the tables are enforced. These check that the tables keep to SECURITY.md.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn methods_of(role: CredentialRole) -> Vec<&'static str> {
+        METHODS.iter().filter(|(.., roles)| roles.contains(&role)).map(|(name, ..)| *name).collect()
+    }
+
+    #[test]
+    fn roles_of_hosts_workers_and_consoles_can_list_nothing() {
+        let host = [
+            "AttachmentService/AttachVolume",
+            "AttachmentService/DetachVolume",
+            "AttachmentService/GetAttachment",
+            "VolumeService/RecordFormat",
+        ];
+        let worker = [
+            "HostService/GetHostKeys",
+            "VolumeService/BindHost",
+            "VolumeService/GetVolume",
+            "VolumeService/RecordFormat",
+            "VolumeService/RegisterHost",
+        ];
+        assert_eq!(methods_of(Host), host);
+        assert_eq!(methods_of(CsiNode), worker);
+        assert_eq!(methods_of(Console), ["CredentialService/GetCaller"]);
+    }
+
+    #[test]
+    fn csi_controller_manages_only_volumes_snapshots_and_backups_of_a_project() {
+        for (name, reach, _) in METHODS.iter().filter(|(.., roles)| roles.contains(&CsiController)) {
+            let (service, _) = name.split_once('/').expect("name has a service and a method");
+            assert!(["VolumeService", "SnapshotService", "BackupService"].contains(&service), "{name}");
+            assert_eq!(*reach, Project, "{name}");
+        }
+    }
+}
