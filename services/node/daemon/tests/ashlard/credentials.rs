@@ -5,7 +5,8 @@ use std::path::Path;
 
 use ashlar_api::roles::METHODS;
 use ashlar_control::credentials::CredentialRole as Role;
-use ashlar_proto::credential::{Channel, Credential, connect};
+use ashlar_control_server::connect_to_join;
+use ashlar_proto::credential::{Channel, Credential, RequestHeaders, connect};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
@@ -148,6 +149,38 @@ fn authorization_matches_the_role_table() {
             assert_eq!(unknown.code(), Code::Unimplemented);
         });
     }
+}
+
+#[test]
+fn every_method_refuses_a_caller_without_a_registered_certificate() {
+    let dir = temp_dir();
+    let member = Member::start(dir.path(), "a", "");
+    member.init_cluster().expect("create cluster");
+    let file = create(&member, "stranger", CredentialRole::Admin);
+    let key = rcgen::KeyPair::generate().expect("generate key");
+    let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate");
+    let registered = Credential::read(&file).expect("read credential");
+    let forged = Credential { certificate: certificate.pem(), key: key.serialize_pem(), ..registered };
+    std::fs::write(&file, serde_json::to_vec(&forged).expect("serialize credential")).expect("write file");
+    let token = member.token().expect("create join token");
+    let (address, secret) = token.split_once('/').expect("token contains an address");
+    let (_, ca_fingerprint) = secret.split_once('.').expect("token contains the CA fingerprint");
+
+    let mut paths = Vec::from_iter(methods().iter().map(|method| format!("/ashlar.v1.{method}")));
+    paths.push("/ashlar.control.v1.MemberService/Propose".to_owned());
+    with_credential(&file, async |stranger| {
+        let transport = connect_to_join(address, ca_fingerprint).await.expect("connect as a joining node");
+        let anonymous = Channel::new(transport, RequestHeaders::default());
+        for path in &paths {
+            let refusal = call(&stranger, path, "").await.expect_err(path);
+            assert_eq!(Reason::from_status(&refusal), Some(Reason::BadCredential), "{path}: {refusal}");
+            // These two check a join token instead.
+            if !path.ends_with("/AddMember") && !path.ends_with("/CheckJoin") {
+                let refusal = call(&anonymous, path, "").await.expect_err(path);
+                assert_eq!(Reason::from_status(&refusal), Some(Reason::OtherCluster), "{path}: {refusal}");
+            }
+        }
+    });
 }
 
 pub(crate) fn create_db(member: &Member, host_nqns: Vec<String>) {
