@@ -251,8 +251,10 @@ fn csi_controller_cannot_widen_access() {
         for path in ["size_bytes", "spec.replica_count", "spec.io_limits.iops"] {
             update(path).await.expect(path);
         }
-        let rejection = update("allow_any_host").await.expect_err("the role may not change access");
-        assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
+        for path in ["allow_any_host", "spec.delete_protection", "spec.required_security", "spec"] {
+            let rejection = update(path).await.expect_err("the role may not change access or protection");
+            assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{path}: {rejection}");
+        }
         let volume = CreateVolumeRequest {
             display_name: "copy".to_owned(),
             allow_any_host: true,

@@ -106,6 +106,26 @@ fn console_can_neither_keep_access_nor_bypass_the_trash() {
 }
 
 #[test]
+fn copies_by_consoles_and_csi_controllers_keep_their_protection() {
+    let fixture = Fixture::start(&[]);
+    let spec = json!({ "replica_count": 1, "required_security": { "tls": true } });
+    let source = json!({ "display_name": "strict", "size_bytes": 4 << 20, "spec": spec });
+    fixture.run("VolumeService/CreateVolume", source);
+    let console = fixture.credential("console", "", Role::Console, "");
+    let alice = fixture.credential("alice", "", Role::Admin, "");
+    for (name, caller, requires_tls) in [
+        ("console", fixture.delegated(&console, &alice), true),
+        ("controller", fixture.limited("default", Role::CsiController, ""), true),
+        ("administrator", fixture.limited("default", Role::Admin, ""), false),
+    ] {
+        let copy = json!({ "display_name": name, "spec": { "required_security": {} } });
+        let request = json!({ "source": "volumes/strict", "volume": copy });
+        let created = fixture.call(&caller, "VolumeService/CloneVolume", request).expect(name);
+        assert_eq!(created["volume"]["spec"]["requiredSecurity"]["tls"] == true, requires_tls, "{created}");
+    }
+}
+
+#[test]
 fn delegation_needs_a_console_and_a_genuine_signature_of_a_user() {
     let fixture = Fixture::start(&["red", "green"]);
     let console = fixture.credential("console", "red", Role::Console, "");
