@@ -50,3 +50,24 @@ fn contexts_are_added_used_and_removed() {
     assert!(fail(&mut cli(&["volume", "list"]), 6).contains("/var/lib/ashlar/api.sock"));
     fail(&mut cli(&["context", "use", "prod"]), 3);
 }
+
+/// All commands print through the same functions, and this one needs no cluster.
+#[test]
+fn control_characters_reach_neither_stdout_nor_stderr() {
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let cli = |args: &[&str]| -> Command {
+        let mut command = ashlar();
+        command.args(args).env("XDG_CONFIG_HOME", directory.path());
+        command.env_remove("ASHLAR_API").env_remove("ASHLAR_CONTEXT");
+        command
+    };
+    let file = directory.path().join("credential");
+    let credential = r#"{"addresses":["a\u001b[2J:1"],"ca_certificate":"","certificate":"","key":"k"}"#;
+    fs::write(&file, credential).expect("write file");
+    succeed(cli(&["context", "add", "prod"]).arg(&file));
+    let stdout = succeed(&mut cli(&["context", "list"]));
+    let stderr = fail(&mut cli(&["context", "add", "lab", "a\x1b[2J"]), 3);
+    for text in [stdout, stderr] {
+        assert!(text.contains("a\\u001b[2J") && !text.contains('\x1b'), "{text:?}");
+    }
+}
