@@ -227,6 +227,22 @@ async fn missing_altered_and_swapped_objects_are_errors() {
     }
 }
 
+/// An attacker without the key can still write objects whose digests match, and keep the marker of the target.
+#[tokio::test]
+async fn backup_that_was_rewritten_without_the_key_is_refused() {
+    let genuine = tempfile::tempdir().expect("create directory");
+    put_sample(&open(genuine.path(), Some(KEY)).await).await;
+    let other = KEY.replace('0', "f");
+    for key in [None, Some(&*other)] {
+        let forged = tempfile::tempdir().expect("create directory");
+        put_sample(&open(forged.path(), key).await).await;
+        fs::copy(genuine.path().join("ashlar.json"), forged.path().join("ashlar.json")).expect("copy marker");
+        let target = open(forged.path(), Some(KEY)).await;
+        target.check().await.expect("the marker is genuine");
+        assert!(target.manifest(&backup(2)).await.is_err(), "{key:?}");
+    }
+}
+
 #[tokio::test]
 async fn wrong_key_is_told_from_damage_even_without_a_marker() {
     let directory = tempfile::tempdir().expect("create directory");
