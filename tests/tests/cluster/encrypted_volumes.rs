@@ -252,6 +252,19 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
 }
 
 #[test]
+fn first_master_key_wraps_the_secrets_of_existing_backup_targets() {
+    let site = Site::start(1);
+    fs::create_dir(site.path("backups")).expect("set up target");
+    fs::write(site.path("input"), "5e0f".repeat(16)).expect("set up target");
+    site.run(&format!("backup target add local {} --key-file input", site.path("backups").display()));
+    site.rotate();
+    wait_until("the key wraps the target's secrets", || {
+        let listed: Value = serde_json::from_str(&site.run("key list -o json")).expect("parse JSON");
+        listed["keys"][0]["target_count"] == 1
+    });
+}
+
+#[test]
 fn independent_implementation_decrypts_blocks_of_both_sizes() {
     let mut site = Site::start(1);
     site.rotate();
