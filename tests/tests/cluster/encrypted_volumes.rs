@@ -161,7 +161,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Returns the contents of a file without its holes.
-fn allocated(path: &Path) -> Vec<u8> {
+pub(super) fn allocated(path: &Path) -> Vec<u8> {
     let file = File::open(path).expect("open file");
     let mut contents = Vec::new();
     let mut end = 0;

@@ -4,11 +4,12 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use ashlar_tests::cluster::{NAMES, configuration};
+use ashlar_tests::cluster::{NAMES, configuration, device};
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::node::Node;
 use serde_json::Value;
 
+use crate::cluster::encrypted_volumes::allocated;
 use crate::cluster::fixture::{Fixture, wait_for_writes};
 
 const HOST: &str = "nqn.2014-08.org.example:keyed";
@@ -49,7 +50,7 @@ fn admits(fixture: &Fixture, node: usize, subsystem: &str, host: &str, key: Opti
     command.output().expect("run command").status.success()
 }
 
-/// Checks that no output for operators or less privileged roles, and no log or backup, contains one of `keys`.
+/// Checks that no output for operators or less privileged roles, and no log, backup or device, contains one of `keys`.
 fn assert_no_leak(fixture: &mut Fixture, keys: &[&str]) {
     let [backup, bundle, config] = ["backup", "bundle", "ashlar.toml"].map(|name| path(fixture, name));
     for role in ["viewer", "csi-controller", "csi-node"] {
@@ -68,14 +69,20 @@ fn assert_no_leak(fixture: &mut Fixture, keys: &[&str]) {
         texts.push(json(fixture, &Vec::from_iter(command.split(' '))).to_string());
     }
     fixture.run(&["cluster", "backup", &backup]);
-    texts.push(fs::read_to_string(backup).expect("read backup"));
+    let backup = fs::read_to_string(backup).expect("read backup");
+    assert!(!backup.contains("PRIVATE KEY"), "the backup has the key of a node or of the CA");
+    texts.push(backup);
+    let primary = fixture.primary();
+    let stored = String::from_utf8_lossy(&allocated(&device(fixture.node(primary).directory()))).into_owned();
+    assert!(stored.contains(HOST), "the search misses the record of the volume");
+    texts.push(stored);
     fixture.run(&["support-bundle", &bundle, "--config", &config]);
     texts.push(succeed(Command::new("tar").args(["-xzOf", &bundle])));
     texts.extend((0..3).map(|index| fixture.node(index).log()));
     for key in keys {
         let secret = key.split(':').nth(2).expect("key has a payload");
         assert!(!secret.is_empty());
-        assert_eq!(texts.iter().find(|text| text.contains(secret)), None);
+        assert_eq!(texts.iter().position(|text| text.contains(secret)), None);
     }
 }
 
@@ -125,6 +132,7 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     wait_until("all nodes have the new key", || admitted_by(&fixture, &subsystem, HOST, Some(second)) == 3);
     assert_eq!(admitted_by(&fixture, &subsystem, HOST, Some(FIRST_KEY)), 3);
     assert_eq!(admitted_by(&fixture, &subsystem, HOST, Some(controller)), 0, "a wrong key is refused");
+    wait_until("the failure is logged", || fixture.node(0).log().contains("host authentication failed"));
     assert_no_leak(&mut fixture, &[FIRST_KEY, second, controller]);
     fixture.run(&["host", "rotate", HOST, "--finish"]);
     wait_until("the first key is refused", || admitted_by(&fixture, &subsystem, HOST, Some(FIRST_KEY)) == 0);
