@@ -133,8 +133,8 @@ impl Intruder {
     }
 }
 
-/// Starts voters `a` to `c` and learner `d`, with a volume on `a` and `b`. Returns the cluster address of `a`.
-fn start() -> (Cluster, SocketAddr) {
+/// Starts voters `a` to `c` and learner `d`, with a volume on `a` and `b`. Also returns their cluster addresses.
+fn start() -> (Cluster, Vec<SocketAddr>) {
     let ports = free_ports(8).expect("reserve ports");
     let node = |index: usize| {
         let portal = ports[index];
@@ -150,7 +150,7 @@ fn start() -> (Cluster, SocketAddr) {
     }
     cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"]);
     cluster.wait_until_healthy("db");
-    (cluster, ports[4])
+    (cluster, ports[4..].to_vec())
 }
 
 fn rotate_while_the_learner_is_down(cluster: &mut Cluster, runtime: &Runtime, address: SocketAddr) {
@@ -191,7 +191,8 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
 #[test]
 #[ignore = "make test-long: waits for each phase of a rotation"]
 fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
-    let (mut cluster, address) = start();
+    let (mut cluster, addresses) = start();
+    let address = addresses[0];
     let runtime = Runtime::new().expect("create runtime");
     let directory = tempfile::tempdir().expect("create temp directory");
     let [credential, backup, state] =
@@ -219,4 +220,32 @@ fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
     assert_eq!(read_json(Path::new(&credential))["ca_certificate"], *current);
     succeed(ashlar().args(["cluster", "backup", &backup, "--api", &credential]));
     assert!(!fs::read_to_string(&backup).expect("read backup").contains("PRIVATE KEY"));
+}
+
+#[test]
+fn member_that_has_missed_a_removal_learns_of_it_without_a_leader() {
+    let (mut cluster, addresses) = start();
+    let runtime = Runtime::new().expect("create runtime");
+    let [member, removed] =
+        [1, 2].map(|index| Intruder::with_node_key(addresses[3], &keyring(&cluster.nodes[index])));
+    cluster.nodes[3].crash().expect("kill node");
+    cluster.run(&["cluster", "remove", "3"]);
+    wait_until("the removal has rotated the CA", || {
+        query(&cluster, ["cluster", "status"])["ca_generation"] == 2
+    });
+    // Only `a` returns, so there is no leader from which `d` could catch up.
+    for node in &mut cluster.nodes[..3] {
+        node.crash().expect("kill node");
+    }
+    for index in [0, 3] {
+        cluster.nodes[index].restart().expect("start process");
+    }
+    wait_until("d accepts b", || runtime.block_on(member.open_data_link()).is_ok());
+    // If `a` was too slow for the first round of probes, the next one reaches it.
+    wait_until("d refuses c because of the report of a", || {
+        let call = async { removed.open_member_connection().await.check_leader(CheckLeaderRequest {}).await };
+        runtime.block_on(call).is_err_and(|refusal| refusal.message().contains("another member reports"))
+    });
+    runtime.block_on(removed.open_data_link()).expect_err("d refuses a data link of c");
+    runtime.block_on(member.open_data_link()).expect("d still accepts b");
 }
