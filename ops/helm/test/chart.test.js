@@ -93,6 +93,16 @@ test('storage nodes are selected by a label that kubelets cannot set', () => {
   }
 });
 
+test('only the storage pods may use Secrets, and only in the namespace of the release', () => {
+  const cluster = ['--kube-version', '1.35', ...SNAPSHOT_CRDS, ...GROUP_CRDS];
+  const all = objects(render('--values', repoPath('ops/helm/test/values/full.yaml'), ...cluster));
+  const coversSecrets = ({ resources }) => resources.includes('secrets') || resources.includes('*');
+  const roles = all.filter(({ kind, rules }) => kind.endsWith('Role') && rules.some(coversSecrets));
+  assert.deepEqual(roles.map(({ kind, metadata }) => `${kind} ${metadata.name}`), ['Role ashlar-storage']);
+  const bindings = all.filter(({ roleRef }) => roleRef?.kind === 'Role' && roleRef.name === 'ashlar-storage');
+  assert.deepEqual(bindings.flatMap(({ subjects }) => subjects.map(({ name }) => name)), ['ashlar-storage']);
+});
+
 test('the controller and fencing pods run on the storage nodes by default', () => {
   const labels = (values) =>
     objects(render('--set', `image=x,fencing.enabled=true${values}`))
