@@ -365,8 +365,8 @@ fn sources(directory: &Path, text: &mut String) {
     for entry in fs::read_dir(directory).expect("list directory") {
         let path = entry.expect("read directory entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        // The NVMe target's crate has the same name as Cargo's build directory.
-        let is_build_output = name.starts_with("target") && !path.join("Cargo.toml").exists();
+        // Modules about the NVMe target have the same name as Cargo's build directory, which is beside a manifest.
+        let is_build_output = name.starts_with("target") && directory.join("Cargo.toml").exists();
         if path.is_dir() && !is_build_output && !matches!(name, "node_modules" | ".git") {
             sources(&path, text);
         } else if name.ends_with(".rs") {
@@ -375,11 +375,11 @@ fn sources(directory: &Path, text: &mut String) {
     }
 }
 
-#[test]
-fn tests_cited_by_guarantees_exist() {
+/// Asserts that the tests exist that a section of the testing guide names.
+fn assert_cited_tests_exist(title: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let guide = read_document("how-to/testing.md");
-    let section = guide.split("\n## ").find(|section| section.starts_with("Tests of the guarantees\n"));
+    let section = guide.split("\n## ").find(|section| section.lines().next() == Some(title));
     let names = section.expect("find section").split('`').skip(1).step_by(2);
     // Treat identifiers of four or more words as test names.
     let names: Vec<&str> =
@@ -393,4 +393,14 @@ fn tests_cited_by_guarantees_exist() {
             "docs/how-to/testing.md cites a test that does not exist: {name}"
         );
     }
+}
+
+#[test]
+fn tests_cited_by_guarantees_exist() {
+    assert_cited_tests_exist("Tests of the guarantees");
+}
+
+#[test]
+fn tests_cited_by_security_statements_exist() {
+    assert_cited_tests_exist("Tests of the security statements");
 }
