@@ -30,17 +30,23 @@ use crate::features::integrity;
 /// One of the competing updates of a volume wins each round, so this many can run at once.
 const UPDATE_ATTEMPTS_MAX: u32 = 32;
 
-/// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
+/// Returns the local, possibly stale state for a listing. Fails outside a cluster, where the volumes are unknown.
 /// Also returns the observation that has this state, for `add_observed_status`.
+pub(super) async fn state_for_listing(api: &Api) -> Result<(State, Option<Observation>), Status> {
+    let local = api.plane.read_local(State::clone).await?;
+    let observation = api.plane.observe().await.ok();
+    let state = observation.as_ref().map_or(local, |observation| observation.state.clone());
+    Ok((state, observation))
+}
+
+/// Describes the selected volumes of [`state_for_listing`], and returns its observation.
 pub(crate) async fn select_volumes(
     api: &Api,
     is_selected: impl Fn(&volumes::Volume) -> bool,
 ) -> Result<(Vec<Volume>, Option<Observation>), Status> {
-    let local = api.plane.read_local(State::clone).await?;
-    let observation = api.plane.observe().await.ok();
-    let state = observation.as_ref().map_or(&local, |observation| &observation.state);
-    let selected = api.scope.volumes(state).filter(|(_, volume)| is_selected(volume));
-    let volumes = selected.map(|(id, volume)| to_proto(state, id, volume)).collect();
+    let (state, observation) = state_for_listing(api).await?;
+    let selected = api.scope.volumes(&state).filter(|(_, volume)| is_selected(volume));
+    let volumes = selected.map(|(id, volume)| to_proto(&state, id, volume)).collect();
     Ok((volumes, observation))
 }
 
@@ -182,7 +188,7 @@ pub(crate) fn resource_name(id: VolumeId, volume: &volumes::Volume) -> String {
 }
 
 /// Converts a control plane volume to its API form. Health is unknown until live status is added.
-fn to_proto(state: &State, id: VolumeId, volume: &volumes::Volume) -> Volume {
+pub(super) fn to_proto(state: &State, id: VolumeId, volume: &volumes::Volume) -> Volume {
     let mut replicas = BTreeMap::<PoolId, Replica>::new();
     for replica in volume.segments.iter().flat_map(|segment| segment.replicas.values()) {
         let summary = replicas.entry(replica.pool).or_default();

@@ -35,8 +35,8 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use super::requests::{
-    describe_volume, describe_volume_by_name, find, resolve_mutable_volume, resolve_volume, select_volumes,
-    update_fields,
+    describe_volume, describe_volume_by_name, find, resolve_mutable_volume, resolve_volume,
+    state_for_listing, to_proto, update_fields,
 };
 use super::status::{add_observed_status, check_no_connected_hosts};
 use super::usage::add_usage;
@@ -54,7 +54,6 @@ use crate::features::nodes::service::resolve_node;
 use crate::features::operations::{
     accept_operation_name, flatten_operation_name, revert_operation_name, scrub_operation_name,
 };
-use crate::pagination::truncate_page;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
 /// added.
@@ -64,33 +63,41 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The fields, with their subfields, that the CSI controller plugin may update.
 const CSI_FIELDS: [&str; 3] = ["size_bytes", "replica_count", "io_limits"];
 
-/// Returns the listing order key. It includes the ID because names can collide during control plane recovery.
-fn sort_key(volume: &Volume) -> [&str; 3] {
-    [&volume.project, &volume.display_name, &volume.uid]
+/// The order of a listing: project, name and ID. Names can collide during control plane recovery.
+type SortKey<'a> = (&'a str, &'a str, VolumeId);
+
+fn parse_page_token(token: &str) -> Option<SortKey<'_>> {
+    let [project, name, id] = <[&str; 3]>::try_from(Vec::from_iter(token.split('/'))).ok()?;
+    Some((project, name, VolumeId(id.parse().ok()?)))
 }
 
 /// Returns the requested page. The token is the sort key of the last volume returned, so concurrent creates and deletes
-/// cause no duplicates or gaps.
-fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+/// cause no duplicates or gaps. Only the page is described, because all volumes together can have 50 MB of hosts.
+fn page<T>(
+    mut all: Vec<(SortKey<'_>, T)>,
+    request: &ListVolumesRequest,
+    describe: impl Fn(VolumeId, T) -> Volume,
+) -> Result<ListVolumesResponse, Status> {
     if !request.page_token.is_empty() {
-        let after = <[&str; 3]>::try_from(Vec::from_iter(request.page_token.split('/')));
-        let after = after.map_err(|_| Reason::InvalidField.status("invalid page_token"))?;
-        all.retain(|volume| sort_key(volume) > after);
+        let after = parse_page_token(&request.page_token);
+        let after = after.ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
+        all.retain(|(key, _)| *key > after);
     }
+    all.sort_by_key(|(key, _)| *key);
     let size = page_size(request.page_size, PAGE_MAX);
+    let mut response = ListVolumesResponse::default();
     let mut bytes = 0;
-    let mut fitting: usize = 0;
-    for volume in &all {
+    for ((_, _, id), record) in all {
+        let volume = describe(id, record);
         bytes += volume.encoded_len();
-        if bytes > PAGE_BYTES_MAX {
+        let is_full = response.volumes.len() == size || bytes > PAGE_BYTES_MAX;
+        if is_full && let Some(last) = response.volumes.last() {
+            response.next_page_token = format!("{}/{}/{}", last.project, last.display_name, last.uid);
             break;
         }
-        fitting += 1;
+        response.volumes.push(volume);
     }
-    let size = size.min(fitting.max(1));
-    let last = truncate_page(&mut all, size);
-    let next_page_token = last.map_or_else(String::new, |last| sort_key(last).join("/"));
-    Ok(ListVolumesResponse { volumes: all, next_page_token })
+    Ok(response)
 }
 
 fn check_nqn(nqn: &str) -> Result<(), Status> {
@@ -116,10 +123,14 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let (mut volumes, observation) =
-            select_volumes(self, |volume| !volume.is_hidden() && self.scope.lists(volume.project())).await?;
-        volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
-        let mut response = page(volumes, request.get_ref())?;
+        let (state, observation) = state_for_listing(self).await?;
+        let mut listed = Vec::new();
+        for (id, volume) in self.scope.volumes(&state) {
+            if !volume.is_hidden() && self.scope.lists(volume.project()) {
+                listed.push(((volume.project(), volume.bare_name(), id), volume));
+            }
+        }
+        let mut response = page(listed, request.get_ref(), |id, volume| to_proto(&state, id, volume))?;
         add_observed_status(self, observation, &mut response.volumes).await;
         if request.get_ref().include_usage {
             add_usage(self, &mut response.volumes).await;
@@ -519,20 +530,26 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    /// Returns the entry of a volume, whose record is its name.
+    fn entry(name: &str, number: u128) -> (SortKey<'_>, &str) {
+        (("", name, VolumeId(Uuid::from_u128(number))), name)
+    }
+
+    fn describe(id: VolumeId, name: &str) -> Volume {
+        Volume { display_name: name.to_owned(), uid: id.to_string(), ..Volume::default() }
+    }
 
     #[test]
     fn pagination_lists_each_volume_once() {
-        let volume = |name: &str, uid: &str| Volume {
-            display_name: name.to_owned(),
-            uid: uid.to_owned(),
-            ..Volume::default()
-        };
-        let all = [volume("a", "1"), volume("b", "1"), volume("b", "2"), volume("c", "1"), volume("d", "1")];
+        let all = [entry("a", 1), entry("b", 1), entry("b", 2), entry("c", 1), entry("d", 1)];
         let mut request = ListVolumesRequest { page_size: 2, ..Default::default() };
         let mut seen = Vec::new();
         loop {
-            let page = page(all.to_vec(), &request).expect("valid page token");
+            let page = page(all.into_iter().rev().collect(), &request, describe).expect("valid page token");
             assert!((1..=2).contains(&page.volumes.len()));
             seen.extend(page.volumes);
             request.page_token = page.next_page_token;
@@ -540,14 +557,21 @@ mod tests {
                 break;
             }
         }
-        assert_eq!(seen, all);
-        // The maximum number of hosts, each with an NQN of maximum length.
-        let largest = Volume { host_nqns: vec!["n".repeat(223); 1024], ..volume("e", "1") };
-        let first = page(vec![largest; 20], &ListVolumesRequest::default()).expect("list first page");
-        assert!((1..20).contains(&first.volumes.len()) && first.encoded_len() < 4 << 20);
-        assert!(
-            page(Vec::new(), &ListVolumesRequest { page_token: "x".to_owned(), ..Default::default() })
-                .is_err()
-        );
+        assert_eq!(seen, all.map(|((_, _, id), name)| describe(id, name)));
+        request.page_token = "x".to_owned();
+        assert!(page(all.to_vec(), &request, describe).is_err());
+    }
+
+    #[test]
+    fn page_of_large_volumes_fits_a_message_and_costs_only_its_own_volumes() {
+        let described = Cell::new(0);
+        let first = page(vec![entry("e", 1); 20], &ListVolumesRequest::default(), |id, name| {
+            described.update(|count| count + 1);
+            // The maximum number of hosts, each with an NQN of maximum length.
+            Volume { host_nqns: vec!["n".repeat(223); 1024], ..describe(id, name) }
+        });
+        let first = first.expect("list first page");
+        assert!((1..19).contains(&first.volumes.len()) && first.encoded_len() < 4 << 20);
+        assert_eq!(described.get(), first.volumes.len() + 1);
     }
 }
