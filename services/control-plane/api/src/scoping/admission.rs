@@ -19,6 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::project_slots::{ProjectSlots, Shares, Slot};
+use super::round_robin;
 
 /// Request bytes per slot. Most methods need one slot.
 pub(crate) const SLOT_BYTES: usize = 256 << 10;
@@ -126,7 +127,7 @@ pub(crate) async fn run_admitted(credential: &str, scope: &Scope, request: Reque
         Ok(permit) => permit,
         Err(status) => return status.into_http(),
     };
-    let response = next.run(request).await;
+    let response = round_robin::run(credential, scope, next.run(request)).await;
     // Watches and image transfers last for hours, and have slots of their own.
     if limits.is_some_and(|limits| limits.method().is_server_streaming()) {
         return response;

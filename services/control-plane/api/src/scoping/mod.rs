@@ -6,6 +6,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod project_slots;
+mod round_robin;
 
 use std::convert::Infallible;
 use std::sync::Arc;
