@@ -3,6 +3,7 @@
 
 pub(crate) mod delegation;
 pub(crate) mod host_scope;
+mod reauthorization;
 pub mod roles;
 
 use std::fmt;
@@ -14,6 +15,7 @@ use ashlar_control::ids::DiskId;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
 use ashlar_proto::delegation::Delegation;
+use ashlar_proto::limits::MethodLimits;
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
 use ashlar_workflows::scope::Scope;
@@ -22,12 +24,14 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
 use self::delegation::Delegated;
 use self::host_scope::HostCredential;
+use self::reauthorization::Authorization;
 use self::roles::Reach;
 use crate::audit::{set_principal, set_project};
 use crate::scoping::ProjectLimit;
@@ -53,6 +57,23 @@ struct RemoteCaller {
     project: Option<String>,
     /// When that credential expires, in milliseconds since the Unix epoch.
     expires_at_ms: u64,
+}
+
+impl RemoteCaller {
+    /// Checks that the caller is still authorized.
+    ///
+    /// # Errors
+    /// Fails if a credential or the delegation has expired, or a credential was deleted.
+    async fn reauthorize(&self, plane: &ControlPlane) -> Result<(), Status> {
+        let mut principal = authenticate(plane, &self.certificate).await?;
+        if let Some(delegation) = &self.delegation {
+            principal = authenticate_user(plane, &principal, delegation).await?;
+        }
+        if principal.credential.project != self.project {
+            return Err(Status::unavailable("the credential's project has changed; try again"));
+        }
+        authorize(&principal, &self.path)
+    }
 }
 
 /// The credential whose role and project apply to a call.
@@ -87,43 +108,17 @@ pub(crate) fn credential_expiry_ms<T>(request: &tonic::Request<T>) -> Option<u64
     request.extensions().get::<RemoteCaller>().map(|caller| caller.expires_at_ms)
 }
 
-/// A slot for one watch stream, with the caller's credential if the call is remote.
-#[derive(Debug)]
-pub(crate) struct WatchPermit {
-    caller: Option<RemoteCaller>,
-    _slot: Slot,
-}
-
-impl WatchPermit {
-    /// Reserves a slot for a watch.
-    ///
-    /// # Errors
-    /// Fails if the node, or the caller's project on it, has reached its limit of watches.
-    pub(crate) fn acquire<T>(request: &tonic::Request<T>, scope: &Scope) -> Result<Self, Status> {
-        let slot = WATCHERS.try_acquire(scope).ok_or_else(|| {
-            Status::resource_exhausted(format!(
-                "this node has reached its limit of concurrent watches (at most {} for this caller); use another node",
-                WATCHERS.count_for(scope)
-            ))
-        })?;
-        Ok(Self { caller: request.extensions().get().cloned(), _slot: slot })
-    }
-
-    /// Checks that the caller is still authorized.
-    ///
-    /// # Errors
-    /// Fails if a credential or the delegation has expired, or a credential was deleted.
-    pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
-        let Some(caller) = &self.caller else { return Ok(()) };
-        let mut principal = authenticate(plane, &caller.certificate).await?;
-        if let Some(delegation) = &caller.delegation {
-            principal = authenticate_user(plane, &principal, delegation).await?;
-        }
-        if principal.credential.project != caller.project {
-            return Err(Status::unavailable("the credential's project has changed; start the watch again"));
-        }
-        authorize(&principal, &caller.path)
-    }
+/// Reserves a slot for a watch.
+///
+/// # Errors
+/// Fails if the node, or the caller's project on it, has reached its limit of watches.
+pub(crate) fn acquire_watch_slot(scope: &Scope) -> Result<Slot, Status> {
+    WATCHERS.try_acquire(scope).ok_or_else(|| {
+        Status::resource_exhausted(format!(
+            "this node has reached its limit of concurrent watches (at most {} for this caller); use another node",
+            WATCHERS.count_for(scope)
+        ))
+    })
 }
 
 /// Returns the credential that has a client certificate.
@@ -243,13 +238,23 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(Rem
     Ok((caller, request))
 }
 
+/// Runs the call of a remote client, for as long as it is authorized.
+async fn run_for_client(plane: Arc<ControlPlane>, request: Request, next: Next) -> Result<Response, Status> {
+    let revision = *plane.revisions()?.borrow();
+    let (caller, request) = admit_client(&plane, request).await?;
+    let credential = caller.name.clone();
+    let scope = caller.project.clone().map_or(Scope::Cluster, Scope::Limited);
+    let is_stream =
+        MethodLimits::find(&caller.path).is_some_and(|limits| limits.method().is_server_streaming());
+    let authorization = Authorization { plane, caller, revision, checked_at: Instant::now() };
+    let request = request.map(|body| authorization.clone().guard_request(body));
+    let response = run_admitted(&credential, &scope, request, next).await;
+    // A call that has had its effect reports that, even if the effect is to delete the caller's credential.
+    Ok(if is_stream { response.map(|body| authorization.guard_response(body)) } else { response })
+}
+
 async fn authorize_client(State(plane): State<Arc<ControlPlane>>, request: Request, next: Next) -> Response {
-    match admit_client(&plane, request).await {
-        Ok((RemoteCaller { name, project, .. }, request)) => {
-            run_admitted(&name, &project.map_or(Scope::Cluster, Scope::Limited), request, next).await
-        }
-        Err(status) => status.into_http::<Body>(),
-    }
+    run_for_client(plane, request, next).await.unwrap_or_else(Status::into_http)
 }
 
 /// The methods allowed without a certificate: a joining node authenticates with a token, and a restore has no key.

@@ -25,9 +25,10 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::authorization::WatchPermit;
+use crate::authorization::acquire_watch_slot;
 use crate::context::Api;
 use crate::pagination::truncate_page;
+use crate::scoping::project_slots::Slot;
 
 const PAGE_DEFAULT: u32 = 100;
 
@@ -78,14 +79,14 @@ impl EventService for Api {
         });
         let first = first.await?.ok_or_else(revision_gone)?;
         let revisions = self.plane.revisions()?;
-        let permit = WatchPermit::acquire(&request, &self.scope)?;
+        let slot = acquire_watch_slot(&self.scope)?;
         // Slow clients get backpressure. No buffer is needed, because unsent events remain in the state.
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(stream_events(
             Arc::clone(&self.plane),
             self.scope.clone(),
             first,
-            permit,
+            slot,
             revisions,
             sender,
         ));
@@ -102,19 +103,13 @@ async fn stream_events(
     plane: Arc<ControlPlane>,
     scope: Scope,
     mut next: u64,
-    permit: WatchPermit,
+    _slot: Slot,
     mut revisions: watch::Receiver<StateRevision>,
     sender: mpsc::Sender<WatchResult>,
 ) {
     loop {
         revisions.borrow_and_update();
-        let batch = match permit.check(&plane).await {
-            Ok(()) => {
-                let scope = scope.clone();
-                plane.read_local(move |state| read_batch(state, &scope, next)).await
-            }
-            Err(status) => Err(status),
-        };
+        let batch = plane.read_local(|state| read_batch(state, &scope, next)).await;
         let result = match batch {
             Ok(Some(batch)) => {
                 next = batch.next;

@@ -28,12 +28,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::authorization::WatchPermit;
+use crate::authorization::acquire_watch_slot;
 use crate::context::Api;
 use crate::features::rebalance::settings::{self, rebalance_settings, update_rebalance};
 use crate::features::volumes::requests::select_volumes;
 use crate::features::volumes::status::add_observed_status;
 use crate::pagination::truncate_page;
+use crate::scoping::project_slots::Slot;
 
 /// Maximum page size, which keeps a response below the 4 MiB gRPC message limit.
 const PAGE_MAX: usize = 1000;
@@ -352,17 +353,13 @@ async fn listed_operations(api: &Api, source: Source) -> Result<Vec<Operation>, 
 /// Streams operations until the client disconnects or an error occurs.
 async fn stream_operations(
     api: Api,
-    permit: WatchPermit,
+    _slot: Slot,
     sender: mpsc::Sender<Result<WatchOperationsResponse, Status>>,
 ) {
     let mut previous = None;
     let mut idle_polls = 0;
     while !sender.is_closed() {
-        let authorized = permit.check(&api.plane).await;
-        let current = match authorized {
-            Ok(()) => listed_operations(&api, Source::Quorum).await,
-            Err(status) => Err(status),
-        };
+        let current = listed_operations(&api, Source::Quorum).await;
         let current = current.map(|all| page(all, &ListOperationsRequest::default()).operations);
         let is_error = current.is_err();
         idle_polls += 1;
@@ -454,11 +451,11 @@ impl OperationService for Api {
 
     async fn watch_operations(
         &self,
-        request: Request<WatchOperationsRequest>,
+        _request: Request<WatchOperationsRequest>,
     ) -> Result<Response<ResponseStream<WatchOperationsResponse>>, Status> {
         // Capacity 1 applies backpressure, so a slow client skips intermediate states.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(stream_operations(self.clone(), WatchPermit::acquire(&request, &self.scope)?, sender));
+        tokio::spawn(stream_operations(self.clone(), acquire_watch_slot(&self.scope)?, sender));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }

@@ -1,4 +1,5 @@
-//! Calls every method with requests that are generated from the schema, at and beyond each limit (CONTROL C76, C77).
+//! Calls every method with requests that are generated from the schema, at and beyond each limit, and holds calls
+//! open (CONTROL C76, C77, C80).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,12 +9,14 @@ use ashlar_control::credentials::CredentialRole as Role;
 use ashlar_proto::credential::{Channel, RequestHeaders, connect};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::rpc::BytesCodec;
-use ashlar_proto::v1::{CreateCredentialRequest, CredentialRole, GetVolumeRequest};
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::{CreateCredentialRequest, CredentialRole, DeleteCredentialRequest, GetVolumeRequest};
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use prost::bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
@@ -214,5 +217,45 @@ fn stalled_calls_hold_up_only_their_own_credential() {
             .await
             .expect("canceled calls free their slots")
             .expect("get volume");
+    });
+}
+
+#[test]
+fn call_that_was_held_open_ends_with_its_credential() {
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    create_db(&member, Vec::new());
+    let tenant = register(&member, credential("tenant", CredentialRole::Admin, "default"));
+    let admin = register(&member, credential("admin", CredentialRole::Admin, ""));
+    with_credential(&admin, async |admin| {
+        let tenant = connect(&tenant, TIMEOUT).await.expect("connect to member");
+        let request = GetVolumeRequest { name: "volumes/db".to_owned(), ..Default::default() };
+        let message = Bytes::from(request.encode_to_vec());
+        let deletion = async {
+            // The held calls were sent first on this connection, and have been authorized by now.
+            get_db(&tenant).await.expect("get volume");
+            let mut credentials = CredentialServiceClient::new(admin.clone());
+            let request = DeleteCredentialRequest { name: "credentials/tenant".to_owned() };
+            credentials.delete_credential(request).await.expect("delete credential");
+            // The Raft thread publishes a revision before it serves the next request.
+            get_db(&admin).await.expect("get volume");
+        };
+        let (deleted, is_deleted) = watch::channel(false);
+        let after_deletion = || {
+            let mut is_deleted = is_deleted.clone();
+            stream::once(async move { is_deleted.changed().await.ok() }).filter_map(async |_| None)
+        };
+        let late_message = after_deletion().chain(stream::iter([message.clone()]));
+        let late_end = stream::iter([message]).chain(after_deletion());
+        let (late_message, late_end, idle, ()) = tokio::join!(
+            call(&tenant, GET_VOLUME, late_message),
+            call(&tenant, GET_VOLUME, late_end),
+            call(&tenant, GET_VOLUME, stream::pending()),
+            deletion.map(|()| deleted.send(true).expect("the calls wait")),
+        );
+        for result in [late_message, late_end, idle] {
+            let refusal = result.expect_err("the credential is deleted");
+            assert_eq!(Reason::from_status(&refusal), Some(Reason::BadCredential), "{refusal}");
+        }
     });
 }
