@@ -60,9 +60,9 @@ impl HostTable {
                 }
             }
             HostSlot::Discovery(_) => {
-                if count >= DISCOVERY_CONTROLLERS_PER_PEER
-                    || self.discovery_total.get() >= limits.anonymous_connections()
-                {
+                // An address gets half of what the others leave.
+                let free = limits.anonymous_connections().saturating_sub(self.discovery_total.get());
+                if count >= DISCOVERY_CONTROLLERS_PER_PEER.min(free) {
                     return false;
                 }
                 self.discovery_total.update(|total| total + 1);
@@ -130,5 +130,19 @@ mod tests {
         assert!(acquire(&host, &other_subsystem));
         table.release_slot(&host, &subsystem);
         assert!(acquire(&host, &subsystem));
+    }
+
+    #[test]
+    fn addresses_with_idle_discovery_controllers_leave_some_to_others() {
+        let limits = Limits { connections: 16 * 800, ..Limits::default() };
+        let table = HostTable::default();
+        let mut counts = [0; 5];
+        for (last_byte, count) in (0..).zip(&mut counts) {
+            let address = HostSlot::Discovery([10, 0, 0, last_byte].into());
+            while table.acquire_slot(&address, &Nqn::discovery(), &limits) {
+                *count += 1;
+            }
+        }
+        assert_eq!(counts, [256, 256, 144, 72, 36]);
     }
 }

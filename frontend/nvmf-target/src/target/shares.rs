@@ -32,6 +32,8 @@ pub enum ConnectionShortage {
     Project { project: String, limit: usize },
     #[error("the host at {address} has used up its share of the {limit} NVMe connections")]
     Host { address: IpAddr, limit: usize },
+    #[error("the host at {0} has used up its share of the NVMe controllers")]
+    Controllers(IpAddr),
 }
 
 /// The project of an account is `None` for discovery.

@@ -24,7 +24,7 @@ use crate::target::hosts::HostSlot;
 use crate::target::remote_queues::RemoteQueues;
 use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
-use crate::target::shares::{Charge, Claim};
+use crate::target::shares::{Charge, Claim, ConnectionShortage};
 use crate::transport::binding::TCP_BINDING;
 use crate::transport::handshake::{self, Connect, ConnectionParams, HandshakeError};
 use crate::transport::pending_connection::PendingConnection;
@@ -155,6 +155,8 @@ async fn place_admin<F: OpenBackend>(
     let host = HostSlot::new(admission.kind, &admission.host_nqn, handoff.peer, &handoff.credentials);
     let subsystem = admission.subsystem.clone();
     if !state.hosts.acquire_slot(&host, &subsystem, &state.shared.limits) {
+        let shortage = ConnectionShortage::Controllers(handoff.peer.ip());
+        state.shared.record_shortage(ashlar_reactor::now(), shortage);
         return Err(PlacementError::new(handoff.socket, ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
