@@ -180,7 +180,7 @@ pub trait Environment: 'static {
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;
 
-    /// Returns why hosts have recently been refused for lack of connections (NVME N27).
+    /// Returns why hosts or API clients have recently been refused for lack of connections (NVME N27, CONTROL C77).
     fn connection_shortage(&self) -> Option<String>;
 }
 

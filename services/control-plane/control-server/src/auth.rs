@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use ashlar_control::credentials::{self, Credential};
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
 
+use crate::client_shares::{Charge, Holder};
 use crate::clock::now_ms;
 use crate::connection::{Connection, HANDSHAKE_MAX};
 use crate::connection_limits::ConnectionClass;
@@ -24,6 +25,9 @@ use crate::plane::ControlPlane;
 
 /// Minimum time between warnings about rejected replication connections, which anyone can cause.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long the connections of a deleted credential stay open and use its share. They can make no calls.
+const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An accepted TLS connection.
 pub type TlsConnection = io::Result<TlsStream<Connection>>;
@@ -54,6 +58,11 @@ impl ControlPlane {
             Some((name, credential))
         })
         .await
+    }
+
+    /// Returns why API clients have recently been refused for lack of connections (CONTROL C77).
+    pub fn connection_shortage(&self) -> Option<String> {
+        self.client_shares.shortage(Instant::now())
     }
 }
 
@@ -99,6 +108,38 @@ pub async fn accept_tls(
     }
 }
 
+/// Returns the class of a connection to the API, or `None` if its credential has used up its share.
+async fn admit_client(
+    plane: &Arc<ControlPlane>,
+    certificate: Option<Vec<u8>>,
+    connection: &mut Connection,
+) -> Option<ConnectionClass> {
+    let Some(certificate) = certificate else { return Some(ConnectionClass::Anonymous) };
+    let Ok(Some((name, credential))) = plane.credential(&certificate).await else {
+        return Some(ConnectionClass::Anonymous);
+    };
+    let holder = credential.project.map_or(Holder::Credential(name), Holder::Project);
+    let charge = plane.client_shares.charge(holder, Instant::now())?;
+    let eviction = connection.expire_after(Duration::MAX);
+    tokio::spawn(close_when_revoked(Arc::clone(plane), certificate, eviction, charge));
+    Some(ConnectionClass::Client)
+}
+
+/// Keeps the charge of a connection until that ends. Ends it, by dropping `eviction`, once its credential is gone.
+async fn close_when_revoked(
+    plane: Arc<ControlPlane>,
+    certificate: Vec<u8>,
+    mut eviction: oneshot::Sender<()>,
+    _charge: Charge,
+) {
+    while tokio::time::timeout(CREDENTIAL_CHECK_INTERVAL, eviction.closed()).await.is_err() {
+        // An error only means that the member is busy or has stopped.
+        if matches!(plane.credential(&certificate).await, Ok(None)) {
+            return;
+        }
+    }
+}
+
 async fn handshake_and_route(
     plane: Arc<ControlPlane>,
     connection: Connection,
@@ -132,12 +173,10 @@ async fn handshake_and_route(
             Err(_) => (ConnectionClass::Anonymous, None),
         }
     } else {
-        match session.peer_certificates().and_then(<[_]>::first) {
-            Some(certificate) if matches!(plane.credential(certificate).await, Ok(Some(_))) => {
-                (ConnectionClass::Client, None)
-            }
-            _ => (ConnectionClass::Anonymous, None),
-        }
+        let certificate = session.peer_certificates().and_then(<[_]>::first).map(|first| first.to_vec());
+        let (connection, _) = stream.get_mut();
+        let Some(class) = admit_client(&plane, certificate, connection).await else { return };
+        (class, None)
     };
     let (connection, _) = stream.get_mut();
     if connection.classify(class, guard).is_err() {

@@ -53,7 +53,7 @@ impl<Slot> Connection<Slot> {
     }
 
     /// Makes all I/O fail after `lifetime`, or as soon as the result is dropped.
-    fn expire_after(&mut self, lifetime: Duration) -> oneshot::Sender<()> {
+    pub(crate) fn expire_after(&mut self, lifetime: Duration) -> oneshot::Sender<()> {
         let (sender, evicted) = oneshot::channel();
         self.lifetime = Lifetime::Until(Box::pin(tokio::time::timeout(lifetime, evicted)));
         sender

@@ -21,6 +21,9 @@ pub(crate) const CONNECTIONS_PER_ADDRESS: usize = 1024;
 /// The same for anonymous connections. Enough for all nodes to join at once from behind one address.
 const ANONYMOUS_PER_ADDRESS: usize = 128;
 
+/// Maximum number of connections of API clients: enough for each worker of a large Kubernetes cluster.
+pub(crate) const CLIENT_CONNECTIONS_MAX: usize = 4096;
+
 /// What a connection is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ConnectionClass {
@@ -40,7 +43,8 @@ impl ConnectionClass {
     /// Returns the maximum number of open connections.
     fn limit(self) -> usize {
         match self {
-            Self::Handshake | Self::Client => 4096,
+            Self::Handshake => 4096,
+            Self::Client => CLIENT_CONNECTIONS_MAX,
             Self::Anonymous => 1024,
             // A member uses five. The rest covers dead connections that have not timed out yet.
             Self::Member => usize::from(NODES_MAX) * 16,

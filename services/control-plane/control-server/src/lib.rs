@@ -25,7 +25,7 @@
 //! | [`pki`] | keys, certificates and CA rotation |
 //! | [`auth`] | TLS authentication |
 //! | [`listener`], [`connection`] | accepting connections, and protocol detection |
-//! | [`connection_limits`] | separate connection budgets for Raft, replication and clients |
+//! | [`connection_limits`], `client_shares` | separate connection budgets for Raft, replication and each project |
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
 //! | `address`, `peer_discovery` | address changes of this and other members |
@@ -55,6 +55,7 @@ pub mod wire;
 
 mod address;
 mod channels;
+mod client_shares;
 mod clock_sampler;
 mod control_directory;
 mod error;

@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::channels::ChannelCache;
+use crate::client_shares::ClientShares;
 use crate::dialer::Dialer;
 use crate::pki::Pki;
 use crate::raft_counters::RaftCounters;
@@ -81,6 +82,7 @@ pub struct ControlPlane {
     pub(crate) dialer: Dialer,
     pub(crate) channels: ChannelCache,
     pub(crate) routes: Arc<RouteTable>,
+    pub(crate) client_shares: Arc<ClientShares>,
     address: Mutex<String>,
     fallback_addresses: Mutex<Vec<String>>,
     /// Serializes bootstrap, join, restore and leave.
@@ -105,6 +107,7 @@ impl ControlPlane {
             fallback_addresses: Mutex::new(settings.fallback_addresses.clone()),
             settings,
             counters: Arc::default(),
+            client_shares: Arc::default(),
             process: Uuid::new_v4(),
             lifecycle: Mutex::new(Lifecycle::Unjoined),
             pki,

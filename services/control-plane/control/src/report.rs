@@ -67,7 +67,7 @@ pub struct NodeSummary {
     /// The resource that the process has recently lacked, and the error that showed it (CONTROL C16).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_shortage: Option<String>,
-    /// Why hosts have recently been refused for lack of connections (NVME N27).
+    /// Why hosts or API clients have recently been refused for lack of connections (NVME N27, CONTROL C77).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connection_shortage: Option<String>,
     /// The addresses that do not work.

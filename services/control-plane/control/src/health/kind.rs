@@ -151,8 +151,8 @@ kinds! {
     /// A node's state directory is full or cannot be written. The node is avoided as primary.
     StateDiskFull: Warning,
     /// In the last 10 s, `ashlard` has lacked file descriptors, memory or threads. Its devices stay attached, but new
-    /// connections may fail and I/O may wait. Or, in the last minute, the node has refused an NVMe connection because
-    /// all are in use, or because a project or host has used up its share.
+    /// connections may fail and I/O may wait. Or, in the last minute, the node has refused an NVMe or API connection
+    /// because all are in use, or because a project, host or credential has used up its share.
     NodeResourcesLow: Warning,
     /// Less than 10% of a pool is physically free.
     PoolNearFull: Warning,

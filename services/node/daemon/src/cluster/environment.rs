@@ -230,6 +230,7 @@ impl Environment for NodeEnvironment {
     }
 
     fn connection_shortage(&self) -> Option<String> {
-        self.exports.target.connection_shortage().map(|shortage| shortage.to_string())
+        let of_hosts = self.exports.target.connection_shortage().map(|shortage| shortage.to_string());
+        of_hosts.or_else(|| self.plane.connection_shortage())
     }
 }

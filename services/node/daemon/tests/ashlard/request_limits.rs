@@ -220,6 +220,11 @@ fn stalled_calls_hold_up_only_their_own_credential() {
     });
 }
 
+async fn delete_tenant(admin: &Channel) {
+    let request = DeleteCredentialRequest { name: "credentials/tenant".to_owned() };
+    CredentialServiceClient::new(admin.clone()).delete_credential(request).await.expect("delete credential");
+}
+
 #[test]
 fn call_that_was_held_open_ends_with_its_credential() {
     let dir = temp_dir();
@@ -234,9 +239,7 @@ fn call_that_was_held_open_ends_with_its_credential() {
         let deletion = async {
             // The held calls were sent first on this connection, and have been authorized by now.
             get_db(&tenant).await.expect("get volume");
-            let mut credentials = CredentialServiceClient::new(admin.clone());
-            let request = DeleteCredentialRequest { name: "credentials/tenant".to_owned() };
-            credentials.delete_credential(request).await.expect("delete credential");
+            delete_tenant(&admin).await;
             // The Raft thread publishes a revision before it serves the next request.
             get_db(&admin).await.expect("get volume");
         };
@@ -257,5 +260,36 @@ fn call_that_was_held_open_ends_with_its_credential() {
             let refusal = result.expect_err("the credential is deleted");
             assert_eq!(Reason::from_status(&refusal), Some(Reason::BadCredential), "{refusal}");
         }
+    });
+}
+
+#[test]
+fn idle_connections_end_with_their_credential() {
+    /// Many more than the descriptors that a node opens and closes by itself.
+    const CONNECTIONS: usize = 60;
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    create_db(&member, Vec::new());
+    let tenant = register(&member, credential("tenant", CredentialRole::Admin, "default"));
+    let admin = register(&member, credential("admin", CredentialRole::Admin, ""));
+    let daemon = member.daemon.as_ref().expect("daemon is running");
+    with_credential(&admin, async |admin| {
+        let mut connections = Vec::new();
+        for _ in 0..CONNECTIONS {
+            let channel = connect(&tenant, TIMEOUT).await.expect("connect to member");
+            get_db(&channel).await.expect("get volume");
+            connections.push(channel);
+        }
+        let before = daemon.descriptors();
+        delete_tenant(&admin).await;
+        let closed = async {
+            while daemon.descriptors() > before - CONNECTIONS / 2 {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(TIMEOUT, closed).await.expect("the node closes the connections");
+        get_db(&admin).await.expect("other connections stay open");
     });
 }

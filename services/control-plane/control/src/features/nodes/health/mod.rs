@@ -18,8 +18,9 @@ const RESTART_REMEDY: &str = "start ashlard on it, or check its log, address, li
 const RESOURCES_REMEDY: &str = "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or \
     stop the process that exhausts the machine";
 
-const CONNECTIONS_REMEDY: &str = "find the hosts in `ashlar host connections`, and connect them with fewer queues or \
-    revoke their access; or raise LimitNOFILE to 262144 and restart ashlard, if it is lower";
+const CONNECTIONS_REMEDY: &str = "for NVMe, find the hosts in `ashlar host connections`, and connect them with fewer \
+    queues or revoke their access, or raise LimitNOFILE to 262144 and restart ashlard, if it is lower; for the API, \
+    stop the clients or delete their credential";
 
 fn describe_former_member(state: &State, node: NodeId) -> Diagnosis {
     let cause = "no longer in the control plane";
