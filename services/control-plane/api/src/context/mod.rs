@@ -28,6 +28,7 @@ use self::transfer_thread::TransferThread;
 use crate::features::devices::probes::DeviceProbes;
 use crate::features::nodes::addresses::AddressRequest;
 use crate::sampler::Sampler;
+use crate::scoping::admission::Permit;
 
 /// The listener on which a request arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub struct Api {
     pub(crate) origin: RequestOrigin,
     /// The projects of the caller. Each management call gets an `Api` of its own; see `scoping`.
     pub(crate) scope: Scope,
+    /// The slots of a remote client's call. Work that continues after the call is canceled keeps them, with its `Api`.
+    pub(crate) _permit: Option<Arc<Permit>>,
     pub(crate) transfers: TransferThread,
     /// Leads to the node's listeners. The lock is held until a change of addresses is final or undone.
     pub(crate) listeners: Arc<Mutex<mpsc::Sender<AddressRequest>>>,
@@ -83,6 +86,7 @@ impl Api {
             sampler,
             origin,
             scope: Scope::Cluster,
+            _permit: None,
             transfers,
             listeners: Arc::new(Mutex::new(listeners)),
             add_device_lock,

@@ -48,8 +48,9 @@ struct CallerSlots {
     projects: ProjectSlots,
 }
 
+/// The slots of one call.
 #[derive(Debug)]
-struct Permit {
+pub(crate) struct Permit {
     _credential: OwnedSemaphorePermit,
     _project: Slot,
 }
@@ -111,27 +112,32 @@ impl AsRef<[u8]> for UnsentData {
 }
 
 /// Keeps `permit` until all of `body` is sent, so that a caller that reads no responses cannot pile them up.
-fn hold_until_sent(body: Body, permit: Permit) -> Body {
-    let permit = Arc::new(permit);
+fn hold_until_sent(body: Body, permit: Arc<Permit>) -> Body {
     Body::new(body.map_frame(move |frame| {
         frame.map_data(|data| Bytes::from_owner(UnsentData { data, _permit: Arc::clone(&permit) }))
     }))
 }
 
 /// Runs an authorized call once there is room for it.
-pub(crate) async fn run_admitted(credential: &str, scope: &Scope, request: Request, next: Next) -> Response {
+pub(crate) async fn run_admitted(
+    credential: &str,
+    scope: &Scope,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // Only the methods of gRPC reflection have no limits in the schema.
     let limits = MethodLimits::find(request.uri().path());
     let bytes = limits.map_or(SLOT_BYTES, MethodLimits::request_bytes_max);
     let permit = match CALLS.admit(credential, scope, bytes).await {
-        Ok(permit) => permit,
+        Ok(permit) => Arc::new(permit),
         Err(status) => return status.into_http(),
     };
-    let response = round_robin::run(credential, scope, next.run(request)).await;
     // Watches and image transfers last for hours, and have slots of their own.
     if limits.is_some_and(|limits| limits.method().is_server_streaming()) {
-        return response;
+        return round_robin::run(credential, scope, next.run(request)).await;
     }
+    request.extensions_mut().insert(Arc::clone(&permit));
+    let response = round_robin::run(credential, scope, next.run(request)).await;
     response.map(|body| hold_until_sent(body, permit))
 }
 
@@ -139,8 +145,11 @@ pub(crate) async fn run_admitted(credential: &str, scope: &Scope, request: Reque
 mod tests {
     use std::iter::from_fn;
 
+    use axum::{Extension, Router, middleware};
     use futures_util::FutureExt as _;
+    use tokio::sync::mpsc;
     use tokio::task::unconstrained;
+    use tonic::codegen::Service as _;
 
     use super::*;
 
@@ -180,9 +189,25 @@ mod tests {
     async fn unsent_response_keeps_its_slots() {
         static CALLS: Admission = Admission::new(CREDENTIAL_DIVISOR, CREDENTIAL_DIVISOR);
         let permit = flood(&CALLS, "a", 1).pop().expect("a slot is free");
-        let unsent = hold_until_sent(Body::from("response"), permit).frame().await;
+        let unsent = hold_until_sent(Body::from("response"), Arc::new(permit)).frame().await;
         assert_eq!(flood(&CALLS, "a", 1).len(), 0);
         drop(unsent);
         assert_eq!(flood(&CALLS, "a", 1).len(), 1);
+    }
+
+    #[tokio::test]
+    async fn work_that_outlives_its_call_keeps_the_slots() {
+        let (background, mut tasks) = mpsc::unbounded_channel();
+        let handler = async move |Extension(permit): Extension<Arc<Permit>>| {
+            background.send(permit).expect("the test is running");
+        };
+        let admit = async |request, next| run_admitted("canceled", &Scope::Cluster, request, next).await;
+        let mut router = Router::new().fallback(handler).layer(middleware::from_fn(admit));
+        let share = flood(&CALLS, "canceled", 1).len();
+        drop(router.call(Request::new(Body::empty())).await);
+        let task = tasks.try_recv().expect("the handler has run");
+        assert_eq!(flood(&CALLS, "canceled", 1).len(), share - 1);
+        drop(task);
+        assert_eq!(flood(&CALLS, "canceled", 1).len(), share);
     }
 }

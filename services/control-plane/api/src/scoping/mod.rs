@@ -165,6 +165,7 @@ where
         let Some(scope) = request.extensions_mut().remove::<Scope>() else {
             return Either::Right(ready(Ok(Status::internal("the call has no scope").into_http())));
         };
-        Either::Left((self.build)(Api { scope, ..self.api.clone() }).call(request))
+        let permit = request.extensions_mut().remove();
+        Either::Left((self.build)(Api { scope, _permit: permit, ..self.api.clone() }).call(request))
     }
 }
