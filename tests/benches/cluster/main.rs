@@ -1,12 +1,13 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|scrapes|cpu|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`.
+//! Usage: `cluster [scale|scrapes|cpu|flood|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`.
 //! Nodes and hosts share the machine's cores, so only the ratios carry over to other hardware.
 
 mod backups;
 mod console;
 mod cpu;
 mod fixture;
+mod flood;
 mod replicas;
 mod scale;
 
@@ -25,7 +26,7 @@ struct Settings {
 
 fn reject(argument: &str) -> ExitCode {
     eprintln!(
-        "bench: invalid argument {argument}; usage: cluster [scale|scrapes|cpu|replicas|backups|console]... \
+        "bench: invalid argument {argument}; usage: cluster [scale|scrapes|cpu|flood|replicas|backups|console]... \
          [--rounds N] [--seconds N] [--volumes N]"
     );
     ExitCode::FAILURE
@@ -50,18 +51,21 @@ fn main() -> ExitCode {
             }
             // Cargo passes this to every bench.
             "--bench" => {}
-            "scale" | "scrapes" | "cpu" | "replicas" | "backups" | "console" => benchmarks.push(argument),
+            "scale" | "scrapes" | "cpu" | "flood" | "replicas" | "backups" | "console" => {
+                benchmarks.push(argument)
+            }
             _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale", "scrapes", "cpu", "backups", "console"];
+        benchmarks = vec!["replicas", "scale", "scrapes", "cpu", "flood", "backups", "console"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
             "scrapes" => scale::run_scrapes(settings),
             "cpu" => cpu::run(settings),
+            "flood" => flood::run(settings),
             "backups" => backups::run(settings),
             "console" => console::run(settings),
             _ => replicas::run(settings),

@@ -53,7 +53,7 @@ fn attach(cluster: &Cluster, volume: &str) {
 }
 
 /// Lists volumes through the second node, which is never killed.
-fn volumes(cluster: &Cluster) -> Vec<Value> {
+pub(crate) fn volumes(cluster: &Cluster) -> Vec<Value> {
     let response = cluster.command_on(1, &["volume", "list", "-o", "json"]).output().expect("run command");
     let mut response: Value = serde_json::from_slice(&response.stdout).unwrap_or_default();
     response["volumes"].as_array_mut().map(std::mem::take).unwrap_or_default()
@@ -74,11 +74,14 @@ pub(crate) fn create_volume(cluster: &Cluster, number: usize) {
     cluster.run(&["volume", "create", &name(number), "--size", "64m", "--replicas", "3", "--allow-any-host"]);
 }
 
+pub(crate) fn is_healthy(volume: &Value) -> bool {
+    volume["health"] == "VOLUME_HEALTH_HEALTHY"
+}
+
 pub(crate) fn wait_until_all_are_healthy(cluster: &Cluster, settings: Settings) {
     wait_until("all are healthy", || {
         let volumes = volumes(cluster);
-        volumes.len() == settings.volumes
-            && volumes.iter().all(|volume| volume["health"] == "VOLUME_HEALTH_HEALTHY")
+        volumes.len() == settings.volumes && volumes.iter().all(is_healthy)
     });
 }
 
