@@ -389,6 +389,7 @@ fn blocked_failover_is_reported_once() {
 fn remedy_of_a_waiting_drain_connects_the_host() {
     let progress = DrainProgress {
         missing_key: None,
+        throttled_volume: None,
         primary_volumes: 1,
         replicas: 0,
         replica_bytes: 0,

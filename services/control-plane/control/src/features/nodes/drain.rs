@@ -38,6 +38,8 @@ pub struct DrainProgress {
     pub missing_paths: Vec<MissingPath>,
     /// Names a volume whose primary cannot move, because the nodes of its other replicas lack its master key.
     pub missing_key: Option<String>,
+    /// Names a volume that has a replica on the node, and a resync limit. A tenant can slow a drain down with that.
+    pub throttled_volume: Option<String>,
     /// Whether everything has moved, the space has been freed and no host depends on the node.
     pub is_done: bool,
 }
@@ -109,12 +111,17 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
         .find(|volume| others_lack_key(view, volume, node))
         .map(|volume| format!("the other nodes of volume {} lack its master key", volume.name));
     let missing_paths = failover::replacement_paths(view, node);
+    let mut throttled = state.volumes.values().filter(|volume| volume.spec.resync_limit.is_some());
+    let throttled_volume = throttled
+        .find(|volume| replicas::replica_nodes(state, volume).contains(&node))
+        .map(|volume| volume.name.clone());
     DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
         blocked: check_drain(view, node).err(),
         missing_key,
+        throttled_volume,
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
     }
@@ -129,10 +136,14 @@ fn others_lack_key(view: ClusterView<'_>, volume: &Volume, node: NodeId) -> bool
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU64;
+
     use super::*;
     use crate::fixture::{cluster, id, nodes, set_scheduling, view};
+    use crate::health::Diagnosis;
     use crate::ids::ReplicaId;
-    use crate::nodes::SchedulingState;
+    use crate::nodes::{SchedulingState, describe_cordon};
+    use crate::state::State;
 
     #[test]
     fn progress_reports_remaining_bytes_and_obstacle() {
@@ -151,5 +162,20 @@ mod tests {
         assert_eq!(device.remaining(&state), DrainBacklog { replicas: 1, replica_bytes: 64 << 20 });
         let error = check_drain_capacity(view(&state, &live_nodes), &device).expect_err("no node is left");
         assert!(error.to_string().contains("volume v1"), "{error}");
+    }
+
+    #[test]
+    fn drain_names_the_volume_whose_resync_limit_slows_it() {
+        let mut state = cluster(1);
+        let live_nodes = nodes([1, 2, 3]);
+        set_scheduling(&mut state, 1, SchedulingState::Draining);
+        let progress = |state: &State, node| drain_progress(view(state, &live_nodes), NodeId(id(node)));
+        assert_eq!(progress(&state, 1).throttled_volume, None);
+        let volume = state.find_volume("v1").expect("find volume");
+        state.volumes.get_mut(&volume).expect("find volume").spec.resync_limit = NonZeroU64::new(1);
+        assert_eq!(progress(&state, 3).throttled_volume, None);
+        let Diagnosis { cause, remedy } = describe_cordon("n1", Some(progress(&state, 1)));
+        assert_eq!(cause, "draining, at the resync limit of volume v1");
+        assert!(remedy.contains("`ashlar volume set v1 --resync-limit 0`"), "{remedy}");
     }
 }

@@ -182,6 +182,11 @@ pub(crate) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagn
             cause: format!("drain is blocked: {cause}"),
             remedy: "give them the key; see `ashlar key list`".to_owned(),
         }
+    } else if let Some(volume) = &drain.throttled_volume {
+        Diagnosis {
+            cause: format!("draining, at the resync limit of volume {volume}"),
+            remedy: format!("wait, or remove the limit with `ashlar volume set {volume} --resync-limit 0`"),
+        }
     } else {
         Diagnosis {
             cause: "draining".to_owned(),
