@@ -51,6 +51,8 @@ struct RemoteCaller {
     delegation: Option<Delegation>,
     /// The name of the credential whose role applies.
     name: String,
+    /// The role of that credential.
+    role: CredentialRole,
     /// The gRPC method path.
     path: Arc<str>,
     /// The project to which the caller was limited when the call started.
@@ -230,6 +232,7 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(Rem
         certificate: certificate.as_ref().into(),
         delegation,
         name,
+        role,
         path,
         project,
         expires_at_ms,
@@ -243,12 +246,13 @@ async fn run_for_client(plane: Arc<ControlPlane>, request: Request, next: Next) 
     let revision = *plane.revisions()?.borrow();
     let (caller, request) = admit_client(&plane, request).await?;
     let credential = caller.name.clone();
+    let role = caller.role;
     let scope = caller.project.clone().map_or(Scope::Cluster, Scope::Limited);
     let is_stream =
         MethodLimits::find(&caller.path).is_some_and(|limits| limits.method().is_server_streaming());
     let authorization = Authorization { plane, caller, revision, checked_at: Instant::now() };
     let request = request.map(|body| authorization.clone().guard_request(body));
-    let response = run_admitted(&credential, &scope, request, next).await;
+    let response = run_admitted(&credential, role, &scope, request, next).await;
     // A call that has had its effect reports that, even if the effect is to delete the caller's credential.
     Ok(if is_stream { response.map(|body| authorization.guard_response(body)) } else { response })
 }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::credentials::CredentialRole;
 use ashlar_proto::limits::{MethodLimits, REQUEST_BYTES_MAX};
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::scope::Scope;
@@ -92,6 +93,16 @@ impl Admission {
     }
 }
 
+/// Returns the scope whose slots a caller uses. The last quarter of a node's slots is reserved for cluster
+/// administrators, so the other credentials without a project count as one project for each role.
+fn slot_scope(role: CredentialRole, scope: &Scope) -> Scope {
+    if role == CredentialRole::Admin || scope.limit().is_some() {
+        return scope.clone();
+    }
+    // No project has a space in its name.
+    Scope::Limited(format!("role {role}"))
+}
+
 fn refusal(credential: &str) -> Status {
     Reason::RateLimited.status(format!(
         "failed to start the call: credential {credential}, its project or this node has too many calls in progress; \
@@ -121,6 +132,7 @@ fn hold_until_sent(body: Body, permit: Arc<Permit>) -> Body {
 /// Runs an authorized call once there is room for it.
 pub(crate) async fn run_admitted(
     credential: &str,
+    role: CredentialRole,
     scope: &Scope,
     mut request: Request,
     next: Next,
@@ -128,7 +140,7 @@ pub(crate) async fn run_admitted(
     // Only the methods of gRPC reflection have no limits in the schema.
     let limits = MethodLimits::find(request.uri().path());
     let bytes = limits.map_or(SLOT_BYTES, MethodLimits::request_bytes_max);
-    let permit = match CALLS.admit(credential, scope, bytes).await {
+    let permit = match CALLS.admit(credential, &slot_scope(role, scope), bytes).await {
         Ok(permit) => Arc::new(permit),
         Err(status) => return status.into_http(),
     };
@@ -153,10 +165,12 @@ mod tests {
 
     use super::*;
 
-    /// Starts calls until one has to wait. A credential is named `PROJECT/NAME`, or has no project.
+    /// Starts calls until one has to wait. A credential is named `PROJECT/NAME`, or has no project. It is an
+    /// administrator's unless its name starts with `host`.
     fn flood(calls: &'static Admission, credential: &str, bytes: usize) -> Vec<Permit> {
         let project = credential.split_once('/').map(|(project, _)| project.to_owned());
-        let scope = project.map_or(Scope::Cluster, Scope::Limited);
+        let role = if credential.starts_with("host") { CredentialRole::Host } else { CredentialRole::Admin };
+        let scope = slot_scope(role, &project.map_or(Scope::Cluster, Scope::Limited));
         // The runtime would otherwise make a semaphore yield after some uses.
         from_fn(|| unconstrained(calls.admit(credential, &scope, bytes)).now_or_never()?.ok()).collect()
     }
@@ -170,6 +184,13 @@ mod tests {
         assert_eq!(large.each_ref().map(Vec::len), [8, 8]);
         let rest = ["a", "b", "c", "d", "e"].map(|credential| flood(&CALLS, credential, 1));
         assert_eq!(rest.each_ref().map(Vec::len), [64, 64, 64, 64, 0]);
+    }
+
+    #[tokio::test]
+    async fn hosts_without_a_project_leave_the_reserve_to_administrators() {
+        static CALLS: Admission = Admission::new(RUNNING_MAX, WAITING_MAX);
+        let calls = ["host1", "host2", "host3", "admin"].map(|credential| flood(&CALLS, credential, 1));
+        assert_eq!(calls.each_ref().map(Vec::len), [64, 64, 0, 64]);
     }
 
     #[tokio::test]
@@ -201,7 +222,9 @@ mod tests {
         let handler = async move |Extension(permit): Extension<Arc<Permit>>| {
             background.send(permit).expect("the test is running");
         };
-        let admit = async |request, next| run_admitted("canceled", &Scope::Cluster, request, next).await;
+        let admit = async |request, next| {
+            run_admitted("canceled", CredentialRole::Admin, &Scope::Cluster, request, next).await
+        };
         let mut router = Router::new().fallback(handler).layer(middleware::from_fn(admit));
         let share = flood(&CALLS, "canceled", 1).len();
         drop(router.call(Request::new(Body::empty())).await);
