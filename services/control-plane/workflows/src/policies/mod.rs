@@ -108,7 +108,8 @@ fn parse_settings(
     check_snapshot_name(&policy.display_name).map_err(invalid)?;
     let timing = match (policy.interval_seconds, policy.cron.len()) {
         (seconds, 0) => Timing::Interval(seconds),
-        (0, 1..=CRON_BYTES_MAX) => Timing::Cron(policy.cron),
+        // Listings print the expression, so it keeps no line breaks.
+        (0, 1..=CRON_BYTES_MAX) => Timing::Cron(Vec::from_iter(policy.cron.split_whitespace()).join(" ")),
         (0, _) => return Err(invalid(format!("cron: must have at most {CRON_BYTES_MAX} bytes"))),
         _ => return Err(invalid("specify only one of interval_seconds and cron")),
     };
