@@ -194,7 +194,8 @@ fn create(args: &CreateArgs) -> Outcome {
     let file = args.file.display();
     let expires = credential.expire_time.unwrap_or_default();
     let limit = match credential.project.as_str() {
-        "" => String::new(),
+        "" if args.host.is_some() => String::new(),
+        "" => ", all projects".to_owned(),
         project => format!(", project {project}"),
     };
     let usage = match args.volumes.first() {
