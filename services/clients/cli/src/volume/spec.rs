@@ -22,7 +22,7 @@ pub(super) struct SpecArgs {
     /// one-node cluster; a clone has that of its source
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
-    /// Only use pools of this class. A clone has that of its source. In `volume set`, `any` removes the constraint
+    /// Only use pools of this class, or of `any`. A clone has that of its source
     #[arg(long)]
     class: Option<String>,
     /// Keep all replicas on this node, for an application that replicates itself
@@ -159,11 +159,12 @@ impl SpecArgs {
             Locality::Off => v1::Locality::Off,
         });
         let write_through = self.write_cache.map(|mode| mode == WriteCache::WriteThrough);
+        let class = self.class.clone().map(|class| if class == ANY_CLASS { String::new() } else { class });
         let thick_snapshots = self.snapshot_provisioning.map(|mode| mode == Provisioning::Thick);
         let spec = VolumeSpec {
             replica_count: mask.field("replica_count", self.replicas),
             failure_domain: mask.field("failure_domain", self.failure_domain.clone()),
-            class: mask.field("class", self.class.clone()),
+            class: mask.field("class", class),
             pinned_node: mask.field("pinned_node", self.pin.clone()),
             locality: mask.field("locality", locality).into(),
             write_through: mask.field("write_through", write_through.map(Some)),
@@ -197,10 +198,7 @@ impl SpecArgs {
 impl ChangeArgs {
     /// Returns the new values of the settings in the mask.
     pub(super) fn to_spec(&self) -> Outcome<(VolumeSpec, Mask)> {
-        let (mut spec, mut mask) = self.spec.to_spec()?;
-        if spec.class == ANY_CLASS {
-            spec.class.clear();
-        }
+        let (spec, mut mask) = self.spec.to_spec()?;
         // A field that is in the mask but unset is cleared.
         if self.unpin {
             mask.add("pinned_node");
