@@ -23,7 +23,7 @@ pub(crate) struct CloneArgs {
     /// domain or class, all data is copied
     #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     source: String,
-    /// Name of the clone, unique in the cluster
+    /// Name of the clone, unique in its project
     name: String,
     /// Volume size, at least that of the source [default: that of the source]
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]

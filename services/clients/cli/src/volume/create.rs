@@ -39,7 +39,7 @@ pub(crate) struct CreateArgs {
 /// The name and the options of a new volume.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NewVolumeArgs {
-    /// Volume name, unique in the cluster
+    /// Volume name, unique in its project
     pub(crate) name: String,
     #[command(flatten)]
     options: NewVolumeOptions,

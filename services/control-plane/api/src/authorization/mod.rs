@@ -130,7 +130,8 @@ pub(crate) fn acquire_watch_slot(scope: &Scope) -> Result<Slot, Status> {
 async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<Principal, Status> {
     let (name, credential) = plane.credential(certificate).await?.ok_or_else(|| {
         Reason::BadCredential.status(
-            "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
+            "unknown credential: it has expired or was deleted; ask an administrator to create a new one with \
+             `ashlar credential create`",
         )
     })?;
     Ok(Principal { name, credential, via: None })

@@ -285,9 +285,9 @@ pub(crate) fn parse_labels(labels: HashMap<String, String>) -> Result<BTreeMap<S
         return Err(invalid(format!("labels: {} labels exceed the limit of {LABELS_MAX}", labels.len())));
     }
     for (key, value) in &labels {
-        check_label(key, LABEL_KEY_BYTES_MAX)
-            .and_then(|()| check_label(value, LABEL_VALUE_BYTES_MAX))
-            .map_err(|reason| invalid(format!("labels: {reason}")))?;
+        check_label(key, LABEL_KEY_BYTES_MAX).map_err(|reason| invalid(format!("labels: key: {reason}")))?;
+        check_label(value, LABEL_VALUE_BYTES_MAX)
+            .map_err(|reason| invalid(format!("labels: value of {key}: {reason}")))?;
     }
     Ok(labels.into_iter().collect())
 }

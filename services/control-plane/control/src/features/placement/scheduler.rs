@@ -122,13 +122,12 @@ impl fmt::Display for InsufficientCapacity {
         let noun = if counts_pools { "separate pool".to_owned() } else { self.domain.to_string() };
         let plural = if self.needed == 1 { "" } else { "s" };
         let found = self.eligible.len();
-        let verb = match found {
-            1 if counts_pools => "is",
-            1 => "has",
-            _ if counts_pools => "are",
-            _ => "have",
-        };
-        write!(f, "need {} {noun}{plural}, but {found} {verb} a pool", self.needed)?;
+        write!(f, "need {} {noun}{plural}, but ", self.needed)?;
+        match found {
+            _ if counts_pools => write!(f, "found {found}")?,
+            1 => write!(f, "1 has a pool")?,
+            _ => write!(f, "{found} have a pool")?,
+        }
         if let Some(class) = &self.class {
             write!(f, " of class {class}")?;
         }

@@ -114,7 +114,7 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     {
         let name = volume.display_name(id);
         return Some(if volume.is_trashed() {
-            format!("volume {name} is in the trash; purge it")
+            format!("volume {name} is in the trash; purge it with `ashlar trash purge`")
         } else if volume.is_hidden() {
             format!(
                 "deleted volume {name} has snapshots or clones; delete the snapshots and flatten the clones"
@@ -125,10 +125,12 @@ fn obstacle_to_deletion(state: &State, project: &str) -> Option<String> {
     }
     let mut credentials = state.credentials.iter();
     if let Some((name, _)) = credentials.find(|(_, item)| item.project.as_deref() == Some(project)) {
-        return Some(format!("credential {name} is limited to it; delete its credentials"));
+        return Some(format!(
+            "credential {name} is limited to it; see `ashlar credential list`, and delete its credentials"
+        ));
     }
     if hosts::all_hosts(state).any(|(_, host)| host.project == project) {
-        return Some("it has hosts with keys; delete them".to_owned());
+        return Some("it has hosts with keys; see `ashlar host list`, and delete them".to_owned());
     }
     if let Some(name) = state.policies.keys().find(|name| is_own(name)) {
         return Some(format!("it has policy {name}; delete its policies"));
