@@ -42,6 +42,8 @@ check_volume
 tear_down
 
 # The rate of this run means nothing: so many threads on one CPU can stall for long enough that the host reconnects.
+# Without multipath, Linux can use up five retries on the closed connection before it begins to reconnect.
+echo 255 > /sys/module/nvme_core/parameters/max_retries
 start_node "$FIXED_THREADS"
 check_threads
 create_mirror /dev/nullb4 /dev/nullb5
