@@ -117,7 +117,7 @@ fn cluster_recovers_from_one_of_three_members() {
         response["pending_nodes"] == serde_json::json!(["b", "c"]) && response["members"][0]["node"] == "a"
     });
     assert_eq!(status(&fixture)["members"].as_array().map(Vec::len), Some(1));
-    assert!(fixture.expect_failure(&["cluster", "check"], 1).contains("problems found"));
+    assert!(fixture.expect_failure(&["cluster", "check"], 1).contains("incident"));
     // "Not found" would wrongly tell the caller that the volume or host can no longer do I/O.
     let host = "nqn.2026-01.io.x:host";
     assert!(fixture.expect_failure(&["volume", "revoke", "db", host], 6).contains("cannot be changed yet"));

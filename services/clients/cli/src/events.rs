@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::describe::event::fold;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format, PipeState, wrap_to_terminal};
 use ashlar_proto::credential::Channel;
@@ -15,6 +16,16 @@ use tonic::{Code, Status};
 /// Delay before restarting an interrupted watch.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
+/// Number of events to fetch at once while bursts are folded, because one line can stand for thousands.
+const FOLDED_PAGE_SIZE: u32 = 1000;
+
+/// Whether bursts of events are [folded](fold).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Bursts {
+    Listed,
+    Folded,
+}
+
 /// Options of `ashlar events`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct EventsArgs {
@@ -24,6 +35,9 @@ pub(crate) struct EventsArgs {
     /// Stream new events as they occur
     #[arg(short, long)]
     follow: bool,
+    /// Show each volume's events, instead of counting those that a failure causes in many volumes
+    #[arg(long)]
+    all: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -31,7 +45,8 @@ pub(crate) struct EventsArgs {
 /// Runs `ashlar events`, printing events oldest first.
 pub(crate) fn run(args: &EventsArgs, format: Format) -> Outcome {
     let action = "listing events";
-    let recent = args.node.call(action, async |channel| fetch_recent(channel, args.count).await)?;
+    let bursts = if args.all || format == Format::Structured { Bursts::Listed } else { Bursts::Folded };
+    let recent = args.node.call(action, async |channel| fetch_recent(channel, args.count, bursts).await)?;
     if !args.follow {
         let text = format.render(&recent, |all| all.events.iter().map(render_event).collect())?;
         return output::print(&wrap_to_terminal(text));
@@ -52,13 +67,21 @@ pub(crate) fn run(args: &EventsArgs, format: Format) -> Outcome {
 }
 
 /// Fetches the `count` most recent events, ordered oldest first.
-pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListEventsResponse, Status> {
+pub(crate) async fn fetch_recent(
+    channel: Channel,
+    count: usize,
+    bursts: Bursts,
+) -> Result<ListEventsResponse, Status> {
     let mut client = EventServiceClient::new(channel);
     let mut all = ListEventsResponse::default();
+    let mut fetched = Vec::new();
     let mut page_token = String::new();
     loop {
         // Request a page even if `count` is 0, to get the revision to watch from.
-        let page_size = u32::try_from(count - all.events.len()).unwrap_or(u32::MAX).max(1);
+        let page_size = match bursts {
+            Bursts::Listed => u32::try_from(count - all.events.len()).unwrap_or(u32::MAX).max(1),
+            Bursts::Folded => FOLDED_PAGE_SIZE,
+        };
         let page = client
             .list_events(ListEventsRequest { page_size, page_token, allow_stale: false })
             .await?
@@ -67,7 +90,11 @@ pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListE
         if all.revision == 0 {
             all.revision = page.revision;
         }
-        all.events.extend(page.events);
+        fetched.extend(page.events);
+        all.events = match bursts {
+            Bursts::Listed => fetched.clone(),
+            Bursts::Folded => fold(&fetched),
+        };
         page_token = page.next_page_token;
         if page_token.is_empty() || all.events.len() >= count {
             break;

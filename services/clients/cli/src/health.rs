@@ -1,34 +1,45 @@
-//! `ashlar cluster check`, and the rendering of health conditions.
-
-use std::time::Duration;
+//! `ashlar cluster check`, and the rendering of incidents and health conditions.
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::describe::health::{object_name, severity};
+use ashlar_client::describe::health::{incident_label, object_name, severity};
+use ashlar_client::display::counted;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::fetch_health;
-use ashlar_proto::v1::{Condition, Health, Severity};
-
-/// Delay before rechecking, to filter out transient conditions such as a new volume that is still opening.
-const RECHECK_DELAY: Duration = Duration::from_secs(2);
+use ashlar_proto::v1::{Condition, Health, Incident, Severity};
 
 const ACTION: &str = "checking the cluster";
 
 /// Runs `ashlar cluster check`, which fails if there is any condition.
 pub(crate) fn check(node: &ApiArgs, format: Format) -> Outcome {
-    let mut health = fetch_health(node)?;
-    if health.status() != Severity::Ok {
-        std::thread::sleep(RECHECK_DELAY);
-        health = fetch_health(node)?;
-    }
+    let health = fetch_health(node)?;
     output::print(&format.render(&health, render_details)?)?;
     if health.status() == Severity::Ok {
         return Ok(());
     }
-    match health.counts.values().sum::<u32>() {
-        1 => Err(Failure::new(Exit::Failed, ACTION, "1 problem found")),
-        count => Err(Failure::new(Exit::Failed, ACTION, format!("{count} problems found"))),
+    Err(Failure::new(Exit::Failed, ACTION, format!("{} found", counted(health.incidents.len(), "incident"))))
+}
+
+/// Renders the first line of an incident, such as `[warning] node a is down (incident 3)`.
+pub(crate) fn render_headline(incident: &Incident) -> String {
+    let id = if incident.id == 0 { String::new() } else { format!(" (incident {})", incident.id) };
+    format!("[{}] {}{id}\n", incident_label(incident), incident.summary)
+}
+
+/// Renders an incident: its cause, what it affects, what Ashlar is doing, and what to do.
+pub(crate) fn render_incident(incident: &Incident) -> String {
+    let mut text = render_headline(incident);
+    let cause = incident.cause.as_ref().map(|cause| format!("{} ({})", cause.cause, cause.kind));
+    let parts = [
+        ("cause:", &cause.unwrap_or_default()),
+        ("impact:", &incident.impact),
+        ("Ashlar:", &incident.activity),
+        ("remedy:", &incident.remedy),
+    ];
+    for (label, part) in parts.into_iter().filter(|(_, part)| !part.is_empty()) {
+        text += &format!("  {label:7} {part}\n");
     }
+    text
 }
 
 /// Renders conditions under one heading per kind. Consecutive conditions share an identical remedy.
@@ -57,10 +68,16 @@ pub(crate) fn render_summary(health: &Health) -> String {
 }
 
 fn render_details(health: &Health) -> String {
-    match health.status() {
-        Severity::Ok => "cluster is healthy\n".to_owned(),
-        _ => render_summary(health) + &render_conditions(&health.conditions),
+    if health.status() == Severity::Ok {
+        return "cluster is healthy\n".to_owned();
     }
+    let mut text = render_summary(health);
+    text.extend(health.incidents.iter().map(render_incident));
+    if !health.conditions.is_empty() {
+        text += "\nAll conditions:\n";
+        text += &render_conditions(&health.conditions);
+    }
+    text
 }
 
 #[cfg(test)]
@@ -85,10 +102,30 @@ mod tests {
         };
         let conditions = vec![down("a"), down("b")];
         let counts = [("NodeDown".to_owned(), 7)].into();
-        assert_eq!(
-            render_details(&Health { status: Severity::Warning.into(), conditions, counts }),
-            "health: warning (7 NodeDown)\n[warning] NodeDown\n  node a: down\n  node b: down\n  remedy: start it\n"
-        );
+        let incident = Incident {
+            id: 3,
+            severity: Severity::Warning.into(),
+            planned: true,
+            summary: "node a is down".to_owned(),
+            cause: Some(down("a")),
+            remedy: "wait".to_owned(),
+            ..Incident::default()
+        };
+        let health =
+            Health { status: Severity::Warning.into(), conditions, counts, incidents: vec![incident] };
+        let expected = [
+            "health: warning (7 NodeDown)",
+            "[planned] node a is down (incident 3)",
+            "  cause:  down (NodeDown)",
+            "  remedy: wait",
+            "",
+            "All conditions:",
+            "[warning] NodeDown",
+            "  node a: down",
+            "  node b: down",
+            "  remedy: start it",
+        ];
+        assert_eq!(Vec::from_iter(render_details(&health).lines()), expected);
         assert_eq!(render_details(&Health::default()), "health: unknown\n");
     }
 }

@@ -9,7 +9,7 @@ use crate::credentials::CredentialCommand;
 use crate::encryption::EncryptionCommand;
 use crate::failover::FailoverCommand;
 use crate::gray_failure::GrayFailureCommand;
-use crate::health::ConditionKey;
+use crate::health::HealthChanges;
 use crate::hosts::HostCommand;
 use crate::integrity::IntegrityCommand;
 use crate::nodes::NodeCommand;
@@ -52,13 +52,8 @@ pub enum Command {
         /// The latest error, or `None` once the task succeeds.
         message: Option<String>,
     },
-    /// Records changes of health conditions as events (CONTROL C16).
-    RecordConditions {
-        /// New conditions and their causes.
-        raised: Vec<(ConditionKey, String)>,
-        /// Conditions that have ended.
-        cleared: Vec<ConditionKey>,
-    },
+    /// Records changes of conditions and incidents as events (CONTROL C16, C88).
+    RecordHealth(HealthChanges),
     /// Moves the state's time back after the members' clocks were corrected (CONTROL C8).
     RewindTime {
         /// The leader's time, in milliseconds since the Unix epoch.
@@ -91,7 +86,7 @@ impl Command {
     pub fn is_idempotent(&self) -> bool {
         match self {
             Self::Batch { .. } | Self::Project(_) | Self::Credential(_) => false,
-            Self::SetFailure { .. } | Self::RecordConditions { .. } | Self::RewindTime { .. } => true,
+            Self::SetFailure { .. } | Self::RecordHealth(_) | Self::RewindTime { .. } => true,
             Self::Failover(_) | Self::Rebalance(_) | Self::GrayFailure(_) | Self::Pki(_) => true,
             Self::Volume(command) => command.is_idempotent(),
             Self::Replica(command) => command.is_idempotent(),

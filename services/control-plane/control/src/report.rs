@@ -76,6 +76,19 @@ pub struct NodeSummary {
     /// The nodes that are up, but whose reports do not arrive (CONTROL C16).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub silent_peers: BTreeSet<NodeId>,
+    /// The current or recent time without a leader.
+    #[serde(skip_serializing_if = "crate::state::is_default")]
+    pub leader_gap: LeaderGap,
+}
+
+/// A time in which a member knew no leader (CONTROL C88).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeaderGap {
+    /// Its length so far, or 0 if the member has long had a leader.
+    pub seconds: u64,
+    /// Whether it began with the start of the process.
+    pub is_since_start: bool,
 }
 
 /// The network addresses that a node cannot use (CONTROL C52).

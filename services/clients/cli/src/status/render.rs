@@ -1,13 +1,14 @@
 //! The text of `ashlar status`. Its length does not depend on the size of the cluster.
 
 use ashlar_client::describe::capacity::Capacity;
-use ashlar_client::describe::health::severity;
+use ashlar_client::describe::health::overall;
 use ashlar_client::display::{counted, percent};
 use ashlar_client::output::wrap;
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
-use ashlar_proto::v1::{Health, Operation};
+use ashlar_proto::v1::{Health, Operation, OperationType};
 
 use super::summary::{ControlPlane, Io, Nodes, Section, Summary, Trash, Volumes};
+use crate::health::{render_headline, render_incident};
 use crate::project::describe_usage;
 
 const LABEL_COLUMNS: usize = 12;
@@ -21,20 +22,23 @@ const SCREEN_LINES: usize = 23;
 /// Number of node names that are shown for each state.
 const NAMES_MAX: usize = 3;
 
+/// Number of further incidents that are shown in one line each.
+const HEADLINES_MAX: usize = 2;
+
 /// How many items of the lists are shown. The others are only counted.
 #[derive(Debug, Clone, Copy)]
 struct Detail {
-    /// Kinds of conditions, each with a cause and a remedy.
-    kinds: usize,
+    /// Incidents with their cause, impact and remedy.
+    incidents: usize,
     operations: usize,
 }
 
 /// The levels of detail, in order of preference.
 const DETAILS: [Detail; 4] = [
-    Detail { kinds: 3, operations: 3 },
-    Detail { kinds: 3, operations: 1 },
-    Detail { kinds: 2, operations: 1 },
-    Detail { kinds: 1, operations: 1 },
+    Detail { incidents: 3, operations: 3 },
+    Detail { incidents: 3, operations: 1 },
+    Detail { incidents: 2, operations: 1 },
+    Detail { incidents: 1, operations: 1 },
 ];
 
 /// Returns the most detailed text that fits the screen when it is wrapped, or else the shortest.
@@ -50,9 +54,9 @@ pub(super) fn screen(summary: &Summary) -> String {
 }
 
 fn sections(summary: &Summary, detail: Detail) -> String {
-    let mut text = section("health", &summary.health, |health| severity(health.status()).to_owned());
+    let mut text = section("health", &summary.health, |health| overall(health).to_owned());
     if let Section::Known(health) = &summary.health {
-        text += &conditions(health, detail.kinds);
+        text += &incidents(health, detail.incidents);
     }
     if let Some(project) = &summary.own_project {
         text += &labeled("project", &project.display_name);
@@ -89,32 +93,17 @@ fn labeled(label: &str, text: &str) -> String {
     lines
 }
 
-/// Shows the first condition of the most severe kinds, and the numbers of the others. The lines are long, so they are
-/// indented less than those of a section.
-fn conditions(health: &Health, kinds_max: usize) -> String {
-    let mut text = String::new();
-    let mut other_kinds = Vec::new();
-    let mut has_omitted = false;
-    for (index, same_kind) in health.conditions.chunk_by(|a, b| a.kind == b.kind).enumerate() {
-        let first = &same_kind[0];
-        let count = health.counts.get(&first.kind).copied().unwrap_or(1);
-        if index >= kinds_max {
-            other_kinds.push(format!("{count} {}", first.kind));
-            continue;
-        }
-        has_omitted |= count > 1;
-        let object = first.object.clone().unwrap_or_default();
-        let object = format!("{} {}", object.r#type, object.display_name);
-        let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-        text += &format!("  [{}] {} ({}{more})\n", severity(first.severity()), first.kind, object.trim_end());
-        text += &format!("    {}\n    remedy: {}\n", first.cause, first.remedy);
+/// The lines are long, so they are indented less than those of a section.
+fn incidents(health: &Health, detailed_max: usize) -> String {
+    let mut remaining = health.incidents.iter();
+    let mut text = String::from_iter(remaining.by_ref().take(detailed_max).map(render_incident));
+    text.extend(remaining.by_ref().take(HEADLINES_MAX).map(render_headline));
+    match remaining.len() {
+        0 if health.incidents.len() <= detailed_max => {}
+        0 => text += "`ashlar cluster check` describes all incidents\n",
+        count => text += &format!("and {count} more; `ashlar cluster check` describes all incidents\n"),
     }
-    if !other_kinds.is_empty() {
-        text += &format!("  also {}; `ashlar cluster check` lists all problems\n", other_kinds.join(", "));
-    } else if has_omitted {
-        text += "  `ashlar cluster check` lists all problems\n";
-    }
-    text
+    text.lines().map(|line| format!("  {line}\n")).collect()
 }
 
 fn control_plane(plane: &ControlPlane) -> String {
@@ -192,13 +181,18 @@ fn io(figures: &Io) -> String {
     if lines.is_empty() { "idle".to_owned() } else { lines.join("\n") }
 }
 
-/// Shows blocked operations first.
+/// Shows blocked operations first. Resyncs that wait for their replicas are only counted, because an incident says why.
 fn operations(running: &[Operation], shown_max: usize) -> String {
-    let mut sorted = Vec::from_iter(running);
-    sorted.sort_by_key(|operation| operation.blocked_reason.is_empty());
-    let mut lines = Vec::from_iter(sorted.into_iter().take(shown_max).map(operation));
-    if running.len() > shown_max {
-        lines.push(format!("and {} more; see `ashlar operation list`", running.len() - shown_max));
+    let (waiting, mut others): (Vec<_>, Vec<_>) = running.iter().partition(|operation| {
+        operation.r#type() == OperationType::SyncReplicas && !operation.blocked_reason.is_empty()
+    });
+    others.sort_by_key(|operation| operation.blocked_reason.is_empty());
+    let mut lines = Vec::from_iter(others.iter().copied().take(shown_max).map(operation));
+    if others.len() > shown_max {
+        lines.push(format!("and {} more; see `ashlar operation list`", others.len() - shown_max));
+    }
+    if !waiting.is_empty() {
+        lines.push(format!("{} waiting for offline replicas", counted(waiting.len(), "resync")));
     }
     if lines.is_empty() { "none".to_owned() } else { lines.join("\n") }
 }

@@ -1,6 +1,6 @@
 //! Tests of the summary and its text, with made-up responses.
 
-use ashlar_proto::v1::{Condition, IoRates, Member, Pool, Severity, VolumeHealth};
+use ashlar_proto::v1::{Condition, Incident, IoRates, Member, OperationType, Pool, Severity, VolumeHealth};
 
 use super::*;
 
@@ -28,17 +28,13 @@ fn screen(responses: Responses) -> String {
 
 #[test]
 fn large_cluster_with_many_problems_fits_one_screen() {
-    let condition = |index: usize| Condition {
-        kind: format!("Kind{}", index / 100),
-        cause: "it is down".to_owned(),
+    let incident = |index: usize| Incident {
+        summary: format!("node {index} is down"),
         remedy: "start it".to_owned(),
-        ..Condition::default()
+        ..Incident::default()
     };
-    let health = Health {
-        status: Severity::Critical.into(),
-        conditions: (0..500).map(condition).collect(),
-        counts: (0..5).map(|kind| (format!("Kind{kind}"), 1000)).collect(),
-    };
+    let incidents = (0..20).map(incident).collect();
+    let health = Health { status: Severity::Critical.into(), incidents, ..Health::default() };
     let node = |index: usize| Node {
         display_name: format!("node-{index}"),
         unreachable: index < 20,
@@ -64,9 +60,9 @@ fn large_cluster_with_many_problems_fits_one_screen() {
     });
     assert!(output::wrap(&text, 80).lines().count() <= 24, "{text}");
     for expected in [
-        "and 999 more",
+        "node 0 is down",
         "remedy: start it",
-        "1000 Kind4",
+        "more; `ashlar cluster check`",
         "108 ready, 20 unreachable (node-0,",
         "unknown for 20 pools",
         "1000 degraded",
@@ -80,19 +76,35 @@ fn large_cluster_with_many_problems_fits_one_screen() {
 
 #[test]
 fn long_remedies_and_operations_give_way_to_fit_one_screen() {
-    let condition = |index: usize| Condition {
-        kind: format!("Kind{index}"),
-        cause: "long cause ".repeat(9),
+    let incident = |index: usize| Incident {
+        summary: format!("node {index} is down"),
+        cause: Some(Condition { cause: "long cause ".repeat(9), ..Condition::default() }),
         remedy: "long remedy ".repeat(14),
-        ..Condition::default()
+        ..Incident::default()
     };
-    let health = Health { conditions: (0..3).map(condition).collect(), ..Health::default() };
+    let health = Health { incidents: (0..3).map(incident).collect(), ..Health::default() };
     let operation = Operation { message: "long message ".repeat(8), ..Operation::default() };
     let text = screen(Responses { health: Ok(health), operations: Ok(vec![operation; 3]), ..responses() });
     assert!(output::wrap(&text, 80).lines().count() < 24, "{text}");
-    for expected in ["remedy: long", "1 Kind2; `ashlar cluster check`", "and 2 more"] {
+    for expected in ["remedy: long", "node 2 is down\n  `ashlar cluster check`", "and 2 more"] {
         assert!(text.contains(expected), "{expected} in\n{text}");
     }
+}
+
+#[test]
+fn maintenance_looks_planned_and_its_resyncs_are_not_called_blocked() {
+    let incident = Incident { severity: Severity::Warning.into(), planned: true, ..Incident::default() };
+    let health = Health { status: Severity::Warning.into(), incidents: vec![incident], ..Health::default() };
+    let resync = Operation {
+        r#type: OperationType::SyncReplicas.into(),
+        blocked_reason: "its node is unreachable".to_owned(),
+        ..Operation::default()
+    };
+    let text = screen(Responses { health: Ok(health), operations: Ok(vec![resync; 7]), ..responses() });
+    for expected in ["warning (planned)", "[planned]", "7 resyncs waiting"] {
+        assert!(text.contains(expected), "{expected} in\n{text}");
+    }
+    assert!(!text.contains("blocked"), "{text}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use ashlar_proto::v1::{
 use tonic::Status;
 
 use super::SupportArgs;
-use crate::events::fetch_recent;
+use crate::events::{Bursts, fetch_recent};
 
 /// Maximum number of bytes read from one source.
 const READ_MAX: u64 = 64 << 20;
@@ -110,7 +110,7 @@ fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
             let request = ListOperationsRequest::default();
             Ok(OperationServiceClient::new(channel).list_operations(request).await?.into_inner())
         }),
-        api_collector(node, "events", async |channel| fetch_recent(channel, EVENTS).await),
+        api_collector(node, "events", async |channel| fetch_recent(channel, EVENTS, Bursts::Listed).await),
     ]
 }
 

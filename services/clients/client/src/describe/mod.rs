@@ -4,6 +4,7 @@ pub mod backup;
 pub mod backup_target;
 pub mod capacity;
 pub mod device;
+pub mod event;
 pub mod health;
 pub mod latency;
 pub mod node;

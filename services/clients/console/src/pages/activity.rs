@@ -1,5 +1,6 @@
 //! The page of running operations and past events.
 
+use ashlar_client::describe::event::fold;
 use ashlar_client::display::counted;
 use ashlar_proto::v1::{Event, Operation};
 use axum::Router;
@@ -36,7 +37,9 @@ enum Selection {
 
 impl Filter {
     fn matches(&self, event: &Event) -> bool {
-        if self.show == Selection::Problems && EventCategory::of(event) != EventCategory::Problem {
+        // The end of a loss of the quorum is its only event.
+        let is_problem = EventCategory::of(event) == EventCategory::Problem || event.incident_id != 0;
+        if self.show == Selection::Problems && !is_problem {
             return false;
         }
         let message = event.message.to_lowercase();
@@ -91,8 +94,11 @@ fn filter_form(filter: &Filter) -> Markup {
 }
 
 fn history(cx: &Context, events: &[Event], filter: &Filter) -> Markup {
-    let matching = events.iter().filter(|event| filter.matches(event));
-    let shown = Vec::from_iter(matching.take(EVENTS_MAX).cloned());
+    let mut shown = Vec::from_iter(events.iter().filter(|event| filter.matches(event)).cloned());
+    if filter.q.is_empty() {
+        shown = fold(&shown);
+    }
+    shown.truncate(EVENTS_MAX);
     if shown.is_empty() && !events.is_empty() {
         let searched = counted(events.len(), "event");
         let text = format!("The search covers the last {searched}. `ashlar events --count 10000` lists all.");

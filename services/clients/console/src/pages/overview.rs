@@ -1,6 +1,7 @@
 //! The first page: health, capacity, I/O and activity on one screen.
 
 use ashlar_client::describe::capacity::Capacity;
+use ashlar_client::describe::event::fold;
 use ashlar_client::display::{counted, health_name};
 use ashlar_client::units::{format_bytes, format_count};
 use ashlar_proto::v1::{Cluster, Health, ListProjectsResponse, Node, Severity, Volume, VolumeHealth};
@@ -52,8 +53,11 @@ async fn show(cx: Context) -> Response {
         cx.read(query::Events),
     );
     let operations = view::reading(&operations, "operations", |all, _| running(all, OPERATIONS_MAX));
-    let events =
-        view::reading(&events, "events", |all, _| view::events(&cx, &all[..all.len().min(EVENTS_MAX)]));
+    let events = view::reading(&events, "events", |all, _| {
+        let mut recent = fold(all);
+        recent.truncate(EVENTS_MAX);
+        view::events(&cx, &recent)
+    });
     let body = html! {
         (health_summary(&health))
         (first_step(&cx, &scope, &volumes))
@@ -128,11 +132,17 @@ fn health_summary(health: &Reading<Health>) -> Markup {
     }
     let listed = known.conditions.len();
     let total = known.counts.values().map(|count| *count as usize).sum::<usize>().max(listed);
-    let count = html! { span.muted.small { (counted(total, "condition")) } (view::health_badge(health)) };
+    let count = html! { span.muted.small { (counted(known.incidents.len(), "incident")) } (view::health_badge(health)) };
     let conditions = view::reading(health, "health", |health, freshness| {
         html! {
-            (view::conditions(&health.conditions, freshness))
-            @if total > listed { p.muted.small { "And " (total - listed) " more of the same kinds." } }
+            div.stack {
+                (view::incidents(&health.incidents, freshness))
+                details data-key="conditions" {
+                    summary { (counted(total, "condition")) }
+                    (view::conditions(&health.conditions, freshness))
+                    @if total > listed { p.muted.small { "And " (total - listed) " more of the same kinds." } }
+                }
+            }
         }
     });
     view::card_with("Health", count, conditions)

@@ -34,12 +34,15 @@ impl EventCategory {
             | EventType::SnapshotReleased
             | EventType::LostBlocksAccepted
             | EventType::ReconcileFailed
+            | EventType::IncidentBegan
+            | EventType::IncidentWorsened
             | EventType::ConditionRaised => Self::Problem,
             EventType::VolumeAvailable
             | EventType::ReplicaInSync
             | EventType::NodeUp
             | EventType::DeviceRecovered
             | EventType::ReconcileRecovered
+            | EventType::IncidentEnded
             | EventType::ConditionCleared => Self::Recovery,
             _ => Self::Change,
         }

@@ -1,7 +1,9 @@
-//! The health of the cluster, and conditions with their remedies.
+//! The health of the cluster, and incidents and conditions with their remedies.
 
-use ashlar_client::describe::health::{object_name, severity as severity_name};
-use ashlar_proto::v1::{Condition, Health, ObjectReference, Severity};
+use ashlar_client::describe::health::{
+    incident_label, is_routine, object_name, overall, severity as severity_name,
+};
+use ashlar_proto::v1::{Condition, Health, Incident, ObjectReference, Severity};
 use maud::{Markup, html};
 
 use super::status::{Tone, badge};
@@ -17,7 +19,7 @@ pub(crate) fn health_badge(health: &Reading<Health>) -> Markup {
     match (severity, health.freshness()) {
         (Severity::Ok, Freshness::Fresh) => badge(Tone::Good, "healthy", Freshness::Fresh),
         (Severity::Ok, Freshness::Stale) => badge(Tone::Unknown, "unknown", Freshness::Stale),
-        (_, freshness) => badge(tone(severity), severity_name(severity), freshness),
+        (_, freshness) => badge(tone(severity), health.value().map_or("unknown", overall), freshness),
     }
 }
 
@@ -27,6 +29,32 @@ fn tone(severity: Severity) -> Tone {
         Severity::Ok => Tone::Good,
         Severity::Warning => Tone::Warning,
         Severity::Critical => Tone::Critical,
+    }
+}
+
+/// Renders incidents in the given order, each with its cause first.
+pub(crate) fn incidents(incidents: &[Incident], freshness: Freshness) -> Markup {
+    html! { ul.conditions { @for current in incidents { (incident(current, freshness)) } } }
+}
+
+fn incident(incident: &Incident, freshness: Freshness) -> Markup {
+    let tone = if is_routine(incident) { Tone::Info } else { tone(incident.severity()) };
+    html! {
+        li.condition {
+            div.stack.tight {
+                div.row {
+                    (badge(tone, incident_label(incident), freshness))
+                    @if incident.id != 0 { span.muted.small { "Incident " (incident.id) } }
+                }
+                strong { (capitalize(&incident.summary)) }
+            }
+            div.stack.tight {
+                @if let Some(cause) = &incident.cause { (describe(cause)) }
+                @if !incident.impact.is_empty() { p { (prose(&capitalize(&incident.impact))) } }
+                @if !incident.activity.is_empty() { p.muted { "Ashlar " (prose(&incident.activity)) } }
+                (remedy(&incident.remedy))
+            }
+        }
     }
 }
 
@@ -64,15 +92,23 @@ fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
 fn causes(conditions: &[Condition]) -> Markup {
     html! {
         @for same_remedy in conditions.chunk_by(|a, b| a.remedy == b.remedy) {
-            @for condition in same_remedy {
-                p {
-                    @if let Some(reference) = &condition.object { (object(reference)) ": " }
-                    (prose(&condition.cause))
-                }
-            }
-            p.remedy { strong { "Remedy" } span { (prose(&capitalize(&same_remedy[0].remedy))) } }
+            @for condition in same_remedy { (describe(condition)) }
+            (remedy(&same_remedy[0].remedy))
         }
     }
+}
+
+fn describe(condition: &Condition) -> Markup {
+    html! {
+        p {
+            @if let Some(reference) = &condition.object { (object(reference)) ": " }
+            (prose(&condition.cause))
+        }
+    }
+}
+
+fn remedy(text: &str) -> Markup {
+    html! { p.remedy { strong { "Remedy" } span { (prose(&capitalize(text))) } } }
 }
 
 fn object(object: &ObjectReference) -> Markup {

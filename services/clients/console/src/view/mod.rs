@@ -20,7 +20,7 @@ pub(crate) use self::activity::{EventCategory, events, operations};
 pub(crate) use self::components::{
     ButtonStyle, action_link, card, card_with, command, empty_state, facts, stat, table, usage_bar,
 };
-pub(crate) use self::health::{conditions, health_badge};
+pub(crate) use self::health::{conditions, health_badge, incidents};
 pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
 pub(crate) use self::states::{backup_badge, device_badge};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_control::health::Object;
+use ashlar_control::health::IncidentPhase;
 use ashlar_control::integrity::IntegrityEvent;
 use ashlar_control::projects::QualifiedName;
 use ashlar_control::revision::StateRevision;
@@ -180,7 +180,8 @@ fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume),
         EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.as_ref(),
-        EventKind::Device { .. }
+        EventKind::Incident(_)
+        | EventKind::Device { .. }
         | EventKind::Host { .. }
         | EventKind::Node { .. }
         | EventKind::Overcommit { .. }
@@ -290,12 +291,17 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             proto.node = node.clone().unwrap_or_default();
             if error.is_some() { EventType::ReconcileFailed } else { EventType::ReconcileRecovered }
         }
-        EventKind::Condition { key, node, cause, .. } => {
-            proto.node = node.clone().unwrap_or_default();
-            proto.condition_kind = key.kind.clone();
-            if let Object::Device(device) = key.object {
-                proto.device_uid = device.to_string();
+        EventKind::Incident(notice) => {
+            proto.incident_id = notice.id.0;
+            proto.condition_kind.clone_from(&notice.kind);
+            match notice.phase {
+                IncidentPhase::Began => EventType::IncidentBegan,
+                IncidentPhase::Worsened => EventType::IncidentWorsened,
+                IncidentPhase::Ended => EventType::IncidentEnded,
             }
+        }
+        EventKind::Condition { key, cause, .. } => {
+            proto.condition_kind = key.kind.clone();
             if cause.is_some() { EventType::ConditionRaised } else { EventType::ConditionCleared }
         }
         EventKind::Cluster { change } => match change {

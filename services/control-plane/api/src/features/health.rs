@@ -1,14 +1,46 @@
 //! Converts the results of the health model to their API form (CONTROL C16).
 
+use std::time::Duration;
+
 use ashlar_control::State;
-use ashlar_control::health::{Condition, Kind, Object, Severity, listed};
+use ashlar_control::health::{
+    Condition, Confirmation, Incident, Kind, Object, Observation, Severity, listed,
+};
 use ashlar_control::volumes::VolumeHealth;
 use ashlar_proto::v1;
 use ashlar_workflows::scope::Scope;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::context::Api;
 use crate::convert::timestamp;
+
+/// How long an answer waits for a new condition to clear by itself, such as that of a volume that is opening.
+const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
+
+/// Time between the observations of that wait.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
+
+fn severity_to_proto(severity: Severity) -> v1::Severity {
+    match severity {
+        Severity::Warning => v1::Severity::Warning,
+        Severity::Critical => v1::Severity::Critical,
+    }
+}
+
+fn incident_to_proto(state: &State, incident: Incident) -> v1::Incident {
+    v1::Incident {
+        id: incident.id.unwrap_or_default().0,
+        severity: severity_to_proto(incident.severity).into(),
+        planned: incident.is_planned,
+        begin_time: incident.began_ms.map(|time_ms| timestamp(time_ms / 1000)),
+        summary: incident.summary,
+        cause: Some(to_proto(state, &incident.cause)),
+        impact: incident.impact,
+        activity: incident.activity,
+        remedy: incident.remedy,
+    }
+}
 
 pub(crate) fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
     let reference = |object: &Object| v1::ObjectReference {
@@ -16,13 +48,9 @@ pub(crate) fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
         uid: object.id(),
         display_name: object.name(state),
     };
-    let severity = match condition.kind.severity() {
-        Severity::Warning => v1::Severity::Warning,
-        Severity::Critical => v1::Severity::Critical,
-    };
     v1::Condition {
         kind: condition.kind.name().to_owned(),
-        severity: severity.into(),
+        severity: severity_to_proto(condition.kind.severity()).into(),
         object: Some(reference(&condition.object)),
         cause: condition.cause.clone(),
         remedy: condition.remedy.clone(),
@@ -69,21 +97,45 @@ fn is_visible(state: &State, scope: &Scope, condition: &Condition) -> bool {
     }
 }
 
-pub(crate) async fn evaluate_health(api: &Api) -> v1::Health {
-    let (all, state) = match api.plane.observe_confirmed().await {
-        Ok(observation) => {
-            let mut all = observation.conditions();
-            all.retain(|condition| is_visible(&observation.state, &api.scope, condition));
-            (all, observation.state)
+/// Returns an observation, and those of its conditions that the caller may see and that are not momentary.
+async fn observe_lasting(api: &Api) -> Result<(Observation, Vec<Condition>), Condition> {
+    let deadline = Instant::now() + CONFIRMATION_MAX;
+    let mut confirmation = Confirmation::default();
+    loop {
+        let observation = api.plane.observe_confirmed().await?;
+        let mut conditions = observation.conditions();
+        conditions.retain(|condition| is_visible(&observation.state, &api.scope, condition));
+        if confirmation.check(&observation, &mut conditions) || Instant::now() >= deadline {
+            return Ok((observation, conditions));
         }
-        Err(condition) => (vec![condition], State::new(Uuid::nil())),
-    };
-    let conditions: Vec<_> = listed(&all).map(|condition| to_proto(&state, condition)).collect();
+        tokio::time::sleep(CONFIRMATION_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn evaluate_health(api: &Api) -> v1::Health {
+    match observe_lasting(api).await {
+        Ok((observation, conditions)) => {
+            let incidents = match api.scope.limit() {
+                Some(_) => observation.project_incidents(&conditions),
+                None => observation.incidents(&conditions),
+            };
+            describe_health(&observation.state, &conditions, incidents)
+        }
+        Err(condition) => {
+            let incident = Incident::of_failed_member(&condition);
+            describe_health(&State::new(Uuid::nil()), &[condition], vec![incident])
+        }
+    }
+}
+
+fn describe_health(state: &State, all: &[Condition], incidents: Vec<Incident>) -> v1::Health {
+    let conditions: Vec<_> = listed(all).map(|condition| to_proto(state, condition)).collect();
     let kinds = all.chunk_by(|a, b| a.kind == b.kind);
     v1::Health {
         status: conditions.first().map_or(v1::Severity::Ok.into(), |worst| worst.severity),
         counts: kinds.map(|same| (same[0].kind.name().to_owned(), same.len() as u32)).collect(),
         conditions,
+        incidents: incidents.into_iter().map(|incident| incident_to_proto(state, incident)).collect(),
     }
 }
 

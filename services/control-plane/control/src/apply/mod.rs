@@ -97,7 +97,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
     match command {
         Command::Batch { commands } => execute_atomically(state, commands)?,
         Command::SetFailure { key, message } => reconcile::set_failure(state, key, message.as_ref())?,
-        Command::RecordConditions { raised, cleared } => health::record_conditions(state, raised, cleared),
+        Command::RecordHealth(changes) => health::record_health(state, changes),
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
         Command::Volume(command) => volumes::apply(state, command)?,
         Command::Replica(command) => return replicas::apply(state, command),

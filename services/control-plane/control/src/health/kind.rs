@@ -1,5 +1,7 @@
 //! The table of condition kinds. Their names are part of the API and of the metrics, and never change.
 
+use serde::{Deserialize, Serialize};
+
 macro_rules! kinds {
     ($($(#[doc = $doc:literal])+ $name:ident: $severity:ident,)+) => {
         /// The type of a health condition.
@@ -271,7 +273,8 @@ impl Kind {
 }
 
 /// How urgently a condition needs attention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Redundancy, performance or headroom is reduced.
     Warning,

@@ -4,11 +4,16 @@
 //! the result without adding logic of their own. Any member can evaluate its own [`Observation`], with or without a
 //! leader. Whatever it cannot observe is a condition too, so an empty list always means a healthy cluster.
 
+mod changes;
 mod condition;
+mod confirmation;
+mod incident_record;
+mod incidents;
 mod key;
 mod kind;
 mod objects;
 mod observation;
+mod outage;
 mod record;
 
 use std::cmp::Reverse;
@@ -22,12 +27,18 @@ use crate::{
     rebuild, snapshots, trash,
 };
 
+pub use changes::HealthChanges;
 pub use condition::Condition;
 pub(crate) use condition::Diagnosis;
+pub use confirmation::Confirmation;
+pub use incident_record::{
+    IncidentId, IncidentKey, IncidentNotice, IncidentPhase, IncidentRecord, PastIncidents,
+};
+pub use incidents::Incident;
 pub use key::{ConditionKey, Object};
 pub use kind::{Kind, Severity};
 pub use observation::Observation;
-pub(crate) use record::record_conditions;
+pub(crate) use record::record_health;
 
 /// Maximum number of conditions of one kind that are listed individually. One failure can affect thousands of volumes.
 pub const LISTED_PER_KIND_MAX: usize = 100;
@@ -144,7 +155,7 @@ impl Observation {
 }
 
 /// Sorts conditions, and keeps one per kind and object.
-fn sorted(mut found: Vec<Condition>) -> Vec<Condition> {
+pub(crate) fn sorted(mut found: Vec<Condition>) -> Vec<Condition> {
     found.sort_by_key(|condition| {
         (Reverse(condition.kind.severity()), condition.kind, condition.object.clone())
     });

@@ -1,32 +1,57 @@
-//! The command that records raised and cleared health conditions.
+//! Applies the command that records changes of health.
 
-use super::{ConditionKey, Object};
+use super::changes::HealthChanges;
+use super::incident_record::{IncidentKey, IncidentPhase, IncidentRecord};
+use super::key::{ConditionKey, Object};
+
 use crate::state::{EventKind, State};
 
-pub(crate) fn record_conditions(
-    state: &mut State,
-    raised: &[(ConditionKey, String)],
-    cleared: &[ConditionKey],
-) {
-    for key in cleared {
+/// Ignores the changes that have been recorded already.
+pub(crate) fn record_health(state: &mut State, changes: &HealthChanges) {
+    for (key, record) in &changes.incidents {
+        record_incident(state, key, record);
+    }
+    for key in &changes.cleared {
         if state.conditions.remove(key).is_some() {
-            record_event(state, key, None);
+            record_condition_event(state, key, None);
         }
     }
-    for (key, cause) in raised {
+    for (key, cause) in &changes.raised {
         if !state.conditions.contains_key(key) {
             state.conditions.insert(key.clone(), state.now_ms);
-            record_event(state, key, Some(cause.clone()));
+            record_condition_event(state, key, Some(cause.clone()));
         }
     }
 }
 
-fn record_event(state: &mut State, key: &ConditionKey, cause: Option<String>) {
-    state.record_event(EventKind::Condition {
-        key: key.clone(),
-        subject: key.object.describe(state),
-        volume: if let Object::Volume(id) = key.object { state.volume_ref(id) } else { None },
-        node: key.object.node(state).map(|node| state.node_name(node)),
-        cause,
-    });
+fn record_incident(state: &mut State, key: &IncidentKey, record: &IncidentRecord) {
+    let notice = &record.notice;
+    let is_news = match state.incidents.get(key) {
+        Some(open) => open.notice.id == notice.id && notice.phase != IncidentPhase::Began && open != record,
+        None => notice.id > state.past_incidents.last_id,
+    };
+    if !is_news {
+        return;
+    }
+    state.past_incidents.last_id = state.past_incidents.last_id.max(notice.id);
+    if *key == IncidentKey::Quorum {
+        state.past_incidents.outage_recorded_ms = state.now_ms;
+    }
+    if notice.phase == IncidentPhase::Ended {
+        state.incidents.remove(key);
+    } else {
+        state.incidents.insert(key.clone(), record.clone());
+    }
+    state.record_event(EventKind::Incident(Box::new(notice.clone())));
+}
+
+/// A project sees no incidents in the event log, so the conditions of its own objects get events.
+fn record_condition_event(state: &mut State, key: &ConditionKey, cause: Option<String>) {
+    let volume = match key.object {
+        Object::Volume(id) => state.volume_ref(id),
+        Object::Project(_) => None,
+        _ => return,
+    };
+    let subject = key.object.describe(state);
+    state.record_event(EventKind::Condition { key: key.clone(), subject, volume, cause });
 }

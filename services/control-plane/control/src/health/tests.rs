@@ -1,5 +1,6 @@
 //! Tests of the rules on three nodes and a volume with replicas on the first two.
 
+mod incidents;
 mod stop_check;
 mod volumes;
 

@@ -1,9 +1,10 @@
-//! Records raised and cleared health conditions, which turns them into events (CONTROL C16).
+//! Records the changes of health that last, which turns them into events (CONTROL C16, C88).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::health::{ConditionKey, LISTED_PER_KIND_MAX, Observation};
+use super::incident_events::IncidentEvents;
+use crate::health::{self, Condition, ConditionKey, HealthChanges, LISTED_PER_KIND_MAX, Observation};
 use crate::ids::VolumeId;
 use crate::raft::{Member, Storage};
 use crate::revision::{ReportsRevision, StateRevision};
@@ -42,11 +43,12 @@ impl Visit {
 pub(super) struct HealthEvents {
     last_pass: Duration,
     last_visit: Option<Visit>,
-    /// The volumes that have yet to be visited, and the causes found in the others.
+    /// The volumes that have yet to be visited, and the conditions of the others.
     remaining: Vec<VolumeId>,
-    found: BTreeMap<ConditionKey, String>,
+    found: Vec<Condition>,
     /// Since when each condition has differed from its record.
     changes: BTreeMap<ConditionKey, Duration>,
+    incidents: IncidentEvents,
 }
 
 impl HealthEvents {
@@ -71,7 +73,7 @@ impl HealthEvents {
         let observation = Observation::new(member, now_ms);
         let conditions = observation.volume_checker();
         for id in self.remaining.split_off(self.remaining.len().saturating_sub(VOLUMES_PER_TICK)) {
-            self.found.extend(conditions(id).into_iter().map(|found| (found.key(), found.cause)));
+            self.found.extend(conditions(id));
         }
         if self.remaining.is_empty()
             && let Some(command) = self.plan(&observation, elapsed)
@@ -84,10 +86,10 @@ impl HealthEvents {
     fn plan(&mut self, observation: &Observation, elapsed: Duration) -> Option<Command> {
         let recorded = &observation.state.conditions;
         let before = std::mem::take(&mut self.changes);
-        let mut current = self.found.clone();
-        current.extend(
-            observation.infrastructure_conditions().into_iter().map(|found| (found.key(), found.cause)),
-        );
+        let mut conditions = observation.infrastructure_conditions();
+        conditions.extend(self.found.iter().cloned());
+        let conditions = health::sorted(conditions);
+        let current = BTreeMap::from_iter(conditions.iter().map(|found| (found.key(), &found.cause)));
         let mut raised = Vec::new();
         let mut cleared = Vec::new();
         let mut counts = BTreeMap::<&str, usize>::new();
@@ -105,13 +107,16 @@ impl HealthEvents {
             let count = counts.entry(&key.kind).or_default();
             *count += 1;
             if *count <= LISTED_PER_KIND_MAX && is_due(key, &before, &mut self.changes, elapsed) {
-                raised.push((key.clone(), cause.clone()));
+                raised.push((key.clone(), (*cause).clone()));
             }
         }
-        if raised.is_empty() && cleared.is_empty() {
-            return None;
-        }
-        Some(Command::RecordConditions { raised, cleared })
+        let has_lasted = |condition: &Condition| {
+            let key = condition.key();
+            recorded.contains_key(&key) || raised.iter().any(|(new, _)| *new == key)
+        };
+        let incidents = self.incidents.plan(observation, &conditions, has_lasted, elapsed);
+        let changes = HealthChanges { incidents, raised, cleared };
+        (changes != HealthChanges::default()).then_some(Command::RecordHealth(changes))
     }
 }
 

@@ -2,6 +2,7 @@
 //! choice of Raft voters.
 
 mod health_events;
+mod incident_events;
 
 use std::time::Duration;
 

@@ -25,9 +25,14 @@ fn leader(mut state: State) -> Member<FakeStorage> {
 }
 
 fn run(member: &mut Member<FakeStorage>, reconcilers: &mut Reconcilers, ticks: u32) {
-    for _ in 0..ticks {
+    run_from(member.state().now_ms, member, reconcilers, ticks);
+}
+
+/// Runs with a wall clock that begins at `start_ms`.
+fn run_from(start_ms: u64, member: &mut Member<FakeStorage>, reconcilers: &mut Reconcilers, ticks: u32) {
+    for tick in 0..u64::from(ticks) {
         member.tick();
-        reconcilers.tick(member, 0);
+        reconcilers.tick(member, start_ms + tick * 100);
         for (ticket, completion) in member.process().expect("process pending work").completions {
             reconcilers.on_completion(ticket, &completion);
         }
@@ -144,13 +149,30 @@ fn policies_and_tokens_recover_from_a_clock_that_was_ahead() {
         Command::Cluster(ClusterCommand::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 });
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
     let mut member = leader(state);
-    run(&mut member, &mut Reconcilers::new(None, 1), 2);
+    run_from(0, &mut member, &mut Reconcilers::new(None, 1), 2);
     let state = member.state();
-    assert_eq!(state.now_ms, 0);
-    assert_eq!(state.volumes[&volume].policies[0].last_ms, 0);
+    assert!(state.now_ms <= 100, "{}", state.now_ms);
+    assert!(state.volumes[&volume].policies[0].last_ms <= state.now_ms);
     assert!(state.tokens.is_empty());
     assert_eq!(
         state.events.values().filter(|event| event.kind.to_string().contains("moved back")).count(),
         1
     );
+}
+
+#[test]
+fn incident_is_recorded_once_when_it_begins_and_once_when_it_ends() {
+    let mut member = leader(cluster(0));
+    let mut reconcilers = Reconcilers::new(None, 1);
+    let events_about_n2 = |member: &Member<FakeStorage>| {
+        let events = member.state().events.values().map(|event| event.kind.to_string());
+        Vec::from_iter(events.filter(|text| text.starts_with("incident") && text.contains("node n2 is down")))
+    };
+    run(&mut member, &mut reconcilers, 300);
+    assert!(matches!(&events_about_n2(&member)[..], [text] if text.contains("(warning) began")));
+    let command = Command::Node(NodeCommand::Remove { node: NodeId(id(2)) });
+    member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
+    run(&mut member, &mut reconcilers, 300);
+    let events = events_about_n2(&member);
+    assert!(matches!(&events[..], [_, text] if text.contains("ended")), "{events:?}");
 }

@@ -37,6 +37,7 @@ mod error;
 mod failure_detector;
 #[cfg(test)]
 pub(crate) mod fake_storage;
+mod leader_watch;
 mod log;
 mod member;
 mod membership;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
+use super::leader_watch::LeaderWatch;
 use super::silent_peers::SilentPeers;
 use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::rebuild::RebuildOutlook;
@@ -48,6 +49,7 @@ pub(super) struct ReportExchange {
     /// Added to the local report while this member leads.
     pub(super) rebuild_outlook: RebuildOutlook,
     pub(super) silent_peers: SilentPeers,
+    pub(super) leader_watch: LeaderWatch,
     /// The last local report that was sent, and the number of reports sent.
     sent: NodeReport,
     sent_count: u64,

@@ -21,6 +21,7 @@ impl<S: Storage> Member<S> {
         report.summary.rebuild_outlook = self.exchange.rebuild_outlook.clone();
         report.summary.silent_peers = self.exchange.silent_peers.nodes();
         report.summary.silent_peers.remove(&node);
+        report.summary.leader_gap = self.exchange.leader_watch.gap();
         self.exchange.reports.insert(node, report.clone());
         self.exchange.submitted = Some((node, report));
     }
@@ -38,6 +39,8 @@ impl<S: Storage> Member<S> {
     pub(super) fn tick_reports(&mut self) {
         self.exchange.reports.advance(TICK, |node| self.state.nodes.contains_key(&node));
         self.exchange.silent_peers.advance(TICK, &self.state, &self.exchange.reports);
+        let status = self.status();
+        self.exchange.leader_watch.advance(TICK, status.leader.map(|_| status.term));
         self.exchange.sent_age = self.exchange.sent_age.saturating_add(TICK);
         if self.is_in_large_cluster() {
             self.exchange.discard_repetition();

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::health::ConditionKey;
+use crate::health::{ConditionKey, IncidentNotice};
 use crate::ids::{DeviceId, VolumeId};
 use crate::integrity::IntegrityEvent;
 use crate::nodes::SchedulingState;
@@ -99,7 +99,9 @@ pub enum EventKind {
         /// The error, or `None` if the task has recovered.
         error: Option<String>,
     },
-    /// A health condition was raised or cleared.
+    /// An incident began, worsened or ended.
+    Incident(Box<IncidentNotice>),
+    /// A health condition of a volume or a project was raised or cleared.
     Condition {
         /// The condition's kind and object.
         key: ConditionKey,
@@ -107,8 +109,6 @@ pub enum EventKind {
         subject: String,
         /// The object, if it is a volume.
         volume: Option<VolumeRef>,
-        /// The node that is or contains the object.
-        node: Option<String>,
         /// The cause, or `None` if the condition was cleared.
         cause: Option<String>,
     },
@@ -480,6 +480,7 @@ impl fmt::Display for EventKind {
                     None => f.write_str(" is no longer failing"),
                 }
             }
+            Self::Incident(notice) => notice.fmt(f),
             Self::Condition { key, subject, cause, .. } => match cause {
                 Some(cause) => write!(f, "{} raised for {subject}: {cause}", key.kind),
                 None => write!(f, "{} cleared for {subject}", key.kind),

@@ -23,7 +23,7 @@ use crate::cluster::{ControlMember, FeatureLevel, JoinToken};
 use crate::credentials::Credential;
 use crate::encryption::EncryptionSettings;
 use crate::failover::VolumePaths;
-use crate::health::ConditionKey;
+use crate::health::{ConditionKey, IncidentKey, IncidentRecord, PastIncidents};
 use crate::hosts::Registration;
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 use crate::nodes::{Device, Node, Pool, SchedulingState};
@@ -128,8 +128,11 @@ pub struct State {
     pub policies: Table<String, Arc<Policy>>,
     /// The latest error of each reconciliation that keeps failing.
     pub failures: Table<FailureKey, String>,
-    /// The health conditions whose start is in the event log, with the time of that event. Never an input to health.
+    /// The health conditions that have lasted, with the time of their record. Never an input to the health rules.
     pub conditions: Table<ConditionKey, u64>,
+    /// The incidents whose start is in the event log, and that have not ended (CONTROL C88).
+    pub incidents: Table<IncidentKey, IncidentRecord>,
+    pub past_incidents: PastIncidents,
     /// Recent events by sequence number.
     pub events: Table<u64, Event>,
     /// Cached results for deduplicating retried requests (CONTROL C9).
@@ -183,6 +186,8 @@ impl State {
             policies: Table::default(),
             failures: Table::default(),
             conditions: Table::default(),
+            incidents: Table::default(),
+            past_incidents: PastIncidents::default(),
             events: Table::default(),
             requests: RequestCache::default(),
             bugs: Bugs::NONE,

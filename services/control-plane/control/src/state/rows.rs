@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::{State, Table};
 use crate::cluster::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::encryption::EncryptionSettings;
+use crate::health::PastIncidents;
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
 use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings};
 use crate::recovery::ReportStatus;
@@ -78,6 +79,8 @@ struct Header {
     trash: TrashSettings,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    past_incidents: PastIncidents,
 }
 
 /// The part of a [`Header`] that every version can parse.
@@ -108,6 +111,7 @@ impl State {
             rebalance_progress: self.rebalance_progress,
             trash: self.trash,
             node_reports: self.node_reports.clone(),
+            past_incidents: self.past_incidents,
         };
         let value = serde_json::to_vec(&header)?;
         Ok(Row { key: HEADER_KEY.into(), value })
@@ -145,6 +149,7 @@ impl State {
         changes.take("policy", &mut self.policies)?;
         changes.take("failure", &mut self.failures)?;
         changes.take("condition", &mut self.conditions)?;
+        changes.take("incident", &mut self.incidents)?;
         changes.take("event", &mut self.events)?;
         changes.take("request", &mut self.requests.results)?;
         // Taking the changes has copied volumes. Each query would compare all their segments with the index's copy.
@@ -211,6 +216,7 @@ impl State {
         put_all("policy", &self.policies, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
         put_all("condition", &self.conditions, &mut rows)?;
+        put_all("incident", &self.incidents, &mut rows)?;
         put_all("event", &self.events, &mut rows)?;
         put_all("request", &self.requests.results, &mut rows)?;
         Ok(rows)
@@ -238,6 +244,7 @@ impl State {
                     now_ms: header.now_ms,
                     last_member: header.last_member,
                     node_reports: header.node_reports,
+                    past_incidents: header.past_incidents,
                     background_priority: header.background_priority,
                     encryption: header.encryption,
                     rebalance: header.rebalance,
@@ -278,6 +285,7 @@ impl State {
                 b"policy" => restore(&mut state.policies, key, value),
                 b"failure" => restore(&mut state.failures, key, value),
                 b"condition" => restore(&mut state.conditions, key, value),
+                b"incident" => restore(&mut state.incidents, key, value),
                 b"event" => restore(&mut state.events, key, value),
                 b"request" => restore(&mut state.requests.results, key, value),
                 _ => return Err(RowError::UnknownTable { key: row.name() }),

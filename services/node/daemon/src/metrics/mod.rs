@@ -41,7 +41,7 @@ pub mod server;
 mod volumes;
 
 pub use exemplars::Exemplar;
-pub use health::HealthMetrics;
+pub use health::{HealthMetrics, IncidentLabels};
 pub use node::{LastReload, NodeCounts};
 
 use crate::cluster::status::ClusterStatus;

@@ -15,7 +15,7 @@ use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_node::cluster::status::{
     BackupSummary, ClusterStatus, LocalityCount, NodeCount, ProjectSummary, SnapshotSummary,
 };
-use ashlar_node::metrics::{HealthMetrics, LastReload, NodeCounts, Snapshot};
+use ashlar_node::metrics::{HealthMetrics, IncidentLabels, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_proto::VolumeClaim;
@@ -264,6 +264,13 @@ pub(crate) fn snapshot() -> Snapshot {
         health: Some(HealthMetrics {
             counts: [(Kind::NoLeader, 0), (Kind::NodeDown, 1)].into(),
             objects: [(Kind::NodeDown, "node right".to_owned())].into(),
+            incidents: vec![IncidentLabels {
+                id: "3".to_owned(),
+                kind: Kind::NodeDown,
+                object: "node right".to_owned(),
+                severity: "warning",
+                summary: "node right is down".to_owned(),
+            }],
         }),
         member: Some(MemberMetrics::Running(Box::new(raft_metrics()))),
         node: NodeCounts {
