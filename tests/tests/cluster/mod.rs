@@ -14,6 +14,7 @@ mod device_add;
 mod device_import;
 mod encrypted_volumes;
 mod encryption;
+mod everyday;
 mod fixture;
 mod grammar;
 mod host_keys;

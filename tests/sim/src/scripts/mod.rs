@@ -17,6 +17,7 @@ mod gray;
 mod halt;
 mod health;
 mod import;
+mod incidents;
 mod integrity;
 mod locality;
 mod maintenance;
@@ -244,6 +245,11 @@ scripts! {
     health::lost_last_drive_is_explained: Setup { replicas: 1, ..DURABLE_PAIR },
     health::stuck_agent_is_explained: BUSY_PAIR,
     health::lost_quorum_is_explained: BUSY_PAIR,
+    incidents::dead_node_is_one_incident: Setup { rebuild_after_s: Some(10), ..BUSY_PAIR },
+    incidents::dead_drive_is_one_incident: Setup { rebuild_after_s: Some(10), ..BUSY_PAIR },
+    incidents::slow_drive_is_one_incident: BUSY_PAIR,
+    incidents::lost_link_is_one_incident: BUSY_PAIR,
+    incidents::outages_are_recorded_afterward: PAIR,
     operations::switchover_and_resize: PAIR,
     operations::delete_while_node_is_down: BUSY_PAIR,
     operations::replace_leader: BUSY_TRIPLE,

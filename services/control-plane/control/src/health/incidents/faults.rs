@@ -10,6 +10,8 @@ use crate::health::kind::Kind;
 enum Grouping {
     /// Those of one node or device.
     Object,
+    /// All of the kind.
+    Kind,
     Network,
     Space,
 }
@@ -43,7 +45,8 @@ impl Fault {
 
 const USES_OTHER_REPLICAS: &str =
     "uses the other replicas, and restores the missing ones when it returns, or elsewhere if they fit";
-const AVOIDS_NODE: &str = "avoids it as primary";
+const SKIPS_SNAPSHOTS: &str =
+    "keeps the reservations of volumes, and skips scheduled snapshots while unreserved space is low";
 
 /// Of several faults that could explain a condition, the first does.
 const FAULTS: &[Fault] = &[
@@ -53,24 +56,24 @@ const FAULTS: &[Fault] = &[
     Fault::new(Kind::DeviceFailing, "is failing", "moves its data to other devices, if it fits")
         .losing_replicas(),
     Fault::new(Kind::DeviceMetadataLost, "has lost metadata", "repairs its blocks from other replicas"),
-    Fault::new(Kind::PoolFull, "is full", "").grouped(Grouping::Space),
+    Fault::new(Kind::PoolFull, "is full", SKIPS_SNAPSHOTS).grouped(Grouping::Space),
     Fault::new(Kind::DeviceSlow, "is slow", "avoids its replicas, and later replaces them").losing_replicas(),
     Fault::new(Kind::MasterKeyMissing, "lacks a master key", ""),
-    Fault::new(Kind::StateDiskFull, "cannot write to its system disk", AVOIDS_NODE),
+    // One job, such as an image pull, often loads the system disks of all nodes.
+    Fault::new(Kind::StateDiskDegraded, "has a slow or full system disk", "").grouped(Grouping::Kind),
     Fault::new(Kind::NodeResourcesLow, "is short of resources", ""),
     Fault::new(Kind::AddressMissing, "lacks a network address", "").grouped(Grouping::Network),
     Fault::new(Kind::NetworkPathDown, "has lost a network link", "uses the remaining links")
         .grouped(Grouping::Network),
     Fault::new(Kind::NetworkSlow, "has slow or lossy links", "avoids them if others are faster")
         .grouped(Grouping::Network),
-    Fault::new(Kind::NodeSlow, "is starved of CPU time", AVOIDS_NODE).losing_replicas(),
-    Fault::new(Kind::NodeFlapping, "is unstable", "moves nothing onto it until it is stable")
+    Fault::new(Kind::NodeSlow, "is starved of CPU time", "avoids it as primary").losing_replicas(),
+    Fault::new(Kind::NodeUnstable, "is unstable", "moves nothing onto it until it is stable")
         .losing_replicas(),
     Fault::new(Kind::NodeCordoned, "is out of service", "places nothing new on it"),
     Fault::new(Kind::NodeStatusUnknown, "is not reporting", ""),
     Fault::new(Kind::MemberLagging, "is behind the control plane", ""),
-    Fault::new(Kind::SnapshotSpaceLow, "is short of space for snapshots", "").grouped(Grouping::Space),
-    Fault::new(Kind::PoolNearFull, "is nearly full", "").grouped(Grouping::Space),
+    Fault::new(Kind::PoolNearFull, "is nearly full", SKIPS_SNAPSHOTS).grouped(Grouping::Space),
 ];
 
 /// Returns the description of a kind that is a fault.
@@ -91,6 +94,7 @@ pub(super) fn loses_replicas(kind: &str) -> bool {
 /// Returns the incident that a fault is part of, or `None` if the condition is no fault.
 pub(super) fn incident_of(condition: &Condition) -> Option<IncidentKey> {
     match (fault_of(condition.kind)?.grouping, &condition.object) {
+        (Grouping::Kind, _) => Some(IncidentKey::Kind(condition.kind.name().to_owned())),
         (Grouping::Network, _) => Some(IncidentKey::Network),
         (Grouping::Space, _) => Some(IncidentKey::Space),
         (Grouping::Object, Object::Node(node)) => Some(IncidentKey::Node(*node)),
