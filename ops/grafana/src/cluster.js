@@ -134,10 +134,10 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       colors: WARNING,
     }),
     statPanel({
-      title: 'Flapping nodes',
-      description: 'Nodes that keep losing contact, and are held out until they are stable.',
+      title: 'Unstable nodes',
+      description: 'Nodes that keep crashing, losing contact or becoming slow, and are avoided until they are stable.',
       unit: 'short',
-      queries: { count: conditions('NodeFlapping') },
+      queries: { count: conditions('NodeUnstable') },
       colors: WARNING,
     }),
     statPanel({

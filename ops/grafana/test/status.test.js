@@ -20,7 +20,7 @@ const SITUATIONS = {
   'slow device': { found: { DeviceSlow: 1, VolumeNoRedundancy: 1 } },
   'full pool': { found: { PoolFull: 1, VolumeIoErrors: 1 } },
   'missing device and nearly full pool': { found: { DeviceMissing: 1, PoolNearFull: 1 } },
-  'bad network': { found: { NetworkPathDown: 2, NodeFlapping: 1, VolumeCongested: 1, HostStandbyMissing: 1 } },
+  'bad network': { found: { NetworkPathDown: 2, NodeUnstable: 1, VolumeCongested: 1, HostStandbyMissing: 1 } },
 };
 
 // One cell per situation: the value of each query, or - for no data, and the initial of the color.
@@ -38,7 +38,7 @@ cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g 
 cluster: Nearly full pools          | 0 g   | 0 g   | - o   | - o | 0 g   | 1 y   | 1 y   | 0 g
 cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g   | 0 g
 cluster: Failed network links       | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 2 y
-cluster: Flapping nodes             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
+cluster: Unstable nodes             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
 cluster: Congested volumes          | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
 cluster: Missing standby paths      | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
 cluster: Nodes low on resources     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g

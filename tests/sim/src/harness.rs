@@ -29,6 +29,12 @@ const STABLE_TIME: Duration = Duration::from_secs(6);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Virtual time after which a healthy cluster must have stopped moving anything.
+const REST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Longer than the interval of any reconciler that moves something.
+const PASS_TIME: Duration = Duration::from_secs(4);
+
 /// The write cache of all drives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cache {
@@ -106,6 +112,31 @@ impl Harness {
         STABLE_TIME + Duration::from_millis(throttled_ms.unwrap_or(0))
     }
 
+    /// Checks that a cluster without faults, in which every node may receive moves, stops moving replicas and primaries.
+    pub(crate) async fn check_rest(&self) -> Result<(), String> {
+        let cluster = &self.cluster;
+        self.operator.release_nodes().await;
+        let layout = || {
+            let state = cluster.state();
+            let volumes = state.volumes.iter().map(|(id, volume)| {
+                let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.keys().copied());
+                (*id, volume.primary, Vec::from_iter(replicas))
+            });
+            Vec::from_iter(volumes)
+        };
+        let quiet_time = 2 * Duration::from_secs(cluster.state().rebalance.delay_s.into()) + PASS_TIME;
+        let start = cluster.world.now();
+        while cluster.world.now().since(start) < REST_TIMEOUT {
+            let before = layout();
+            cluster.world.sleep(quiet_time).await;
+            if layout() == before {
+                cluster.simulation.cover("healthy clusters that came to rest");
+                return Ok(());
+            }
+        }
+        Err(format!("a healthy cluster still moves replicas or primaries after {REST_TIMEOUT:?} (C22)"))
+    }
+
     /// Checks that the cluster converges and serves the right data, then stops it and audits its drives.
     pub(crate) async fn finish(&self) -> Result<(), String> {
         let cluster = &self.cluster;
@@ -132,6 +163,7 @@ impl Harness {
                 .ok_or("I/O hangs in a converged cluster")?
                 .map_err(|error| format!("I/O failed in a converged cluster: {error}"))?;
         }
+        self.operator.release_nodes().await;
         let healthy = wait_until(&cluster.world, || health::false_alarm(cluster).is_none());
         timeout(&cluster.world, CONVERGENCE_TIMEOUT, healthy).await;
         if let Some(alarm) = health::false_alarm(cluster) {

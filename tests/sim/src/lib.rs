@@ -73,6 +73,7 @@ mod lane;
 mod liveness;
 mod locality;
 mod media_faults;
+mod move_checker;
 mod multipath;
 mod network_faults;
 mod operator;

@@ -6,7 +6,7 @@
 //! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | declare them lost, and run `volume recover` |
 //! | `RecoveryPending`, for the pools of a removed node | mark them as lost |
-//! | `NodeFlapping`, with a hold that has grown beyond the time for convergence | release the node |
+//! | `NodeUnstable`, or a relapse into slowness, whose probation outlasts the time for convergence | release the node |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::gray_failure::{GrayFailureCommand, PastDropouts};
+use ashlar_control::gray_failure::{Faults, GrayFailureCommand};
 use ashlar_control::health::{Condition, Kind, Object, Severity};
 use ashlar_control::ids::{IdGenerator, NodeId, PoolId, VolumeId};
 use ashlar_control::integrity::{self, IntegrityCommand};
@@ -109,11 +109,14 @@ impl Operator {
 
     /// Applies the remedies that lose data, after the cluster has not converged for `stuck_for`.
     pub(crate) async fn follow_remedies(self: &Rc<Self>, stuck_for: Duration) {
-        if stuck_for < PATIENCE || self.cluster.oracle.borrow().is_none() {
+        if stuck_for < PATIENCE {
+            return;
+        }
+        self.release_where(|faults| faults.is_unstable() || faults.has_relapsed()).await;
+        if self.cluster.oracle.borrow().is_none() {
             return;
         }
         let state = self.cluster.state();
-        self.release_nodes(&state).await;
         self.replace_unusable_drives(&state);
         self.give_up_removed_pools(&state).await;
         let dead = self.dead_pools(&state);
@@ -146,16 +149,15 @@ impl Operator {
         }
     }
 
-    /// The first two holds of a node must end by themselves.
-    async fn release_nodes(&self, state: &State) {
-        for (&node, _) in
-            state.nodes.iter().filter(|(_, node)| node.dropouts.is_held && node.dropouts.holds > 2)
-        {
-            self.propose(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
-                node,
-                dropouts: PastDropouts::Forget,
-            }))
-            .await;
+    /// Ends all probations, which take minutes, so that optional moves can go anywhere.
+    pub(crate) async fn release_nodes(&self) {
+        self.release_where(Faults::is_on_probation).await;
+    }
+
+    async fn release_where(&self, is_selected: fn(&Faults) -> bool) {
+        let state = self.cluster.state();
+        for (&node, _) in state.nodes.iter().filter(|(_, node)| is_selected(&node.stability.faults)) {
+            self.propose(Command::GrayFailure(GrayFailureCommand::ReleaseNode { node })).await;
         }
     }
 

@@ -199,6 +199,12 @@ impl Run {
             }
             self.harness.operator.finish_snapshots(&mut self.random);
         }
+        // With the default delay, this takes longer than the rest of a run.
+        if cluster.state().rebalance.delay_s == 1 || self.random.one_in(8) {
+            multipath::heal(&cluster);
+            self.harness.converge(Duration::ZERO).await?;
+            self.harness.check_rest().await?;
+        }
         self.harness.finish().await
     }
 
@@ -330,6 +336,9 @@ impl Run {
             match random.below(12) {
                 0 => operator.lose_hardware(random),
                 1 => media.take_images(),
+                // Few optional moves would otherwise meet a fault.
+                2..5 => operator
+                    .spawn("release nodes".to_owned(), async |operator| operator.release_nodes().await),
                 _ => {}
             }
             match (*profile, random.below(20)) {

@@ -48,7 +48,7 @@ impl Fixture {
     }
 
     pub(crate) fn wait_until_healthy(&self) {
-        // The faults recur, so the hold of a flapping node would outgrow the wait (CONTROL C54).
+        // The faults recur, so the probation of a flapping node would outgrow the wait (CONTROL C54).
         for name in &NAMES[..NODES] {
             wait_until("the node is released", || {
                 self.cluster

@@ -100,10 +100,11 @@ impl<E: Environment> Shutdown<E> {
         }
     }
 
-    /// Announces the shutdown, and waits until other primaries no longer depend on this node.
+    /// Announces the shutdown, and waits until other primaries no longer depend on this node. Without the
+    /// announcement, the next start would count as a crash (CONTROL C54).
     async fn withdraw_replicas(&self) -> Result<(), AgentError> {
         let Primary { node, instance } = self.node.as_primary();
-        if self.volumes.ids().is_empty() || self.node.env().read_local().await?.state.nodes.len() < 2 {
+        if self.node.env().read_local().await?.state.nodes.len() < 2 {
             return Ok(());
         }
         self.node.commit(Command::Node(NodeCommand::AnnounceShutdown { node, instance })).await?;

@@ -87,7 +87,8 @@ impl Command {
         match self {
             Self::Batch { .. } | Self::Project(_) | Self::Credential(_) => false,
             Self::SetFailure { .. } | Self::RecordHealth(_) | Self::RewindTime { .. } => true,
-            Self::Failover(_) | Self::Rebalance(_) | Self::GrayFailure(_) | Self::Pki(_) => true,
+            Self::Failover(_) | Self::Rebalance(_) | Self::Pki(_) => true,
+            Self::GrayFailure(command) => !matches!(command, GrayFailureCommand::AgeFaults { .. }),
             Self::Volume(command) => command.is_idempotent(),
             Self::Replica(command) => command.is_idempotent(),
             Self::Host(command) => command.is_idempotent(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
+use crate::gray_failure::Faults;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::nodes::{NodeCommand, SchedulingState};
 use crate::policies::{Policy, PolicyCommand, PolicyScope, Retention, Timing};
@@ -15,6 +16,10 @@ use crate::volumes::{
 use crate::{ClusterView, Command, Entry, State, apply};
 
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
+
+/// The record of a node that has just dropped out for the third time.
+pub(crate) const FLAPPING: Faults =
+    Faults { dropouts: 3, crashes: 0, slowdowns: 0, stable_s: 0, probation_s: 600 };
 
 pub(crate) fn id(number: u128) -> Uuid {
     Uuid::from_u128(number)

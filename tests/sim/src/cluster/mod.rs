@@ -33,6 +33,7 @@ use crate::fault_classes::FaultClass;
 use crate::history::{Ending, History};
 use crate::host_log::{FullPeriods, HostLog};
 use crate::keys::Keys;
+use crate::move_checker::MoveChecker;
 use crate::oracle::{Histories, Oracle};
 use crate::platform::{Drives, OpenedCaches, SimPlatform};
 use crate::raft::{SimMember, revision};
@@ -147,6 +148,7 @@ pub(crate) struct Cluster {
     pub(crate) is_load_light: Cell<bool>,
     pub(crate) full_periods: Cell<FullPeriods>,
     pub(crate) settings: ClusterSettings,
+    move_checker: RefCell<MoveChecker>,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
     latest: RefCell<VersionedState>,
@@ -181,6 +183,7 @@ impl Cluster {
             is_load_light: Cell::default(),
             full_periods: Cell::default(),
             settings,
+            move_checker: RefCell::default(),
             machines: RefCell::default(),
             latest: RefCell::new(latest),
             ended: RefCell::default(),
@@ -433,6 +436,9 @@ impl Cluster {
         let previous = self.versioned_state();
         if let Err(violation) = state.check_invariants() {
             self.simulation.fail(violation.to_string());
+        }
+        if let Err(violation) = self.move_checker.borrow_mut().observe(&previous.state, member) {
+            self.simulation.fail(violation);
         }
         let replica_wait = self.settings.replica_wait.get();
         self.wait_checker.observe(&self.world, replica_wait, &previous.state, state, &self.ended.borrow());

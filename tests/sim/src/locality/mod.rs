@@ -134,6 +134,7 @@ impl Run<'_> {
                     .await;
             }
         }
+        operator.release_nodes().await;
         self.probes.check_rest(&self.pods).await?;
         if let Some(filler) = filler {
             // The final checks would write to all its extents.
@@ -259,6 +260,9 @@ impl Run<'_> {
                         operator.drain(&machine).await;
                     });
                 }
+                // Few moves would otherwise meet a fault.
+                6..8 => operator
+                    .spawn("release nodes".to_owned(), async |operator| operator.release_nodes().await),
                 _ => self.act_on_pod(),
             }
             self.reschedule();

@@ -9,7 +9,7 @@ use ashlar_control::replicas::ReplicaCommand;
 use ashlar_control::snapshots::Access;
 use ashlar_control::volumes::SpecPatch;
 
-use super::flapping::{OUTAGE_MS, STABLE_MS};
+use super::flapping::OUTAGE_MS;
 use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
 use crate::locality::{DELAY_S, Naming, Pod, Probes, SHORT_STAY};
@@ -164,22 +164,20 @@ pub(super) async fn host_without_discovery_attracts_nothing(h: &Harness) {
     ensure_becomes_local(h, &probes, &pod).await;
 }
 
-/// A flapping node does not get the primary back until its hold has ended (CONTROL C54). Its host keeps all paths,
-/// because serving a stranded host would outrank the hold.
-pub(super) async fn hold_outranks_host(h: &Harness) {
+/// A node that has dropped out does not get the primary back until its probation has ended (CONTROL C54). Its host
+/// keeps all paths, because serving a stranded host would outrank that.
+pub(super) async fn probation_outranks_host(h: &Harness) {
     let probes = Probes::new(h);
     let node = h.primary().await;
     let pod = start_pod(h, node);
-    while !h.is_held(node) {
-        h.sleep_ms(STABLE_MS).await;
-        check(h, probes.check_follows(&pod)).await;
-        h.cluster.control_blocked.borrow_mut().insert(node);
-        h.sleep_ms(OUTAGE_MS).await;
-        h.cluster.control_blocked.take();
-    }
+    check(h, probes.check_follows(&pod)).await;
+    h.cluster.control_blocked.borrow_mut().insert(node);
+    h.sleep_ms(OUTAGE_MS).await;
+    h.cluster.control_blocked.take();
     h.wait_for_failover(node).await;
-    while h.is_held(node) {
-        h.ensure(h.assigned() != Some(node), "a flapping node is the primary of its host (C72)").await;
+    h.ensure(h.faults(node).is_on_probation(), "a dropout was not counted (C54)").await;
+    while h.faults(node).is_on_probation() {
+        h.ensure(h.assigned() != Some(node), "a node on probation is the primary of its host (C72)").await;
         h.sleep_ms(500).await;
     }
     ensure_becomes_local(h, &probes, &pod).await;

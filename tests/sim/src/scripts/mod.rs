@@ -328,6 +328,8 @@ scripts! {
     encryption::restore_keeps_the_newer_master_key: PAIR,
     flapping::flapping_leader_is_held_out: Setup { replicas: 3, ..PAIR },
     flapping::maintenance_needs_held_replica: Setup { replicas: 3, ..PAIR },
+    flapping::crashing_node_gets_no_primaries: Setup { replicas: 3, ..DURABLE_PAIR },
+    flapping::shared_and_planned_outages_count_against_no_node: BUSY_TRIPLE,
     flapping::flapping_replication_link: Setup { replicas: 3, ..PAIR },
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
@@ -349,7 +351,7 @@ scripts! {
     locality::host_does_not_flatten_a_clone: FAMILY,
     locality::host_leaves_during_the_copy: PAIR,
     locality::host_without_discovery_attracts_nothing: Setup { replicas: 1, ..PAIR },
-    locality::hold_outranks_host: Setup { replicas: 3, is_long: true, ..PAIR },
+    locality::probation_outranks_host: Setup { replicas: 3, is_long: true, ..PAIR },
 }
 
 /// A scripted scenario.

@@ -37,7 +37,7 @@ pub(crate) enum NodeCommand {
     StartMaintenance(maintenance::StartArgs),
     /// Return a node to service after its maintenance
     EndMaintenance(NamedArgs),
-    /// End the hold on a flapping node, and reset its count of dropouts
+    /// Forget a node's recent faults after a repair, which ends its probation
     Release(NamedArgs),
     /// Rebuild the replicas of a node that is down now, even if that fills the other nodes
     Rebuild(NamedArgs),

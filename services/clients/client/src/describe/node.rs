@@ -10,7 +10,8 @@ pub enum State {
     Drained,
     Draining,
     Cordoned,
-    Flapping,
+    Unstable,
+    Probation,
     Ready,
 }
 
@@ -26,7 +27,8 @@ impl State {
             Some(drain) if drain.done => Self::Drained,
             Some(_) => Self::Draining,
             None if node.cordoned => Self::Cordoned,
-            None if node.flapping => Self::Flapping,
+            None if node.unstable => Self::Unstable,
+            None if node.probation_seconds > 0 => Self::Probation,
             None => Self::Ready,
         }
     }
@@ -38,7 +40,8 @@ impl State {
             Self::Drained => "drained",
             Self::Draining => "draining",
             Self::Cordoned => "cordoned",
-            Self::Flapping => "flapping",
+            Self::Unstable => "unstable",
+            Self::Probation => "probation",
             Self::Ready => "ready",
         }
     }

@@ -314,7 +314,7 @@ mod tests {
             is_stopping: false,
             maintenance: None,
             impairment: None,
-            dropouts: Default::default(),
+            stability: Default::default(),
             controller_slot: 0,
         };
         state.nodes.insert(NodeId(id), peer);

@@ -40,7 +40,7 @@ fn roster_of(state: &State) -> State {
                 is_down: false,
                 is_given_up: false,
                 is_lost: false,
-                dropouts: Default::default(),
+                stability: Default::default(),
                 ..node.clone()
             },
         );

@@ -66,9 +66,9 @@ kinds! {
     CaKeyUnavailable: Warning,
     /// A node is unreachable from the leader or, if there is no leader, from the contacted node.
     NodeDown: Warning,
-    /// A node keeps losing contact for short times. Until it is stable, it is avoided as leader and as primary, and its
-    /// replicas are resynced only if their volumes need them.
-    NodeFlapping: Warning,
+    /// A node keeps crashing, losing contact or becoming slow. Until it has been stable for a while, it is avoided as
+    /// leader, as primary and for new replicas.
+    NodeUnstable: Warning,
     /// A node's Raft member is running, but the contacted node has no report from it that is less than 5 s old.
     NodeStatusUnknown: Warning,
     /// A node is cordoned, draining, drained or in maintenance.
@@ -222,7 +222,7 @@ impl Kind {
             | Self::CaRotationStalled
             | Self::CaKeyUnavailable
             | Self::NodeDown
-            | Self::NodeFlapping
+            | Self::NodeUnstable
             | Self::NodeCordoned
             | Self::ClockSkew
             | Self::ReconcileFailing

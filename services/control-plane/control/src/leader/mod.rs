@@ -9,7 +9,7 @@ use std::time::Duration;
 use self::health_events::HealthEvents;
 use crate::cluster::VoterSelection;
 use crate::failover::Failover;
-use crate::gray_failure::{Flapping, Impairments, relieve_leader};
+use crate::gray_failure::{Aging, Impairments, QuorumWatch, relieve_leader};
 use crate::ids::IdGenerator;
 use crate::policies::Policies;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
@@ -25,6 +25,7 @@ use crate::{ClusterView, Command, Entry};
 pub struct Reconcilers {
     rebuild_after: Option<Duration>,
     ids: IdGenerator,
+    quorum: QuorumWatch,
     leadership: Option<Leadership>,
 }
 
@@ -37,7 +38,7 @@ struct Leadership {
     voters: VoterSelection,
     failover: Runner<Failover>,
     impairments: Runner<Impairments>,
-    flapping: Runner<Flapping>,
+    aging: Runner<Aging>,
     rebuild: Runner<Rebuild>,
     spare_capacity: SpareCapacity,
     replica_balancer: Runner<ReplicaBalancer>,
@@ -51,11 +52,12 @@ impl Reconcilers {
     /// Creates the reconcilers. `rebuild_after` is how long a node or device may be down before its replicas are
     /// rebuilt elsewhere, or `None` for no limit. `seed` generates replica IDs and must differ on every start.
     pub fn new(rebuild_after: Option<Duration>, seed: u64) -> Self {
-        Self { rebuild_after, ids: IdGenerator::new(seed), leadership: None }
+        Self { rebuild_after, ids: IdGenerator::new(seed), quorum: QuorumWatch::default(), leadership: None }
     }
 
     /// Runs the passes that are due and proposes their commands. Call it after every [`Member::tick`].
     pub fn tick<S: Storage>(&mut self, member: &mut Member<S>, now_ms: u64) {
+        self.quorum.tick(member, now_ms);
         let Some(live_nodes) = member.live_nodes() else {
             self.leadership = None;
             member.set_rebuild_outlook(RebuildOutlook::default());
@@ -73,7 +75,7 @@ impl Reconcilers {
             voters,
             failover,
             impairments,
-            flapping,
+            aging,
             rebuild,
             spare_capacity,
             replica_balancer,
@@ -89,7 +91,7 @@ impl Reconcilers {
             voters: VoterSelection::new(),
             failover: Runner::new(Failover::default()),
             impairments: Runner::new(Impairments::default()),
-            flapping: Runner::new(Flapping::new()),
+            aging: Runner::new(Aging::default()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
             spare_capacity: SpareCapacity::default(),
             replica_balancer: Runner::new(ReplicaBalancer::default()),
@@ -102,7 +104,7 @@ impl Reconcilers {
         rewind_time(member, now_ms);
         failover.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         impairments.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
-        flapping.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        aging.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         rebuild.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         let view =
             ClusterView { state: member.state(), live_nodes: &live_nodes, reports: member.reports(), now_ms };
@@ -123,7 +125,7 @@ impl Reconcilers {
         if let Some(Leadership {
             failover,
             impairments,
-            flapping,
+            aging,
             rebuild,
             replica_balancer,
             primary_balancer,
@@ -135,7 +137,7 @@ impl Reconcilers {
         {
             failover.on_completion(ticket, completion);
             impairments.on_completion(ticket, completion);
-            flapping.on_completion(ticket, completion);
+            aging.on_completion(ticket, completion);
             rebuild.on_completion(ticket, completion);
             replica_balancer.on_completion(ticket, completion);
             primary_balancer.on_completion(ticket, completion);

@@ -41,7 +41,8 @@ pub(super) async fn show(cx: Context) -> Response {
     };
     let mut page = Page::new(Section::Nodes, "Nodes", body);
     if let Reading::Fresh(nodes) = &nodes {
-        let ready = nodes.iter().filter(|node| State::of(node) == State::Ready).count();
+        let ready =
+            nodes.iter().filter(|node| matches!(State::of(node), State::Ready | State::Probation)).count();
         page = page.subtitle(html! { (ready) " of " (nodes.len()) " ready" });
     }
     let add = action_link(&cx, "Add disk", url::action("add-disk", &[]), ButtonStyle::Primary);

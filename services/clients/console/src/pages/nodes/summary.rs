@@ -25,8 +25,8 @@ fn tone(state: State) -> Tone {
     match state {
         State::Ready => Tone::Good,
         State::Unreachable => Tone::Critical,
-        State::Flapping => Tone::Warning,
-        State::Maintenance | State::Draining => Tone::Info,
+        State::Unstable => Tone::Warning,
+        State::Maintenance | State::Draining | State::Probation => Tone::Info,
         State::Cordoned | State::Drained => Tone::Neutral,
     }
 }

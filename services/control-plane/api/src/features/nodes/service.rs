@@ -1,7 +1,7 @@
 //! Node API handlers: list, cordon, drain, maintenance, mark lost and remove.
 
 use ashlar_control::failover::PathPolicy;
-use ashlar_control::gray_failure::{GrayFailureCommand, PastDropouts};
+use ashlar_control::gray_failure::GrayFailureCommand;
 use ashlar_control::ids::NodeId;
 use ashlar_control::nodes::{NodeCommand, SchedulingState};
 use ashlar_control::recovery::{self, Adoption, RecoveryCommand};
@@ -134,11 +134,7 @@ impl NodeService for Api {
     ) -> Result<Response<ReleaseNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = resolve_node(self, &request.get_ref().name).await?;
-        self.commit(Command::GrayFailure(GrayFailureCommand::ReleaseNode {
-            node,
-            dropouts: PastDropouts::Forget,
-        }))
-        .await?;
+        self.commit(Command::GrayFailure(GrayFailureCommand::ReleaseNode { node })).await?;
         Ok(Response::new(ReleaseNodeResponse {}))
     }
 

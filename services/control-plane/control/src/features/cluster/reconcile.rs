@@ -38,7 +38,7 @@ pub(crate) struct VoterSelection {
 struct Candidates {
     leader: MemberId,
     voters: BTreeSet<MemberId>,
-    /// The voters that have been unreachable for [`REPLACE_AFTER`], or are flapping.
+    /// The voters that have been unreachable for [`REPLACE_AFTER`], or are unstable.
     lost: BTreeSet<MemberId>,
     /// The learners that have caught up.
     learners: BTreeSet<MemberId>,
@@ -58,11 +58,11 @@ impl VoterSelection {
             return;
         }
         let state = member.state();
-        let held = state.nodes.values().filter(|node| node.dropouts.is_held);
-        let flapping = BTreeSet::from_iter(held.map(|node| node.member));
-        lost.extend(&flapping & &voters);
+        let unstable = state.nodes.values().filter(|node| node.stability.faults.is_unstable());
+        let unstable = BTreeSet::from_iter(unstable.map(|node| node.member));
+        lost.extend(&unstable & &voters);
         let learners = followers.iter().filter(|(id, status)| is_caught_up(status) && !voters.contains(id));
-        let learners = learners.map(|(id, _)| *id).filter(|id| !flapping.contains(id)).collect();
+        let learners = learners.map(|(id, _)| *id).filter(|id| !unstable.contains(id)).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
         let revision = member.state().revision;
         if let Some((settled_revision, settled_candidates)) = &self.settled

@@ -15,22 +15,16 @@ pub enum GrayFailureCommand {
         /// The cause, or `None` if the node has recovered.
         impairment: Option<Impairment>,
     },
-    /// Ends any hold of a node that was flapping (CONTROL C54).
-    ReleaseNode { node: NodeId, dropouts: PastDropouts },
+    /// Forgets the faults of a node, which ends its probation (CONTROL C54).
+    ReleaseNode { node: NodeId },
+    /// Records that the leader has counted this much time (CONTROL C54).
+    AgeFaults { seconds: u32 },
+    /// Records that the quorum was lost until now, which is no fault of any node (CONTROL C54).
+    ExcuseOutage {},
     /// Records that a device has become slow or has recovered (CONTROL C19).
     SetDeviceSlow {
         device: DeviceId,
         /// Whether the device is slow.
         is_slow: bool,
     },
-}
-
-/// What the release of a node does with its count of dropouts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PastDropouts {
-    /// The next dropout starts a longer hold.
-    Keep,
-    /// The node counts as one that has never dropped out.
-    Forget,
 }

@@ -1,4 +1,4 @@
-//! Conditions for gray failures (CONTROL C19).
+//! Conditions for gray failures and for unstable nodes (CONTROL C19, C54).
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,8 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         found.extend(impairment_condition(state, id, node));
     }
     found.extend(unattributed_links(view));
+    // It outlasts each outage, so that a crash loop is one condition.
+    found.extend(state.nodes.iter().filter_map(|(id, node)| unstable_condition(state, *id, node)));
     // The last report is used even if it is stale, because the error may since have halted the node's member.
     for (&id, node) in &state.nodes {
         if let Some((report, _)) = view.reports.latest(id)
@@ -41,6 +43,37 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             "check the device and its I/O limits, or replace it; put slower models in a pool class of their own",
         ));
     }
+}
+
+fn unstable_condition(state: &State, id: NodeId, node: &Node) -> Option<Condition> {
+    let faults = node.stability.faults;
+    let is_only_slow = faults.dropouts == 0 && faults.crashes == 0 && queries::has_slow_part(state, id);
+    if !faults.is_unstable() || is_only_slow {
+        return None;
+    }
+    let kinds = [
+        (faults.crashes, "crashed", "its power supply, its memory and the log of ashlard"),
+        (faults.dropouts, "dropped out", "its cables and switch ports"),
+        (faults.slowdowns, "become slow", "its load, links and devices"),
+    ];
+    let mut symptoms = Vec::new();
+    let mut checks = Vec::new();
+    for (count, symptom, check) in kinds {
+        match count {
+            0 => continue,
+            1 => symptoms.push(format!("{symptom} once")),
+            _ => symptoms.push(format!("{symptom} {count} times")),
+        }
+        checks.push(check);
+    }
+    let cause = format!(
+        "has recently {}, and is avoided until it has been stable for another {} min",
+        symptoms.join(" and "),
+        faults.probation_s.div_ceil(60)
+    );
+    let remedy =
+        format!("check {}; after a repair, run `ashlar node release {}`", checks.join(", and "), node.name);
+    Some(Kind::NodeUnstable.on(Object::Node(id), cause, remedy))
 }
 
 fn impairment_condition(state: &State, id: NodeId, node: &Node) -> Option<Condition> {

@@ -1,8 +1,8 @@
-//! The nodes and pools with a gray failure on record (CONTROL C19), or that are flapping (C54).
+//! The nodes and pools with a gray failure on record (CONTROL C19), or with recent faults (C54).
 
 use std::collections::BTreeSet;
 
-use super::Impairment;
+use super::{Faults, Impairment};
 use crate::ids::{NodeId, PoolId};
 use crate::state::State;
 
@@ -11,9 +11,14 @@ pub fn impairment_of(state: &State, node: NodeId) -> Option<Impairment> {
     state.nodes.get(&node)?.impairment
 }
 
+/// Returns a node's recent faults. An unknown node has none.
+pub fn faults_of(state: &State, node: NodeId) -> Faults {
+    state.nodes.get(&node).map(|node| node.stability.faults).unwrap_or_default()
+}
+
 /// Returns whether a node should be neither a primary nor the leader.
 pub(crate) fn is_impaired(state: &State, node: NodeId) -> bool {
-    impairment_of(state, node).is_some() || is_flapping(state, node)
+    impairment_of(state, node).is_some() || faults_of(state, node).is_unstable()
 }
 
 /// Returns whether all I/O through a node is slow, because of its CPU or of all its links.
@@ -21,9 +26,16 @@ pub fn is_slow(state: &State, node: NodeId) -> bool {
     matches!(impairment_of(state, node), Some(Impairment::CpuStarved | Impairment::Network))
 }
 
-/// Returns whether a node is held out because it keeps dropping out.
+/// Returns whether a node, one of its links or one of its devices is on record as slow.
+pub(super) fn has_slow_part(state: &State, node: NodeId) -> bool {
+    let mut slow_devices = state.devices.values().filter(|device| device.is_slow && !device.is_missing);
+    impairment_of(state, node).is_some_and(|impairment| impairment != Impairment::StateDisk)
+        || slow_devices.any(|device| state.node_of(device.pool) == Some(node))
+}
+
+/// See [`Faults::is_flapping`].
 pub fn is_flapping(state: &State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
+    faults_of(state, node).is_flapping()
 }
 
 /// Returns the pools that were measured to be slow for every primary. One slow device is enough, because the shards
@@ -48,7 +60,7 @@ pub fn avoidance_reason(state: &State, pool: PoolId) -> &'static str {
     if state.nodes.get(&id).is_some_and(|node| node.is_stopping) {
         "its node was shutting down"
     } else if is_flapping(state, id) {
-        "its node was held out for flapping"
+        "its node kept dropping out"
     } else if impairment_of(state, id) == Some(Impairment::CpuStarved) {
         "its node was starved of CPU time"
     } else if state.devices.values().any(|device| device.pool == pool && device.is_slow) {
@@ -61,7 +73,7 @@ pub fn avoidance_reason(state: &State, pool: PoolId) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{cluster, id};
+    use crate::fixture::{FLAPPING, cluster, id};
     use crate::gray_failure::queries;
     use crate::nodes::Node;
 
@@ -73,7 +85,7 @@ mod tests {
             queries::avoidance_reason(&state, PoolId(id(1)))
         };
         assert!(reason(|node| node.is_stopping = true).contains("shutting down"));
-        assert!(reason(|node| node.dropouts.is_held = true).contains("flapping"));
+        assert!(reason(|node| node.stability.faults = FLAPPING).contains("dropping out"));
         assert!(reason(|node| node.impairment = Some(Impairment::CpuStarved)).contains("CPU"));
         assert!(reason(|node| node.impairment = Some(Impairment::Network)).contains("link"));
     }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::gray_failure::{Dropouts, Impairment};
+use crate::gray_failure::{Impairment, Stability};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 use crate::replicas::{CacheRecord, CacheUse};
 
@@ -69,9 +69,9 @@ pub struct Node {
     /// The node's gray failure, if the leader has found one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impairment: Option<Impairment>,
-    /// The recent short outages of the current instance.
+    /// The node's recent faults (CONTROL C54).
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
-    pub dropouts: Dropouts,
+    pub stability: Stability,
     /// Index of the node's controller ID range. Unique in the cluster, and reused only after the node is removed.
     pub controller_slot: u16,
 }

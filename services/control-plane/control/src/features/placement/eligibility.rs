@@ -63,8 +63,10 @@ pub enum Reason {
     Cordoned,
     /// A device or the node is slow, or the node is flapping (CONTROL C19, C54).
     Slow,
-    /// The node has a gray failure that does not slow down all its I/O.
+    /// The node has a gray failure that does not slow down all its I/O, or is unstable.
     Impaired,
+    /// The node has not been stable for long enough since its last fault (CONTROL C54).
+    Probation,
     /// A device is missing or being drained.
     LosingDevice,
     /// The pool has a replica of the segment that is being replaced.
@@ -259,6 +261,7 @@ impl Survey<'_> {
         let is_cordoned = node.scheduling == SchedulingState::Cordoned;
         let is_slow = self.slow_pools.contains(&id);
         let is_impaired = !is_slow && gray_failure::is_impaired(state, pool.node);
+        let is_on_probation = node.stability.faults.is_on_probation();
         let is_losing_device = self.pools_losing_devices.contains(&id);
         #[rustfmt::skip]
         let rules = [
@@ -271,6 +274,7 @@ impl Survey<'_> {
             (Reason::Cordoned,     is_cordoned,       [Refuse,  Avoid,  Refuse, Refuse,  Refuse]),
             (Reason::Slow,         is_slow,           [Avoid,   Allow,  Avoid,  Avoid,   Refuse]),
             (Reason::Impaired,     is_impaired,       [Avoid,   Allow,  Avoid,  Avoid,   Refuse]),
+            (Reason::Probation,    is_on_probation,   [Allow,   Allow,  Avoid,  Allow,   Refuse]),
             (Reason::LosingDevice, is_losing_device,  [Allow,   Allow,  Allow,  Allow,   Refuse]),
         ];
         let mut drawbacks = Drawbacks::NONE;
@@ -488,7 +492,8 @@ impl<'a> Eligibility<'a> {
             Reason::Draining => of_node(&format!("is draining or drained {}", undo())),
             Reason::Cordoned => of_node(&format!("is cordoned {}", undo())),
             Reason::Slow => of_pool("is slow or on a flapping node"),
-            Reason::Impaired => of_node("is impaired"),
+            Reason::Impaired => of_node("is impaired or unstable"),
+            Reason::Probation => of_node("is on probation after a fault"),
             Reason::LosingDevice => of_pool("has a device that is missing or being drained"),
             Reason::HasLeavingReplica => of_pool("has a replica that is being replaced"),
             Reason::VolatileCache => of_pool("has a volatile write cache"),

@@ -15,6 +15,7 @@ use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer
 use crate::cluster::{ClusterCommand, ClusterUpdate};
 use crate::failover::{Failover, PathPolicy};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, report_usage, set_scheduling, start};
+use crate::gray_failure::GrayFailureCommand;
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::nodes::{NodeCommand, Pool, SchedulingState};
 use crate::operator::{self, Request};
@@ -115,6 +116,12 @@ impl Model {
         let update = RebalanceUpdate { is_paused: Some(is_paused), ..RebalanceUpdate::default() };
         let update = ClusterUpdate { rebalance: Some(update), ..ClusterUpdate::default() };
         apply_ok(&mut self.state, Command::Cluster(ClusterCommand::Update { update }));
+    }
+
+    fn end_probations(&mut self) {
+        for node in self.live_nodes.clone() {
+            apply_ok(&mut self.state, Command::GrayFailure(GrayFailureCommand::ReleaseNode { node }));
+        }
     }
 
     fn run<R: Reconciler>(&mut self, mut reconciler: R) -> R {
@@ -407,31 +414,38 @@ fn moves_beyond_the_capacity_require_physical_space() {
 }
 
 #[test]
-fn primaries_return_once_to_a_node_that_was_down() {
+fn primaries_return_to_a_node_that_was_down_after_its_probation() {
     let mut model = Model::crowded(|_| {});
-    let outage = |model: &mut Model| {
-        model.live_nodes.remove(&NodeId(id(1)));
-        model.reconcile(1);
-        model.live_nodes.insert(NodeId(id(1)));
-        model.reconcile(2);
-        assert_eq!(model.primary_counts()[0], 0, "the delay has not passed");
-        model.settle();
-        model.primary_counts()
-    };
-    model.pause(true);
-    assert_eq!(outage(&mut model)[0], 0);
+    model.live_nodes.remove(&NodeId(id(1)));
+    model.reconcile(1);
+    model.live_nodes.insert(NodeId(id(1)));
+    model.settle();
     let progress = |model: &Model| primaries::primary_progress(model.view());
+    assert_eq!(model.primary_counts()[0], 0);
+    assert_eq!(progress(&model), None, "no switchover is due");
+    model.pause(true);
+    model.end_probations();
+    model.settle();
     let paused = progress(&model).expect("primaries can move");
     assert_eq!(paused.switchovers, 2);
     assert_eq!(paused.remaining, Err(super::Blocker::Paused));
     model.pause(false);
     assert!(progress(&model).is_some_and(|progress| progress.remaining.is_ok_and(|eta| !eta.is_zero())));
-    assert_eq!(outage(&mut model), [2, 2, 2]);
+    model.settle();
+    assert_eq!(model.primary_counts(), [2, 2, 2]);
     assert_eq!(progress(&model), None);
-    let returned: usize = (0..5).map(|_| outage(&mut model)[0]).sum();
-    assert!(returned <= 2, "a flapping node got the same volume twice");
-    assert_eq!(model.primary_counts()[0], 0, "no switchover is due");
-    assert_eq!(progress(&model), None, "no switchover is due");
+}
+
+#[test]
+fn replicas_move_to_a_node_that_has_crashed_after_its_probation() {
+    let mut model = Model::crowded(|_| {});
+    model.add_node(20);
+    start(&mut model.state, 4, 104);
+    model.settle();
+    assert_eq!(model.copied_bytes, 0);
+    model.end_probations();
+    model.settle();
+    assert_eq!(model.segments(), [2, 2, 2, 6]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::{Adoption, ReportStatus, Revision, VolumeRecord};
 use crate::cluster::ControlMember;
+use crate::gray_failure::Stability;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, VolumeId};
 use crate::nodes::Node;
 use crate::state::{ClusterChange, EventKind, State};
@@ -37,6 +38,7 @@ pub fn reset_for_recovery(
             // The node must register again.
             node.instance = Instance(Uuid::nil());
             node.member = MemberId::default();
+            node.stability = Stability::default();
         }
     }
     let volumes: Vec<_> = state.volumes.iter().map(|(id, volume)| (*id, volume.clone())).collect();

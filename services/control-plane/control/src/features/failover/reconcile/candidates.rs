@@ -60,10 +60,19 @@ struct Rank {
     /// The latest data of some segment is only behind slow links.
     has_slow_source: bool,
     is_impaired: bool,
+    /// The node has not been stable for long enough since its last fault (CONTROL C54).
+    is_on_probation: bool,
     /// The volume follows its host, which runs on another node (CONTROL C72).
     is_remote: bool,
     scheduling: Option<SchedulingState>,
     affinity: Reverse<usize>,
+}
+
+impl Rank {
+    /// Returns whether a switchover that could be left undone may go to the node.
+    fn suits_optional_move(self) -> bool {
+        !(self.lacks_data || self.is_leaving || self.is_impaired || self.is_on_probation)
+    }
 }
 
 /// The nodes that can be a volume's primary.
@@ -150,6 +159,7 @@ impl<'a> Candidates<'a> {
             is_leaving: self.view.state.is_leaving(id) || self.vacating.contains(&id),
             has_slow_source: link != LinkQuality::Good,
             is_impaired: gray_failure::is_impaired(self.view.state, id),
+            is_on_probation: gray_failure::faults_of(self.view.state, id).is_on_probation(),
             is_remote: self.followed.is_some_and(|followed| followed != id),
             scheduling: node.map(|node| node.scheduling),
             affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.spec.preferred_topology))),
@@ -199,7 +209,12 @@ impl<'a> Candidates<'a> {
         }
 
         if current.is_leaving {
-            Some((self.departure_cause(primary), self.better_nodes(primary, current, |_| true)))
+            let cause = self.departure_cause(primary);
+            let is_remedy: fn(Rank) -> bool = match cause {
+                PrimaryChangeCause::Rebalance => |rank| !rank.is_on_probation,
+                _ => |_| true,
+            };
+            Some((cause, self.better_nodes(primary, current, is_remedy)))
         } else if current.is_cut_off {
             // A node that has the data is better even if it is the one to blame.
             Some((PrimaryChangeCause::Impaired, self.better_nodes(primary, current, |_| true)))
@@ -211,7 +226,7 @@ impl<'a> Candidates<'a> {
         } else if current.lacks_data && !self.hosts.is_requested(primary) && !self.has_replica_on(primary) {
             Some((
                 PrimaryChangeCause::Locality,
-                self.better_nodes(primary, current, |rank| !rank.is_impaired && !rank.lacks_data),
+                self.better_nodes(primary, current, Rank::suits_optional_move),
             ))
         } else if current.unserved_hosts > 0 {
             Some((PrimaryChangeCause::HostPath, Vec::new()))
@@ -237,9 +252,7 @@ impl<'a> Candidates<'a> {
     /// while only time has to pass, so that the reconciler keeps checking.
     fn follow_host(&self, primary: NodeId, current: Rank) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
         let state = self.view.state;
-        let nodes = self.select(|_, rank| {
-            rank < current && !(rank.is_remote || rank.is_leaving || rank.is_impaired || rank.lacks_data)
-        });
+        let nodes = self.select(|_, rank| rank < current && !rank.is_remote && rank.suits_optional_move());
         let home = rebalance::home_of(state, self.id).filter(|home| nodes.contains(&home.node))?;
         if self.hosts.has_other_request(home.node) && !state.has_bug(Bug::LocalityOverridesRequest) {
             return None;
@@ -279,7 +292,7 @@ impl<'a> Candidates<'a> {
             node != primary
                 && self.segments.get(&node).is_some_and(|count| count * 2 >= most_segments)
                 && rank <= current
-                && !(rank.lacks_data || rank.is_leaving || rank.is_impaired)
+                && rank.suits_optional_move()
                 && self.is_safe(primary, node)
         })
     }

@@ -1,4 +1,4 @@
-//! Records gray failures that persist, and clears them after a hold-down time (CONTROL C19).
+//! Records gray failures that persist, and clears them once they have ended (CONTROL C19).
 //!
 //! Time is counted in the rounds of the affected node, so a missing or repeated report is no evidence either way.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::diagnosis::{Diagnosis, Verdict};
-use crate::gray_failure::{GrayFailureCommand, Impairment, queries};
+use crate::gray_failure::{Faults, GrayFailureCommand, Impairment, queries};
 use crate::ids::{DeviceId, IdGenerator, NodeId};
 use crate::raft::{Member, Storage};
 use crate::reconcile::{Plan, Reconciler};
@@ -18,15 +18,11 @@ use crate::{ClusterView, Command};
 /// longer if the failure is intermittent. Blocked links take only two rounds.
 const SCORE_MAX: u32 = 10;
 
-/// Normal rounds after which the first, second and later failures are cleared: 30 s to 30 minutes. A failure that shows
-/// only under host load would otherwise flap.
-const HOLD_DOWN_ROUNDS: [u32; 5] = [15, 45, 150, 450, 900];
+/// Normal rounds after which a failure is cleared: 30 s. After a relapse, the node's probation must end too.
+const RECOVERY_ROUNDS: u32 = 15;
 
 /// Number of normal rounds that one slow round cancels.
 const RELAPSE_ROUNDS: u32 = 5;
-
-/// Rounds without a failure after which earlier ones are forgotten: one hour.
-const FORGET_ROUNDS: u32 = 1800;
 
 /// Time between attempts to transfer the leadership, each of which can block proposals for a second.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,17 +32,17 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 struct History {
     /// Evidence for a cause that is not on record.
     score: u32,
-    /// Rounds toward the end of the hold-down time or, without a failure, toward [`FORGET_ROUNDS`].
+    /// Rounds toward the recovery from the cause on record, up to [`RECOVERY_ROUNDS`].
     good_rounds: u32,
-    recoveries: usize,
 }
 
 impl History {
-    /// Adds the verdict of a round, and returns the cause that should be on record.
+    /// Adds the verdict of a round, and returns the cause that should be on record. `faults` are the node's.
     fn update<Cause: Copy + Eq>(
         &mut self,
         recorded: Option<Cause>,
         verdict: Verdict<Cause>,
+        faults: Faults,
     ) -> Option<Cause> {
         self.good_rounds = match verdict {
             // Another cause is no relapse. It replaces the recorded one if it persists.
@@ -56,8 +52,8 @@ impl History {
                 self.good_rounds
             }
             Verdict::Slow(_) | Verdict::Blocked(_) => self.good_rounds.saturating_sub(RELAPSE_ROUNDS),
-            Verdict::Unknown if recorded.is_some() => self.good_rounds,
-            Verdict::Unknown | Verdict::Normal => self.good_rounds.saturating_add(1),
+            Verdict::Unknown => self.good_rounds,
+            Verdict::Normal => (self.good_rounds + 1).min(RECOVERY_ROUNDS),
         };
         match verdict {
             Verdict::Slow(cause) | Verdict::Blocked(cause) if recorded != Some(cause) => {
@@ -70,14 +66,7 @@ impl History {
             }
             _ => self.score = self.score.saturating_sub(1),
         }
-        if recorded.is_some() && self.good_rounds >= HOLD_DOWN_ROUNDS[self.recoveries] {
-            self.recoveries = (self.recoveries + 1).min(HOLD_DOWN_ROUNDS.len() - 1);
-            return None;
-        }
-        if self.good_rounds >= FORGET_ROUNDS {
-            self.recoveries = 0;
-        }
-        recorded
+        if self.good_rounds == RECOVERY_ROUNDS && !faults.has_relapsed() { None } else { recorded }
     }
 }
 
@@ -109,7 +98,8 @@ impl Reconciler for Impairments {
             advanced.insert(node, measured);
             let recorded = queries::impairment_of(state, node);
             let compared = recorded.filter(|cause| *cause != Impairment::StateDisk);
-            let mut impairment = history.update(compared, diagnosis.node(node, measured));
+            let faults = queries::faults_of(state, node);
+            let mut impairment = history.update(compared, diagnosis.node(node, measured), faults);
             // A state disk error is certain, so it needs neither a comparison nor a delay.
             if impairment.is_none() && measured.state_disk_error.is_some() {
                 impairment = Some(Impairment::StateDisk);
@@ -125,12 +115,15 @@ impl Reconciler for Impairments {
             }
         }
         for (&device, known) in &state.devices {
-            let Some(measured) = state.node_of(known.pool).and_then(|node| advanced.get(&node)) else {
+            let Some((node, measured)) =
+                state.node_of(known.pool).and_then(|node| advanced.get_key_value(&node))
+            else {
                 continue;
             };
             let history = self.devices.entry(device).or_default();
-            let is_slow =
-                history.update(known.is_slow.then_some(()), diagnosis.device(device, measured)).is_some();
+            let verdict = diagnosis.device(device, measured);
+            let faults = queries::faults_of(state, *node);
+            let is_slow = history.update(known.is_slow.then_some(()), verdict, faults).is_some();
             if is_slow != known.is_slow && (is_slow || !state.has_bug(Bug::KeepRecoveredDeviceSlow)) {
                 tracing::info!(%device, is_slow, probe = ?measured.devices.get(&device), "device speed changed");
                 commands.push(Command::GrayFailure(GrayFailureCommand::SetDeviceSlow { device, is_slow }));

@@ -1,5 +1,5 @@
-//! Judges the measurements of all nodes, and starts and ends their holds.
+//! Judges the measurements of all nodes, and ages their records of faults.
 
+pub(super) mod aging;
 mod diagnosis;
-pub(super) mod flapping;
 pub(super) mod impairments;

@@ -1,4 +1,4 @@
-//! The records of impairments and dropouts.
+//! The records of impairments and of recent faults.
 
-pub(super) mod dropouts;
 pub(super) mod impairment;
+pub(super) mod stability;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
+use crate::gray_failure::Shutdown;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::nodes::{MaintenanceStart, NODES_MAX, Node, Pool, SchedulingState, queries};
 use crate::replicas::{self, CacheRecord, CacheReport, check_instance};
@@ -45,7 +46,11 @@ pub(super) fn register(
     let is_down = before.is_some_and(|node| node.is_down);
     let is_stopping = before.is_some_and(|node| node.is_stopping && node.instance == instance);
     let impairment = before.and_then(|node| node.impairment);
-    let dropouts = before.map(|node| node.dropouts).unwrap_or_default();
+    let stability = before.map(|node| node.stability).unwrap_or_default();
+    let shutdown =
+        if before.is_some_and(|node| node.is_stopping) { Shutdown::Announced } else { Shutdown::Unannounced };
+    // A restored control plane does not know the previous process.
+    let is_restart = before.is_some_and(|node| node.instance != instance && !node.instance.0.is_nil());
     let maintenance = before.and_then(|node| node.maintenance.clone());
     let change = match before {
         None => Some(NodeChange::Added),
@@ -69,7 +74,7 @@ pub(super) fn register(
             is_lost: false,
             is_stopping,
             impairment,
-            dropouts,
+            stability,
             controller_slot,
         },
     );
@@ -77,8 +82,10 @@ pub(super) fn register(
         state.record_node_event(id, change);
         failover::disconnect_node(state, id);
         replicas::unblock_volumes(state, id);
-        gray_failure::forget_dropouts(state, id);
         state.failures.retain(|key, _| key.node != Some(id));
+    }
+    if is_restart {
+        gray_failure::on_restart(state, id, shutdown);
     }
     Ok(())
 }

@@ -89,9 +89,6 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
                 "resolve NoLeader first",
             ));
         }
-        if node.dropouts.is_held {
-            found.push(flapping_condition(id, node));
-        }
         if let Some(reason) = &node.maintenance {
             let remedy = format!(
                 "afterward, run `ashlar node end-maintenance {name}` (on Kubernetes, `kubectl uncordon`)"
@@ -111,17 +108,6 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
             ));
         }
     }
-}
-
-fn flapping_condition(id: NodeId, node: &Node) -> Condition {
-    let name = &node.name;
-    let count = node.dropouts.count + u32::from(node.dropouts.current.is_some());
-    let stable_s = node.dropouts.hold_time().as_secs();
-    let cause =
-        format!("has dropped out {count} times, and is held out until it has been stable for {stable_s} s");
-    let remedy =
-        format!("check its cables, switch ports and load; after a repair, run `ashlar node release {name}`");
-    Kind::NodeFlapping.on(Object::Node(id), cause, remedy)
 }
 
 fn unreachable_condition(

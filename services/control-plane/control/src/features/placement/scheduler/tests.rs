@@ -43,7 +43,7 @@ fn cluster(nodes: &[(&str, u64)]) -> State {
                 is_stopping: false,
                 maintenance: None,
                 impairment: None,
-                dropouts: Default::default(),
+                stability: Default::default(),
                 controller_slot: 0,
             },
         );

@@ -65,7 +65,7 @@ pub enum LocalityWait {
 /// Why a volume cannot follow its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LocalityObstacle {
-    /// The node is down, being drained, in maintenance or impaired.
+    /// The node is down, being drained, in maintenance, impaired or on probation.
     NodeUnavailable,
     /// The node cannot decrypt the volume.
     KeyMissing,
@@ -112,7 +112,7 @@ impl fmt::Display for LocalityObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NodeUnavailable => {
-                "that node is down, being drained, in maintenance or impaired; see `ashlar node list`"
+                "that node is down, being drained, in maintenance, impaired or on probation; see `ashlar node list`"
             }
             Self::KeyMissing => "that node lacks the volume's master key; see `ashlar key list`",
             Self::NoPath => "the host has no path to its own node; connect one with `ashlar volume connect`",
@@ -266,6 +266,7 @@ impl<'a> Localities<'a> {
         if !view.is_live(home.node)
             || state.is_leaving(home.node)
             || gray_failure::is_impaired(state, home.node)
+            || gray_failure::faults_of(state, home.node).is_on_probation()
         {
             return Err(LocalityStatus::Blocked(LocalityObstacle::NodeUnavailable));
         }

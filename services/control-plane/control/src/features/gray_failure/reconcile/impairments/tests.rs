@@ -167,18 +167,21 @@ fn slow_link_of_a_pair_does_not_keep_a_node_on_record_as_starved() {
 }
 
 #[test]
-fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
+fn recovery_after_a_relapse_waits_for_the_probation() {
     let mut history = History::default();
-    let mut rounds =
-        |recorded, verdict| (1..=FORGET_ROUNDS).find(|_| history.update(recorded, verdict) != recorded);
-    for hold_down in [15, 45, 150, 450, 900, 900] {
-        assert_eq!(rounds(None, Verdict::Slow(())), Some(5));
-        assert_eq!(rounds(Some(()), Verdict::Unknown), None);
-        assert_eq!(rounds(Some(()), Verdict::Normal), Some(hold_down));
-    }
-    assert_eq!(rounds(None, Verdict::Normal), None);
-    assert_eq!(rounds(None, Verdict::Slow(())), Some(5));
-    assert_eq!(rounds(Some(()), Verdict::Normal), Some(15));
+    let mut rounds = |recorded, verdict, faults| {
+        (1..=1000).find(|_| history.update(recorded, verdict, faults) != recorded)
+    };
+    let first = Faults { slowdowns: 1, probation_s: 120, ..Faults::default() };
+    assert_eq!(rounds(None, Verdict::Slow(()), Faults::default()), Some(5));
+    assert_eq!(rounds(Some(()), Verdict::Unknown, first), None);
+    assert_eq!(rounds(Some(()), Verdict::Normal, first), Some(RECOVERY_ROUNDS));
+    assert_eq!(rounds(None, Verdict::Slow(()), first), Some(5));
+    let second = Faults { slowdowns: 2, ..first };
+    assert_eq!(rounds(Some(()), Verdict::Normal, second), None);
+    let served = Faults { probation_s: 0, ..second };
+    assert_eq!(rounds(Some(()), Verdict::Slow(()), served), None);
+    assert_eq!(rounds(Some(()), Verdict::Normal, served), Some(RECOVERY_ROUNDS));
 }
 
 #[test]
@@ -187,15 +190,18 @@ fn occasional_slow_link_does_not_keep_a_node_on_record_as_starved() {
     let slow_link = Verdict::Slow(Impairment::Link(NodeId(id(1))));
     let cleared = (1..1000).find(|round| {
         let verdict = if round % 6 == 0 { slow_link } else { Verdict::Normal };
-        history.update(Some(Impairment::CpuStarved), verdict).is_none()
+        history.update(Some(Impairment::CpuStarved), verdict, Faults::default()).is_none()
     });
-    assert_eq!(cleared, Some(HOLD_DOWN_ROUNDS[0] + 2));
+    assert_eq!(cleared, Some(RECOVERY_ROUNDS + 2));
 }
 
 #[test]
 fn blocked_links_are_recorded_after_two_rounds() {
     let mut history = History::default();
-    assert_eq!((1..10).find(|_| history.update(None, Verdict::Blocked(())).is_some()), Some(2));
+    assert_eq!(
+        (1..10).find(|_| history.update(None, Verdict::Blocked(()), Faults::default()).is_some()),
+        Some(2)
+    );
 }
 
 #[test]
@@ -204,7 +210,7 @@ fn occasional_slow_rounds_change_nothing() {
         let mut history = History::default();
         for round in 0..1000 {
             let verdict = if round % 12 < 3 { Verdict::Slow(()) } else { Verdict::Normal };
-            assert_eq!(history.update(recorded, verdict), recorded);
+            assert_eq!(history.update(recorded, verdict, Faults::default()), recorded);
         }
     }
 }

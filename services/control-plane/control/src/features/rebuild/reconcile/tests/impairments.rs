@@ -1,6 +1,7 @@
 //! Tests of the replacement of replicas on slow or flapping nodes.
 
 use super::*;
+use crate::fixture::FLAPPING;
 use crate::gray_failure::GrayFailureCommand;
 use crate::replicas::ReplicaCommand;
 
@@ -62,7 +63,7 @@ fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
 }
 
 fn hold(state: &mut State, node: u128) {
-    state.nodes.get_mut(&NodeId(id(node))).expect("node exists").dropouts.is_held = true;
+    state.nodes.get_mut(&NodeId(id(node))).expect("node exists").stability.faults = FLAPPING;
 }
 
 /// Returns the volumes that get a new replica long before the rebuild delay ends.
@@ -131,6 +132,23 @@ fn last_copy_is_rebuilt_on_a_flapping_node_if_there_is_no_other() {
     }
     assert_eq!(pools(&state), [1, 3].into());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
+}
+
+#[test]
+fn rebuild_uses_a_node_on_probation_only_if_no_other_is_eligible() {
+    for (live_nodes, expected) in [(nodes([1, 3, 4]), 4), (nodes([1, 3]), 3)] {
+        let mut state = cluster(1);
+        start(&mut state, 4, 4);
+        add_pool(&mut state, 4, 4);
+        set_primary(&mut state, 1, 1);
+        start(&mut state, 3, 103);
+        change(&mut state, 1, ReplicaId(id(12)), None);
+        let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
+        for command in plan_pass(&state, &live_nodes, &expired) {
+            apply_ok(&mut state, command);
+        }
+        assert_eq!(pools(&state), [1, expected].into());
+    }
 }
 
 #[test]
