@@ -17,6 +17,7 @@ use crate::pki::PkiCommand;
 use crate::policies::PolicyCommand;
 use crate::projects::ProjectCommand;
 use crate::rebalance::RebalanceCommand;
+use crate::rebuild::OutageAges;
 use crate::reconcile::FailureKey;
 use crate::recovery::RecoveryCommand;
 use crate::replicas::ReplicaCommand;
@@ -59,6 +60,10 @@ pub enum Command {
         /// The leader's time, in milliseconds since the Unix epoch.
         to_ms: u64,
     },
+    /// Records how much of the rebuild delay has passed (CONTROL C11).
+    SetOutageAges {
+        ages: OutageAges,
+    },
     Volume(VolumeCommand),
     Replica(ReplicaCommand),
     Failover(FailoverCommand),
@@ -87,7 +92,7 @@ impl Command {
         match self {
             Self::Batch { .. } | Self::Project(_) | Self::Credential(_) => false,
             Self::SetFailure { .. } | Self::RecordHealth(_) | Self::RewindTime { .. } => true,
-            Self::Failover(_) | Self::Rebalance(_) | Self::Pki(_) => true,
+            Self::SetOutageAges { .. } | Self::Failover(_) | Self::Rebalance(_) | Self::Pki(_) => true,
             Self::GrayFailure(command) => !matches!(command, GrayFailureCommand::AgeFaults { .. }),
             Self::Volume(command) => command.is_idempotent(),
             Self::Replica(command) => command.is_idempotent(),

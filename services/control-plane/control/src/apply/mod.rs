@@ -99,6 +99,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetFailure { key, message } => reconcile::set_failure(state, key, message.as_ref())?,
         Command::RecordHealth(changes) => health::record_health(state, changes),
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
+        Command::SetOutageAges { ages } => state.outage_ages.clone_from(ages),
         Command::Volume(command) => volumes::apply(state, command)?,
         Command::Replica(command) => return replicas::apply(state, command),
         Command::Failover(command) => failover::apply(state, command)?,

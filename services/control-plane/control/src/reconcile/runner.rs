@@ -43,11 +43,6 @@ impl<K: Ord + Copy> Timers<K> {
         self.0 = present.into_iter().map(|key| (key, self.0.get(&key).copied().unwrap_or(now))).collect();
         self.0.iter().filter(|(_, since)| now.saturating_sub(**since) >= after).map(|(key, _)| *key).collect()
     }
-
-    /// Returns for how long a key has been present, if it was in the last update.
-    pub(crate) fn age(&self, key: K, now: Duration) -> Option<Duration> {
-        self.0.get(&key).map(|since| now.saturating_sub(*since))
-    }
 }
 
 /// The result of one reconciliation pass.

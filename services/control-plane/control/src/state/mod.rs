@@ -31,6 +31,7 @@ use crate::pki::{CaGeneration, CertificateAuthority, MemberKey};
 use crate::policies::Policy;
 use crate::projects::{DeletedProject, Project};
 use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReplicaMove};
+use crate::rebuild::OutageAges;
 use crate::reconcile::FailureKey;
 use crate::recovery::{Adoption, ReportStatus};
 use crate::revision::StateRevision;
@@ -103,6 +104,8 @@ pub struct State {
     pub rebalance: RebalanceSettings,
     /// The completed part of the current or last rebalance.
     pub rebalance_progress: RebalanceProgress,
+    /// How much of the rebuild delay has passed for each outage.
+    pub outage_ages: OutageAges,
     /// The remaining moves of the current rebalance, by the replica that each removes.
     pub replica_moves: Table<ReplicaId, ReplicaMove>,
     /// Volumes, including hidden ones (CONTROL C35, C62), except those awaiting adoption.
@@ -173,6 +176,7 @@ impl State {
             encryption: None,
             rebalance: RebalanceSettings::default(),
             rebalance_progress: RebalanceProgress::default(),
+            outage_ages: OutageAges::default(),
             replica_moves: Table::default(),
             volumes: Table::default(),
             volume_index: VolumeIndex::default(),

@@ -13,6 +13,7 @@ use crate::encryption::EncryptionSettings;
 use crate::health::PastIncidents;
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
 use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings};
+use crate::rebuild::OutageAges;
 use crate::recovery::ReportStatus;
 use crate::revision::StateRevision;
 use crate::trash::TrashSettings;
@@ -76,6 +77,8 @@ struct Header {
     rebalance: RebalanceSettings,
     rebalance_progress: RebalanceProgress,
     #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    outage_ages: OutageAges,
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
     trash: TrashSettings,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
@@ -109,6 +112,7 @@ impl State {
             encryption: self.encryption,
             rebalance: self.rebalance,
             rebalance_progress: self.rebalance_progress,
+            outage_ages: self.outage_ages.clone(),
             trash: self.trash,
             node_reports: self.node_reports.clone(),
             past_incidents: self.past_incidents,
@@ -249,6 +253,7 @@ impl State {
                     encryption: header.encryption,
                     rebalance: header.rebalance,
                     rebalance_progress: header.rebalance_progress,
+                    outage_ages: header.outage_ages,
                     trash: header.trash,
                     ..state
                 };

@@ -10,11 +10,12 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::classifier::ExpiredOutages;
+use super::outage_ages::{OutageAges, OutageTimers};
 use super::slots::{Need, Slots, has_source, rebuilds_max};
 use super::{ClassifiedSegment, Classifier, PlacementError, RebuildOutlook, RebuildStart, mass_failure};
 use crate::failover::Candidates;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::reconcile::{Plan, Reconciler, Timers};
+use crate::reconcile::{Plan, Reconciler};
 use crate::replicas::{self, ReplicaCommand};
 use crate::snapshots::FlattenSlots;
 use crate::state::State;
@@ -36,8 +37,9 @@ const UNWRITTEN_CHANGES_MAX: usize = 256;
 pub(crate) struct Rebuild {
     /// `None` disables automatic rebuilds.
     delay: Option<Duration>,
-    down_nodes: Timers<NodeId>,
-    unusable_pools: Timers<PoolId>,
+    /// The nodes that are down or unstable, so that one which returns only briefly does not restart its delay.
+    failing_nodes: OutageTimers<NodeId>,
+    unusable_pools: OutageTimers<PoolId>,
     /// As of the last pass.
     outlook: RebuildOutlook,
 }
@@ -46,8 +48,8 @@ impl Rebuild {
     pub(crate) fn new(delay: Option<Duration>) -> Self {
         Self {
             delay,
-            down_nodes: Timers::new(),
-            unusable_pools: Timers::new(),
+            failing_nodes: OutageTimers::new(),
+            unusable_pools: OutageTimers::new(),
             outlook: RebuildOutlook::default(),
         }
     }
@@ -57,12 +59,8 @@ impl Rebuild {
     }
 
     /// Returns when the delay ends for each pool with an outage that has not expired. A drain does not wait for it.
-    fn pending(
-        &self,
-        state: &State,
-        expired: &ExpiredOutages,
-        elapsed: Duration,
-    ) -> BTreeMap<PoolId, RebuildStart> {
+    fn pending(&self, view: ClusterView<'_>, expired: &ExpiredOutages) -> BTreeMap<PoolId, RebuildStart> {
+        let state = view.state;
         let mut pending = BTreeMap::new();
         for (&id, pool) in &state.pools {
             if pool.provisioned_bytes == 0
@@ -72,9 +70,8 @@ impl Rebuild {
             {
                 continue;
             }
-            if let Some(age) =
-                self.down_nodes.age(pool.node, elapsed).max(self.unusable_pools.age(id, elapsed))
-            {
+            let node_age = if view.is_live(pool.node) { None } else { self.failing_nodes.age(pool.node) };
+            if let Some(age) = node_age.max(self.unusable_pools.age(id)) {
                 pending.insert(id, RebuildStart::after(self.delay.map(|delay| delay.saturating_sub(age))));
             }
         }
@@ -90,19 +87,24 @@ impl Reconciler for Rebuild {
         let down = view.down_nodes();
         let undersized = nodes::undersized_pools(view.state);
         let unusable = &(&undersized | &gray_failure::slow_pools(view.state)) | &view.read_only_pools();
-        let has_outage = !down.is_empty() || !unusable.is_empty();
+        let mut failing = down.clone();
+        let unstable = view.state.nodes.iter().filter(|(_, node)| node.stability.faults.is_unstable());
+        failing.extend(unstable.map(|(id, _)| *id));
+        let has_outage = !failing.is_empty() || !unusable.is_empty();
         // A pool without devices has nothing that could return, so the delay does not apply.
         let mut empty = undersized;
         empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
         let delay = self.delay.unwrap_or(Duration::MAX);
         let given_up =
             BTreeSet::from_iter(down.iter().copied().filter(|node| nodes::is_given_up(view.state, *node)));
+        let committed = &view.state.outage_ages;
+        let overdue = self.failing_nodes.update(failing, &committed.nodes, elapsed, delay);
         let expired = ExpiredOutages {
-            nodes: &self.down_nodes.update(down, elapsed, delay) | &given_up,
-            pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
+            nodes: &(&overdue & &down) | &given_up,
+            pools: &self.unusable_pools.update(unusable, &committed.pools, elapsed, delay) | &empty,
             allows_early: self.delay.is_some(),
         };
-        self.outlook.pending = self.pending(view.state, &expired, elapsed);
+        self.outlook.pending = self.pending(view, &expired);
         let ReplicaPlan { mut plan, withheld_bytes, starved } = plan_replicas(view, expired.clone(), ids);
         if !starved.is_empty() {
             plan_purge(view, &expired, &mut plan);
@@ -111,6 +113,13 @@ impl Reconciler for Rebuild {
             log(view.state, command);
         }
         plan.commands = merge_unwritten(view, plan.commands);
+        let ages = OutageAges {
+            nodes: self.failing_nodes.to_commit(self.delay),
+            pools: self.unusable_pools.to_commit(self.delay),
+        };
+        if ages != *committed {
+            plan.commands.push(Command::SetOutageAges { ages });
+        }
         self.outlook.withheld_bytes = withheld_bytes;
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
     }

@@ -10,6 +10,7 @@ use crate::cluster::ControlMember;
 use crate::gray_failure::Stability;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, VolumeId};
 use crate::nodes::Node;
+use crate::rebuild::OutageAges;
 use crate::state::{ClusterChange, EventKind, State};
 
 /// Turns a restored or salvaged state into that of a single-member cluster. All other nodes must rejoin.
@@ -30,6 +31,7 @@ pub fn reset_for_recovery(
     state.replica_moves.retain(|_, _| false);
     state.tokens.retain(|_, _| false);
     state.failures.retain(|_, _| false);
+    state.outage_ages = OutageAges::default();
     // A volume may have been undeleted and deleted again since, so every retention starts over.
     state.trash_ages_s.retain(|_, _| false);
     let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();

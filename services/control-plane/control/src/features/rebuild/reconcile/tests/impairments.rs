@@ -18,7 +18,9 @@ fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
     };
     let mut rebuild = Rebuild::new(Some(delay));
     let mut plan = |state: &State, elapsed| {
-        rebuild.plan(view(state, &live_nodes), elapsed, &mut IdGenerator::new(0)).commands
+        let mut commands = rebuild.plan(view(state, &live_nodes), elapsed, &mut IdGenerator::new(0)).commands;
+        commands.retain(|command| !matches!(command, Command::SetOutageAges { .. }));
+        commands
     };
     set_primary(&mut state, 1, 1);
     change(&mut state, 1, ReplicaId(id(12)), None);
@@ -148,6 +150,41 @@ fn rebuild_uses_a_node_on_probation_only_if_no_other_is_eligible() {
             apply_ok(&mut state, command);
         }
         assert_eq!(pools(&state), [1, expected].into());
+    }
+}
+
+/// Lets a new leader run for `seconds`, with a rebuild delay of 100 s.
+fn lead(state: &mut State, live_nodes: &BTreeSet<NodeId>, seconds: u64) {
+    let mut rebuild = Rebuild::new(Some(Duration::from_secs(100)));
+    for second in 0..=seconds {
+        let plan =
+            rebuild.plan(view(state, live_nodes), Duration::from_secs(second), &mut IdGenerator::new(0));
+        for command in plan.commands {
+            apply_ok(state, command);
+        }
+    }
+}
+
+#[test]
+fn rebuild_delay_survives_a_change_of_leader_and_the_brief_return_of_an_unstable_node() {
+    for (crashes, expected) in [(0, 2), (3, 3)] {
+        let mut state = cluster(1);
+        set_primary(&mut state, 1, 1);
+        change(&mut state, 1, ReplicaId(id(12)), None);
+        for instance in 0..crashes {
+            start(&mut state, 2, 100 + instance);
+        }
+        lead(&mut state, &nodes([1, 3]), 60);
+        lead(&mut state, &nodes([1, 2, 3]), 10);
+        lead(&mut state, &nodes([1, 3]), 25);
+        assert_eq!(pools(&state), [1, 2].into());
+        lead(&mut state, &nodes([1, 3]), 25);
+        assert_eq!(pools(&state), [1, expected].into());
+        lead(&mut state, &nodes([1, 3]), 50);
+        assert_eq!(pools(&state), [1, 3].into());
+        let revision = state.revision;
+        lead(&mut state, &nodes([1, 3]), 50);
+        assert_eq!(state.revision, revision, "the age stops at the delay");
     }
 }
 
