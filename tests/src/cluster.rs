@@ -145,7 +145,7 @@ impl Cluster {
         let cluster = Self { nodes };
         cluster.run(&["cluster", "init"]);
         // Replicas and primaries stay where a test puts them, however long it takes.
-        cluster.run(&["rebalance", "set", "--delay", "1d"]);
+        cluster.run(&["rebalance", "pause"]);
         for index in 1..cluster.nodes.len() {
             cluster.join(index, &[]);
         }

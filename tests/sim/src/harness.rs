@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::raft::Settings;
-use ashlar_control::rebalance::RebalanceUpdate;
+use ashlar_control::rebalance::{RebalanceUpdate, SETTLE_TIME};
 use ashlar_io::{Bugs, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{Random, Simulation};
@@ -57,6 +57,7 @@ pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> Cluster
     ClusterSettings {
         drive,
         rebuild_after: None,
+        settle_time: SETTLE_TIME,
         replica_wait: Cell::new(Some(Duration::from_secs(60))),
         // A short log makes returning members need snapshots.
         raft: Settings { seed, log_bytes_max: 20_000, chunk_bytes: 8_000, bugs, ..Settings::default() },
@@ -112,7 +113,8 @@ impl Harness {
         STABLE_TIME + Duration::from_millis(throttled_ms.unwrap_or(0))
     }
 
-    /// Checks that a cluster without faults, in which every node may receive moves, stops moving replicas and primaries.
+    /// Checks that a cluster without faults, in which every node may receive moves, stops moving replicas and
+    /// primaries.
     pub(crate) async fn check_rest(&self) -> Result<(), String> {
         let cluster = &self.cluster;
         self.operator.release_nodes().await;
@@ -124,7 +126,7 @@ impl Harness {
             });
             Vec::from_iter(volumes)
         };
-        let quiet_time = 2 * Duration::from_secs(cluster.state().rebalance.delay_s.into()) + PASS_TIME;
+        let quiet_time = 2 * cluster.settings.settle_time + PASS_TIME;
         let start = cluster.world.now();
         while cluster.world.now().since(start) < REST_TIMEOUT {
             let before = layout();

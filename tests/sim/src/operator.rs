@@ -41,12 +41,14 @@ const VOLUMES_MAX: usize = 3;
 pub(crate) const VOLUME_EXTENTS_MAX: u64 = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Settings under which the small volumes of a run are rebalanced between its faults.
+/// The settle time with which a run is rebalanced between its faults.
+pub(crate) const EAGER_SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Settings under which the small volumes of a run are rebalanced.
 pub(crate) const EAGER_REBALANCE: RebalanceUpdate = RebalanceUpdate {
     is_paused: Some(false),
     threshold_percent: Some(1),
     concurrency: None,
-    delay_s: Some(1),
     locality_delay_s: None,
 };
 

@@ -18,7 +18,7 @@ use crate::host;
 use crate::media_faults::Media;
 use crate::multipath;
 use crate::network_faults::{self, NetworkFaults};
-use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
+use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, EAGER_SETTLE_TIME, NODES_MAX};
 use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
 
@@ -92,6 +92,9 @@ impl Scenario for ClusterScenario {
         let mut random = simulation.random();
         let mut settings = harness::settings(Cache::Random, simulation.bugs(), &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
+        if !random.one_in(3) {
+            settings.settle_time = EAGER_SETTLE_TIME;
+        }
         settings.replica_wait.set(random.pick(&[Some(0), Some(4), Some(60), None]).map(Duration::from_secs));
         let has_snapshots = match self.profile {
             Profile::Operations => !random.one_in(5),
@@ -199,8 +202,8 @@ impl Run {
             }
             self.harness.operator.finish_snapshots(&mut self.random);
         }
-        // With the default delay, this takes longer than the rest of a run.
-        if cluster.state().rebalance.delay_s == 1 || self.random.one_in(8) {
+        // With the default settle time, this takes longer than the rest of a run.
+        if cluster.settings.settle_time == EAGER_SETTLE_TIME || self.random.one_in(8) {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
             self.harness.check_rest().await?;
@@ -233,7 +236,7 @@ impl Run {
         for _ in 0..random.below(3) {
             cluster.attach_host().has_discovery.set(random.coin());
         }
-        if random.coin() {
+        if cluster.settings.settle_time == EAGER_SETTLE_TIME && !random.one_in(4) {
             operator.update_rebalance(EAGER_REBALANCE).await;
         }
         if profile.has_backups() {

@@ -16,6 +16,8 @@ use crate::fault_classes::FaultClasses;
 pub(crate) struct ClusterSettings {
     pub(crate) drive: DeviceSettings,
     pub(crate) rebuild_after: Option<Duration>,
+    /// See [`ashlar_control::rebalance::SETTLE_TIME`].
+    pub(crate) settle_time: Duration,
     /// The wait for absent replicas of the processes that start from now on.
     pub(crate) replica_wait: Cell<Option<Duration>>,
     pub(crate) raft: Settings,

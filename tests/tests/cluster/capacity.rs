@@ -26,7 +26,6 @@ fn rebalance_can_be_paused_and_reports_an_eta() {
         verify(&cluster, "write", name);
     }
     cluster.run(&["rebalance", "pause"]);
-    cluster.run(&["rebalance", "set", "--delay", "1s"]);
     let ports = free_ports(2).expect("reserve ports");
     cluster.add(node(1, ports[0], ports[1]));
     let status = || cluster.run(&["rebalance", "status"]);

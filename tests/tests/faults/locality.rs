@@ -161,7 +161,8 @@ fn io_stays_off_the_network_after_the_host_has_moved() {
         assert_eq!(cluster.replica_nodes(VOLUME), BTreeSet::from([first, second]));
         drop(host);
 
-        cluster.run(&["rebalance", "set", "--locality-delay", "5s"]);
+        cluster.run(&["rebalance", "set", "--locality-delay", "5s", "--threshold", "100"]);
+        cluster.run(&["rebalance", "resume"]);
         let _host = fixture.move_host(third);
         fixture.check_local(third);
     });

@@ -141,7 +141,7 @@ set_up() {
         ashlar cluster join "$token" --api "$work/node$node/api.sock"
     done
     # Only the test may move replicas.
-    ashlar rebalance set --delay 1d
+    ashlar rebalance pause
     wait_until "all nodes have pools" has_three_pools
     ashlar node cordon node1
     ashlar volume create db --size 64M --replicas 2

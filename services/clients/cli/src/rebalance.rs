@@ -49,9 +49,6 @@ struct Settings {
     /// Number of replicas to copy at a time, 1 to 8
     #[arg(long, value_name = "COUNT")]
     concurrency: Option<u32>,
-    /// Time for which nodes and pools must be unchanged before replicas or primaries move, 1s to 1d
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    delay: Option<Duration>,
     /// Time for which a volume's only host must run on a storage node before a replica moves there, 1s to 1d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     locality_delay: Option<Duration>,
@@ -69,7 +66,7 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
             node
         }
         RebalanceCommand::Set(SetArgs { settings: requested, node }) => {
-            let Settings { threshold, concurrency, delay, locality_delay } = requested;
+            let Settings { threshold, concurrency, locality_delay } = requested;
             if let Some(threshold) = *threshold {
                 settings.threshold_percent = threshold;
                 paths.push("threshold_percent".to_owned());
@@ -77,10 +74,6 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
             if let Some(concurrency) = *concurrency {
                 settings.concurrency = concurrency;
                 paths.push("concurrency".to_owned());
-            }
-            if let Some(delay) = *delay {
-                settings.delay_seconds = u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
-                paths.push("delay_seconds".to_owned());
             }
             if let Some(delay) = *locality_delay {
                 settings.locality_delay_seconds = u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
@@ -99,11 +92,10 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
 }
 
 fn describe(settings: RebalanceSettings) -> String {
-    let RebalanceSettings { paused, threshold_percent, concurrency, delay_seconds, locality_delay_seconds } =
-        settings;
+    let RebalanceSettings { paused, threshold_percent, concurrency, locality_delay_seconds } = settings;
     let state = if paused { "paused" } else { "enabled" };
     format!(
-        "rebalancing is {state}: threshold {threshold_percent}%, concurrency {concurrency}, delay {delay_seconds} s, \
+        "rebalancing is {state}: threshold {threshold_percent}%, concurrency {concurrency}, \
          locality delay {locality_delay_seconds} s"
     )
 }

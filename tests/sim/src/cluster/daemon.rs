@@ -153,7 +153,8 @@ impl Cluster {
             }
             let member = Member::start(identity, machine.raft.borrow().clone(), settings);
             let member = member.expect("start member");
-            let reconcilers = Reconcilers::new(self.settings.rebuild_after, world.random());
+            let reconcilers = Reconcilers::new(self.settings.rebuild_after, world.random())
+                .with_settle_time(self.settings.settle_time);
             let send = |envelope| self.send(machine.index, envelope);
             let ended = process
                 .environment

@@ -33,7 +33,7 @@ use crate::fault_classes::{FaultClass, FaultSelection};
 use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::media_faults::Media;
-use crate::operator::{DRIVE_SETS, EAGER_REBALANCE};
+use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, EAGER_SETTLE_TIME};
 use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
 use crate::{host, multipath};
@@ -73,6 +73,9 @@ impl Scenario for LocalityScenario {
         let mut random = simulation.random();
         let mut settings = harness::settings(Cache::Random, simulation.bugs(), &mut random);
         settings.rebuild_after = random.pick(&[Some(3), Some(8), None]).map(Duration::from_secs);
+        if random.coin() {
+            settings.settle_time = EAGER_SETTLE_TIME;
+        }
         let classes = [FaultClass::Fua, FaultClass::ClockJump, FaultClass::Zones].into_iter().collect();
         settings.faults = FaultSelection::Subset(classes).draw(&mut random);
         let obstacle =
@@ -159,7 +162,8 @@ impl Run<'_> {
         let nodes = *random.pick(&[3, 3, 3, 4, 4, 5]);
         let has_two_pools = self.obstacle != Obstacle::FullNode && random.one_in(6);
         self.harness.boot(&vec![DRIVE_SETS[if has_two_pools { 2 } else { 0 }]; nodes]).await?;
-        let rebalance = if random.coin() { RebalanceUpdate::default() } else { EAGER_REBALANCE };
+        let is_eager = cluster.settings.settle_time == EAGER_SETTLE_TIME;
+        let rebalance = if is_eager { EAGER_REBALANCE } else { RebalanceUpdate::default() };
         let update = RebalanceUpdate { locality_delay_s: Some(DELAY_S), ..rebalance };
         if !operator.update_rebalance(update).await {
             return Err("failed to set the locality delay".to_owned());
@@ -218,7 +222,7 @@ impl Run<'_> {
         let machines = 0..cluster.machines().len();
         let holders = Vec::from_iter(machines.filter(|machine| self.probes.has_data(volume, *machine)));
         // Rebalancing could take the data away before the host arrives.
-        let stays_put = cluster.state().rebalance.delay_s > DELAY_S;
+        let stays_put = cluster.settings.settle_time != EAGER_SETTLE_TIME;
         if stays_put && let [.., first, second] = holders[..] {
             let pod = self.start_pod(volume, first);
             return self.probes.die_with_primary(&pod, second).await;

@@ -83,6 +83,9 @@ pub(super) async fn crashes_during_rebalance(h: &Harness) {
         h.crash(h.random().index(4));
         h.sleep_ms(*h.random().pick(&[0, 2000])).await;
         h.heal();
+        // The crash is on record by then, and would stop the moves for minutes.
+        h.sleep_ms(4000).await;
+        h.operator.release_nodes().await;
     }
     h.wait("even utilization", || is_balanced(h)).await;
 }

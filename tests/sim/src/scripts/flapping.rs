@@ -9,7 +9,6 @@ use ashlar_control::{Command, gray_failure};
 
 use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
-use crate::operator::EAGER_REBALANCE;
 use crate::{faults, health};
 
 /// Longer than the leases and the failure timeout.
@@ -121,7 +120,6 @@ pub(super) async fn crashing_node_gets_no_primaries(h: &Harness) {
     for _ in 0..2 {
         h.create_volume(Setup { replicas: 3, ..PAIR }).await;
     }
-    h.operator.update_rebalance(EAGER_REBALANCE).await;
     let node = (h.leader_index() + 1) % 3;
     h.wait("a primary on the node", || h.primary_count(node) == 1).await;
     for _ in 0..3 {

@@ -177,8 +177,8 @@ scripts! {
     devices::resize_races_drive_removal: SPARE_POOL,
     devices::resize_races_failed_drive_removal: SPARE_POOL,
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
-    capacity::rebalance_onto_new_node: SIX_SEGMENTS,
-    capacity::crashes_during_rebalance: SIX_SEGMENTS,
+    capacity::rebalance_onto_new_node: SIX_SEGMENTS.eager(),
+    capacity::crashes_during_rebalance: SIX_SEGMENTS.eager(),
     capacity::overcommitted_pool_fills: Setup { nodes: &[ONE_DRIVE, TWO_DRIVES], shards: 32, lanes: Some(1), ..PAIR },
     capacity::deletions_in_full_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     moves::move_crashes_and_loses_source: Setup { is_busy: true, ..ONE_SHARD },
@@ -328,7 +328,7 @@ scripts! {
     encryption::restore_keeps_the_newer_master_key: PAIR,
     flapping::flapping_leader_is_held_out: Setup { replicas: 3, ..PAIR },
     flapping::maintenance_needs_held_replica: Setup { replicas: 3, ..PAIR },
-    flapping::crashing_node_gets_no_primaries: Setup { replicas: 3, ..DURABLE_PAIR },
+    flapping::crashing_node_gets_no_primaries: Setup { replicas: 3, ..DURABLE_PAIR.eager() },
     flapping::shared_and_planned_outages_count_against_no_node: BUSY_TRIPLE,
     flapping::flapping_replication_link: Setup { replicas: 3, ..PAIR },
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
@@ -346,7 +346,7 @@ scripts! {
     locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), is_long: true, ..PAIR },
     locality::live_migration_moves_no_data: Setup { replicas: 1, ..BUSY_PAIR },
     locality::operator_outranks_host: PAIR,
-    locality::rebalancing_spares_local_volumes: Setup { replicas: 1, ..PAIR },
+    locality::rebalancing_spares_local_volumes: Setup { replicas: 1, ..PAIR.eager() },
     locality::full_node_gets_no_replica: Setup { nodes: &[ONE_DRIVE; 2], extents: 4, ..PAIR },
     locality::host_does_not_flatten_a_clone: FAMILY,
     locality::host_leaves_during_the_copy: PAIR,
@@ -404,6 +404,7 @@ impl Scenario for Script {
         settings.shifts_connections = self.setup.shifts_connections;
         settings.scrub = scrub;
         settings.rebuild_after = rebuild_after_s.map(Duration::from_secs);
+        settings.settle_time = self.setup.settle_time;
         settings.slabs = self.setup.slabs;
         if self.setup.is_timed {
             simulation.disable_latency_spikes();

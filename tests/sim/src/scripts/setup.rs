@@ -1,9 +1,13 @@
 //! The clusters and volumes with which scripts start.
 
+use std::time::Duration;
+
+use ashlar_control::rebalance::SETTLE_TIME;
 use ashlar_volume::ScrubSettings;
 
 use crate::drive::Drive;
 use crate::harness::Cache;
+use crate::operator::EAGER_SETTLE_TIME;
 
 /// The cluster and the volume with which a script starts.
 #[derive(Debug, Clone, Copy)]
@@ -29,12 +33,21 @@ pub(super) struct Setup {
     pub(super) scrub: Option<ScrubSettings>,
     /// The rebuild delay, or `None` for no automatic rebuilds.
     pub(super) rebuild_after_s: Option<u64>,
+    /// See [`crate::settings::ClusterSettings::settle_time`].
+    pub(super) settle_time: Duration,
     /// Whether hosts issue random requests in the background.
     pub(super) is_busy: bool,
     /// Whether the script measures performance, which needs slow drives with steady latencies.
     pub(super) is_timed: bool,
     /// Whether the script simulates minutes, which is too slow for `make test`.
     pub(super) is_long: bool,
+}
+
+impl Setup {
+    /// Lets rebalancing start almost at once.
+    pub(super) const fn eager(self) -> Self {
+        Self { settle_time: EAGER_SETTLE_TIME, ..self }
+    }
 }
 
 pub(super) const ONE_DRIVE: &[&str] = &["a"];
@@ -53,6 +66,7 @@ pub(super) const PAIR: Setup = Setup {
     cache: Cache::Random,
     scrub: None,
     rebuild_after_s: None,
+    settle_time: SETTLE_TIME,
     is_busy: false,
     is_timed: false,
     is_long: false,

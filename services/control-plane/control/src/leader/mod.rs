@@ -13,7 +13,7 @@ use crate::gray_failure::{Aging, Impairments, QuorumWatch, relieve_leader};
 use crate::ids::IdGenerator;
 use crate::policies::Policies;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
-use crate::rebalance::{PrimaryBalancer, ReplicaBalancer};
+use crate::rebalance::{PrimaryBalancer, ReplicaBalancer, SETTLE_TIME};
 use crate::rebuild::{Rebuild, RebuildOutlook, SpareCapacity};
 use crate::reconcile::Runner;
 use crate::snapshots::Snapshots;
@@ -24,6 +24,7 @@ use crate::{ClusterView, Command, Entry};
 #[derive(Debug)]
 pub struct Reconcilers {
     rebuild_after: Option<Duration>,
+    settle_time: Duration,
     ids: IdGenerator,
     quorum: QuorumWatch,
     leadership: Option<Leadership>,
@@ -52,7 +53,19 @@ impl Reconcilers {
     /// Creates the reconcilers. `rebuild_after` is how long a node or device may be down before its replicas are
     /// rebuilt elsewhere, or `None` for no limit. `seed` generates replica IDs and must differ on every start.
     pub fn new(rebuild_after: Option<Duration>, seed: u64) -> Self {
-        Self { rebuild_after, ids: IdGenerator::new(seed), quorum: QuorumWatch::default(), leadership: None }
+        Self {
+            rebuild_after,
+            settle_time: SETTLE_TIME,
+            ids: IdGenerator::new(seed),
+            quorum: QuorumWatch::default(),
+            leadership: None,
+        }
+    }
+
+    /// Replaces [`SETTLE_TIME`], so that a short simulation can rebalance between its faults.
+    #[must_use]
+    pub fn with_settle_time(self, settle_time: Duration) -> Self {
+        Self { settle_time, ..self }
     }
 
     /// Runs the passes that are due and proposes their commands. Call it after every [`Member::tick`].
@@ -94,8 +107,8 @@ impl Reconcilers {
             aging: Runner::new(Aging::default()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
             spare_capacity: SpareCapacity::default(),
-            replica_balancer: Runner::new(ReplicaBalancer::default()),
-            primary_balancer: Runner::new(PrimaryBalancer::default()),
+            replica_balancer: Runner::new(ReplicaBalancer::new(self.settle_time)),
+            primary_balancer: Runner::new(PrimaryBalancer::new(self.settle_time)),
             snapshots: Runner::new(Snapshots::default()),
             policies: Runner::new(Policies::default()),
             trash: Runner::new(Trash::default()),

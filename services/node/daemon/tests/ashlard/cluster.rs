@@ -64,8 +64,8 @@ impl Member {
                 .await?;
             // Replicas and primaries stay where a test puts them, however long it takes.
             let request = UpdateRebalanceSettingsRequest {
-                settings: Some(RebalanceSettings { delay_seconds: 86_400, ..RebalanceSettings::default() }),
-                update_mask: Some(prost_types::FieldMask { paths: vec!["delay_seconds".to_owned()] }),
+                settings: Some(RebalanceSettings { paused: true, ..RebalanceSettings::default() }),
+                update_mask: Some(prost_types::FieldMask { paths: vec!["paused".to_owned()] }),
             };
             OperationServiceClient::new(channel).update_rebalance_settings(request).await?;
             Ok(response.into_inner().cluster.unwrap_or_default())

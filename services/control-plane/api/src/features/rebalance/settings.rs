@@ -65,7 +65,6 @@ pub(crate) async fn rebalance_settings(api: &Api) -> Result<RebalanceSettings, S
         paused: settings.is_paused,
         threshold_percent: settings.threshold_percent,
         concurrency: settings.concurrency,
-        delay_seconds: settings.delay_s,
         locality_delay_seconds: settings.locality_delay_s,
     })
 }
@@ -81,7 +80,6 @@ pub(crate) async fn update_rebalance(
             "paused" => update.is_paused = Some(desired.paused),
             "threshold_percent" => update.threshold_percent = Some(desired.threshold_percent),
             "concurrency" => update.concurrency = Some(desired.concurrency),
-            "delay_seconds" => update.delay_s = Some(desired.delay_seconds),
             "locality_delay_seconds" => update.locality_delay_s = Some(desired.locality_delay_seconds),
             other => {
                 return Err(Reason::InvalidField.status(format!("update_mask: unknown field {other}")));

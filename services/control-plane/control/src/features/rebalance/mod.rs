@@ -36,6 +36,7 @@ pub use state::background::BackgroundPriority;
 pub use state::locality::{Home, HomeFailures, Locality};
 pub use state::moves::{
     MoveCause, MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
+    SETTLE_TIME,
 };
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use proptest::test_runner::RngSeed;
 
 use super::reconcile::primaries;
 use super::reconcile::replicas::progress;
-use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer};
+use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer, SETTLE_TIME};
 use crate::cluster::{ClusterCommand, ClusterUpdate};
 use crate::failover::{Failover, PathPolicy};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, report_usage, set_scheduling, start};
@@ -50,8 +50,8 @@ impl Model {
             reports: Reports::default(),
             ids: IdGenerator::new(1),
             elapsed: Duration::ZERO,
-            replicas: ReplicaBalancer::default(),
-            primaries: PrimaryBalancer::default(),
+            replicas: ReplicaBalancer::new(SETTLE_TIME),
+            primaries: PrimaryBalancer::new(SETTLE_TIME),
             copied_bytes: 0,
         };
         for capacity in capacities.iter() {
@@ -269,7 +269,7 @@ proptest! {
             model.reconcile(1);
             prop_assert!(model.complete_copies() <= 4);
         }
-        model.replicas = ReplicaBalancer::default();
+        model.replicas = ReplicaBalancer::new(SETTLE_TIME);
         model.settle();
         let ratio = model.copied_bytes as f64 / minimum;
         prop_assert!(model.spread() <= 10.0 && ratio <= 1.2, "spread {}, ratio {ratio}", model.spread());

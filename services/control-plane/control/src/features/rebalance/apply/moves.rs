@@ -26,7 +26,6 @@ pub(crate) fn update_settings(state: &mut State, update: &RebalanceUpdate) -> Re
             100,
         )?,
         concurrency: checked_setting("concurrency", update.concurrency, before.concurrency, CONCURRENCY_MAX)?,
-        delay_s: checked_setting("delay in seconds", update.delay_s, before.delay_s, DELAY_S_MAX)?,
         locality_delay_s: checked_setting(
             "locality delay in seconds",
             update.locality_delay_s,

@@ -11,7 +11,7 @@ use ashlar_io::PrimaryEpoch;
 use super::constraints::is_healthy;
 use crate::failover::Candidates;
 use crate::ids::{IdGenerator, NodeId, VolumeId};
-use crate::rebalance::Blocker;
+use crate::rebalance::{Blocker, SETTLE_TIME};
 use crate::rebuild::Classifier;
 use crate::reconcile::{Plan, Reconciler};
 use crate::replicas::{self, PrimaryChange, ReplicaCommand};
@@ -28,11 +28,18 @@ const RETRY_AFTER: Duration = Duration::from_secs(3600);
 /// The reconciler for the number of primaries per node.
 #[derive(Debug, Default)]
 pub(crate) struct PrimaryBalancer {
+    settle_time: Duration,
     /// The live, uncordoned nodes in the last pass.
     nodes: BTreeMap<NodeId, Primary>,
     /// When those last changed or restarted.
     last_change: Duration,
     attempts: BTreeMap<(VolumeId, Primary), Duration>,
+}
+
+impl PrimaryBalancer {
+    pub(crate) fn new(settle_time: Duration) -> Self {
+        Self { settle_time, ..Self::default() }
+    }
 }
 
 impl Reconciler for PrimaryBalancer {
@@ -53,7 +60,7 @@ impl Reconciler for PrimaryBalancer {
         }
         let Some(load) = uneven_load(view, &self.nodes) else { return Plan::default() };
         let mut plan = Plan { is_waiting: true, ..Plan::default() };
-        if elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into()) {
+        if elapsed >= self.last_change + self.settle_time {
             let was_tried = |volume, to| self.attempts.contains_key(&(volume, to));
             let moves = Vec::from_iter(plan_moves(view, &self.nodes, load, was_tried).take(SWITCHOVERS_MAX));
             for change in &moves {
@@ -94,7 +101,7 @@ pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
         let age = Duration::from_millis(view.now_ms.saturating_sub(event.timestamp_ms));
         match &event.kind {
             EventKind::Node { .. } => {
-                delay = Duration::from_secs(state.rebalance.delay_s.into()).saturating_sub(age);
+                delay = SETTLE_TIME.saturating_sub(age);
             }
             EventKind::Primary { volume, to: Some(to), cause: PrimaryChangeCause::Rebalance, .. }
                 if age < RETRY_AFTER =>

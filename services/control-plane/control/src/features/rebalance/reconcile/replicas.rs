@@ -191,6 +191,7 @@ impl<'a> PendingMoves<'a> {
 /// The reconciler for the utilization of pools, and for the replicas that follow their hosts.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaBalancer {
+    settle_time: Duration,
     /// The capacities in the last pass.
     pools: PoolBytes,
     /// When the pools last changed or a plan was last considered.
@@ -199,6 +200,12 @@ pub(crate) struct ReplicaBalancer {
     expected: Option<PoolBytes>,
     /// The revision at which a plan was last considered, or zero if one must be considered again.
     revision: StateRevision,
+}
+
+impl ReplicaBalancer {
+    pub(crate) fn new(settle_time: Duration) -> Self {
+        Self { settle_time, ..Self::default() }
+    }
 }
 
 impl Reconciler for ReplicaBalancer {
@@ -210,13 +217,12 @@ impl Reconciler for ReplicaBalancer {
         let eligibility = Eligibility::new(view, Purpose::OptionalMove);
         let pools = eligible_pools(&eligibility);
         if self.pools != pools {
-            *self = Self { pools, last_change: elapsed, ..Self::default() };
+            *self = Self { pools, last_change: elapsed, ..Self::new(self.settle_time) };
         }
         // Physical usage limits moves into overcommitted pools, and changes without a new revision.
         let has_news = self.revision != state.revision
             || state.pools.values().any(|pool| pool.overcommit_percent.is_some());
-        let is_due =
-            has_news && elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into());
+        let is_due = has_news && elapsed >= self.last_change + self.settle_time;
         let is_active = !state.replica_moves.is_empty() || lacking_volumes(view).next().is_some();
         let mut plan = Plan { is_waiting: has_news || is_active, ..Plan::default() };
         if !is_due && !is_active {

@@ -1,5 +1,7 @@
 //! The settings, planned moves and progress of rebalancing (CONTROL C22).
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{PoolId, ReplicaId, SegmentId};
@@ -8,6 +10,10 @@ use crate::volumes::{Segment, Volume};
 
 /// Longer than the restart or eviction of a pod and most live migrations, and short compared with a copy of a volume.
 const LOCALITY_DELAY_DEFAULT_S: u32 = 300;
+
+/// Time for which nodes and pools must be unchanged before rebalancing plans, so that devices which are added together
+/// get one plan. A node that has failed waits for its probation instead (CONTROL C54).
+pub const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 /// The cluster's rebalancing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,8 +25,6 @@ pub struct RebalanceSettings {
     pub threshold_percent: u32,
     /// Maximum number of replicas that are copied at a time.
     pub concurrency: u32,
-    /// Seconds for which nodes and pools must be unchanged before anything moves between them.
-    pub delay_s: u32,
     /// Seconds for which a volume's only host must run on a node before replicas move there (CONTROL C73).
     pub locality_delay_s: u32,
 }
@@ -31,7 +35,6 @@ impl Default for RebalanceSettings {
             is_paused: false,
             threshold_percent: 10,
             concurrency: 4,
-            delay_s: 20,
             locality_delay_s: LOCALITY_DELAY_DEFAULT_S,
         }
     }
@@ -47,8 +50,6 @@ pub struct RebalanceUpdate {
     pub threshold_percent: Option<u32>,
     /// 1 to 8 replicas.
     pub concurrency: Option<u32>,
-    /// One second to one day.
-    pub delay_s: Option<u32>,
     /// One second to one day.
     pub locality_delay_s: Option<u32>,
 }

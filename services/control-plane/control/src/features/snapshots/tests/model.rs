@@ -12,6 +12,7 @@ use crate::nodes::NodeCommand;
 use crate::operator::{self, PlanError, Request};
 use crate::policies::Policies;
 use crate::rebalance::ReplicaBalancer;
+use crate::rebalance::SETTLE_TIME;
 use crate::rebuild::Rebuild;
 use crate::reconcile::Reconciler;
 use crate::recovery::{self, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
@@ -65,7 +66,7 @@ impl Model {
             ids: IdGenerator::new(1),
             checker: Checker::default(),
             rebuild: Rebuild::new(Some(Duration::from_secs(30))),
-            balancer: ReplicaBalancer::default(),
+            balancer: ReplicaBalancer::new(SETTLE_TIME),
             snapshots: Snapshots::default(),
             policies: Policies::default(),
         };
