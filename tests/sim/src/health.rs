@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
 use ashlar_control::ids::{DeviceId, MemberId, NodeId, VolumeId};
+use ashlar_control::rebalance::SINGLE_NODE;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Volume, WriteCache};
 use ashlar_io::{Instant, World};
@@ -138,6 +139,12 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
         let is_volatile = |pool| state.pools.get(&pool).is_some_and(|pool| pool.is_volatile);
         volume.spec.write_cache == WriteCache::WriteThrough && volume.pools().into_iter().any(is_volatile)
     };
+    let is_confined = |object: &Object| {
+        let mut failures = state.failures.iter();
+        failures.any(|(key, failure)| {
+            key.volume.map(Object::Volume).as_ref() == Some(object) && failure.starts_with(SINGLE_NODE)
+        })
+    };
     let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
     let lacks_spare_capacity = state.nodes.keys().any(|node| {
@@ -153,6 +160,7 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
             || (key.kind == Kind::SpareCapacityLow.name() && lacks_spare_capacity)
             || (key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
             || (key.kind == Kind::WriteThroughSlow.name() && is_write_through_on_cache(&key.object))
+            || (key.kind == Kind::ReconcileFailing.name() && is_confined(&key.object))
             || (key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object));
         !is_justified
     })?;

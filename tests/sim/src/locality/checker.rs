@@ -128,7 +128,7 @@ impl Checker {
     fn record(&self, state: &State, started: StartedMove) -> Result<(), String> {
         let cluster = &self.cluster;
         self.moves.borrow_mut().push(started);
-        if started.cause == MoveCause::Utilization {
+        if started.cause != MoveCause::Locality {
             cluster.simulation.cover("replicas moved by rebalancing");
             return Ok(());
         }

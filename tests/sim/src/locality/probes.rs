@@ -276,6 +276,7 @@ impl<'a> Probes<'a> {
             let is_needless = started.segment.volume == pod.volume
                 && match started.cause {
                     MoveCause::Utilization => started.from == Some(node) && started.to != Some(node),
+                    MoveCause::SharedNode => false,
                     MoveCause::Locality => !arrived.insert(started.segment),
                 };
             if is_needless {

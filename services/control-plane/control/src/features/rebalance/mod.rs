@@ -31,7 +31,7 @@ pub use reconcile::locality::{Localities, LocalityObstacle, LocalityStatus, Loca
 pub(crate) use reconcile::primaries::PrimaryBalancer;
 pub use reconcile::primaries::{PrimaryProgress, primary_progress};
 pub(crate) use reconcile::replicas::ReplicaBalancer;
-pub use reconcile::replicas::{Blocker, Progress, progress};
+pub use reconcile::replicas::{Blocker, Progress, SINGLE_NODE, progress};
 pub use state::background::BackgroundPriority;
 pub use state::locality::{Home, HomeFailures, Locality};
 pub use state::moves::{

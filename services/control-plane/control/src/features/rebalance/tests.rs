@@ -14,7 +14,7 @@ use super::reconcile::replicas::progress;
 use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer, SETTLE_TIME};
 use crate::cluster::{ClusterCommand, ClusterUpdate};
 use crate::failover::{Failover, PathPolicy};
-use crate::fixture::{SEGMENT_BYTES, apply_ok, id, report_usage, set_scheduling, start};
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, id, report_usage, set_scheduling, start};
 use crate::gray_failure::GrayFailureCommand;
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::nodes::{NodeCommand, Pool, SchedulingState};
@@ -22,7 +22,7 @@ use crate::operator::{self, Request};
 use crate::placement::pending_segments;
 use crate::rebuild::Rebuild;
 use crate::reconcile::Reconciler;
-use crate::replicas::{InSyncChange, ReplicaCommand};
+use crate::replicas::{InSyncChange, ReplicaCommand, replica_nodes};
 use crate::report::Reports;
 use crate::state::EXTENT_BYTES;
 use crate::volumes::{FailureDomain, NewVolume, SpecPatch, VolumeCommand};
@@ -319,6 +319,51 @@ fn large_new_node_takes_one_replica_of_every_segment() {
         "{:?}",
         model.primary_counts()
     );
+}
+
+/// Returns one node with two pools, and mirrors that got the failure domain of a single node.
+fn single_server(volumes: usize) -> Model {
+    let mut model = Model::new(&[100]);
+    add_pool(&mut model.state, 11, 1);
+    assert!((0..volumes).all(|_| model.create(|_| {})));
+    model.settle();
+    model
+}
+
+fn node_counts(model: &Model) -> Vec<usize> {
+    Vec::from_iter(model.state.volumes.values().map(|volume| replica_nodes(&model.state, volume).len()))
+}
+
+#[test]
+fn mirrors_of_a_single_server_spread_when_it_grows_unless_they_are_pinned() {
+    let mut model = single_server(3);
+    let to = NodeId(id(1));
+    assert!(model.execute(&Request::MoveVolume { volume: VolumeId(id(2)), to, paths: PathPolicy::Preserve }));
+    let pin = SpecPatch { node: Some(Some("n1".to_owned())), ..SpecPatch::default() };
+    apply_ok(&mut model.state, Command::update_volume(VolumeId(id(3)), pin));
+    model.add_node(100);
+    model.add_node(100);
+    model.settle();
+    assert_eq!(node_counts(&model), [2, 2, 1]);
+    assert_eq!(model.copied_bytes, 2 * SEGMENT_BYTES);
+}
+
+#[test]
+fn mirror_that_no_other_node_can_take_is_reported() {
+    let mut model = single_server(1);
+    let blocked = |model: &mut Model| {
+        model.settle();
+        let mut balancer = std::mem::take(&mut model.replicas);
+        let plan = balancer.plan(model.view(), model.elapsed, &mut IdGenerator::new(0));
+        model.replicas = balancer;
+        Vec::from_iter(plan.blocked.into_values())
+    };
+    assert!(blocked(&mut model).is_empty());
+    model.add_node(100).class = "hdd".to_owned();
+    assert!(blocked(&mut model)[0].starts_with("all replicas are on node n1: "));
+    model.add_node(100);
+    assert!(blocked(&mut model).is_empty());
+    assert_eq!(node_counts(&model), [2]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub fn pending_moves(state: &State) -> impl Iterator<Item = MoveStatus<'_>> {
     state.replica_moves.keys().filter_map(|replica| move_status(state, *replica))
 }
 
-/// Returns whether the plan has moves other than those for locality.
+/// Returns whether the plan has moves that even out the utilization.
 pub(crate) fn is_evening_out_pools(state: &State) -> bool {
     state.replica_moves.values().any(|plan| plan.cause == MoveCause::Utilization)
 }

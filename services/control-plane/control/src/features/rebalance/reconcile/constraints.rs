@@ -96,8 +96,7 @@ impl LocalReplicas {
     }
 
     fn contains(&self, volume: VolumeId, location: &Location<'_>) -> bool {
-        self.pinned_sources.contains(&volume)
-            || (self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id))
+        self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id)
     }
 }
 
@@ -111,6 +110,8 @@ pub(super) struct Constraints<'a> {
     affinity_min: usize,
     /// An operator has chosen the replica's node as the primary, or a host uses the replica locally.
     is_pinned: bool,
+    /// Another replica of the segment stays on the node in its place.
+    is_duplicate: bool,
     ignores_domain: bool,
 }
 
@@ -130,14 +131,25 @@ impl<'a> Constraints<'a> {
         let locations = segment.replicas.values().filter_map(|replica| eligibility.location(replica.pool));
         let closest = locations.max_by_key(affinity).filter(|closest| closest.id == from.id);
         let requested = state.paths.get(&id).and_then(|paths| paths.requested_primary);
+        // Of several replicas on a node, the last one stays, as it does for the preferred location.
+        let last_on_node =
+            segment.replicas.values().rfind(|replica| state.node_of(replica.pool) == Some(from.pool.node));
+        let is_duplicate = last_on_node.is_some_and(|last| last.pool != from.id);
+        let is_used_locally = requested == Some(from.pool.node) || local.contains(id, from);
         Some(Self {
             eligibility,
             volume,
             from,
             affinity_min: closest.as_ref().map_or(0, affinity),
-            is_pinned: requested == Some(from.pool.node) || local.contains(id, from),
+            is_pinned: local.pinned_sources.contains(&id) || (is_used_locally && !is_duplicate),
+            is_duplicate,
             ignores_domain: state.has_bug(Bug::RebalanceIntoUsedDomain),
         })
+    }
+
+    /// Returns whether the replica would be better on another node, because this one has a second replica.
+    pub(super) fn should_leave_node(&self) -> bool {
+        self.is_duplicate && !self.is_pinned && self.volume.pinned_node().is_none()
     }
 
     /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas. `bytes` and

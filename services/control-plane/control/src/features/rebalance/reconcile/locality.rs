@@ -237,6 +237,8 @@ impl<'a> Localities<'a> {
         let is_local = |pool| settled.is_some() && state.node_of(pool) == settled;
         match status.plan.cause {
             MoveCause::Locality => !is_local(status.plan.to) || !self.dependents.of(segment).is_empty(),
+            // Another replica stays on the node.
+            MoveCause::SharedNode => false,
             MoveCause::Utilization => {
                 is_local(status.from)
                     && !is_local(status.plan.to)

@@ -7,6 +7,9 @@
 //! Only the difference between the first and the last assignment is carried out. A step that redirects or undoes an
 //! earlier one copies no further data, and is preferred. This corrects greedy choices that failure domains have turned
 //! into a dead end. Each move is valid whether or not the others have run, so they can run in any order.
+//!
+//! Redundancy comes before utilization: while a replica that shares its node can move to another, the plan has only
+//! such moves.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -16,7 +19,7 @@ use std::ops::Range;
 use ashlar_io::{Bug, Bugs};
 
 use super::constraints::{Constraints, LocalReplicas, headroom, is_healthy};
-use crate::ids::{PoolId, ReplicaId, SegmentId};
+use crate::ids::{PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::placement::{Eligibility, Location};
 use crate::rebalance::queries::moves;
 use crate::rebalance::{MoveCause, ReplicaMove};
@@ -87,6 +90,13 @@ struct Planner<'a> {
     bugs: Bugs,
 }
 
+/// The result of [`plan`].
+pub(super) struct PlannedMoves {
+    pub(super) moves: Vec<(ReplicaId, ReplicaMove)>,
+    /// The volumes that have a segment on a single node although there are others, with that segment's pool.
+    pub(super) confined: BTreeMap<VolumeId, PoolId>,
+}
+
 /// Plans up to `moves_max` moves among the pools in `loads`, which holds the bytes that each will have provisioned once
 /// the changes in progress have completed.
 pub(super) fn plan(
@@ -94,8 +104,12 @@ pub(super) fn plan(
     eligibility: &Eligibility<'_>,
     loads: &BTreeMap<PoolId, u64>,
     moves_max: usize,
-) -> Vec<(ReplicaId, ReplicaMove)> {
+) -> PlannedMoves {
     let mut planner = Planner::new(view, eligibility, loads, moves_max);
+    let confined = planner.separate_nodes();
+    if planner.moves > 0 {
+        return PlannedMoves { moves: planner.into_moves(MoveCause::SharedNode), confined };
+    }
     let mut classes = BTreeMap::<&str, Vec<usize>>::new();
     for (index, Location { id, pool, .. }) in planner.pools.iter().map(|pool| pool.location).enumerate() {
         if loads.contains_key(id) {
@@ -110,13 +124,7 @@ pub(super) fn plan(
             while planner.sweep(pools, threshold / 2) {}
         }
     }
-    let moved = planner.replicas.iter().filter(|replica| replica.pool != replica.origin);
-    moved
-        .map(|replica| {
-            let to = planner.pools[replica.pool].location.id;
-            (replica.id, ReplicaMove { segment: replica.segment, to, cause: MoveCause::Utilization })
-        })
-        .collect()
+    PlannedMoves { moves: planner.into_moves(MoveCause::Utilization), confined }
 }
 
 impl<'a> Planner<'a> {
@@ -179,6 +187,48 @@ impl<'a> Planner<'a> {
             pools[replica.pool].replicas.push(index);
         }
         Self { pools, replicas, moves: 0, moves_max, work: Cell::new(0), bugs: state.bugs }
+    }
+
+    fn into_moves(self, cause: MoveCause) -> Vec<(ReplicaId, ReplicaMove)> {
+        let mut moves = Vec::new();
+        for replica in self.replicas.iter().filter(|replica| replica.pool != replica.origin) {
+            let to = self.pools[replica.pool].location.id;
+            moves.push((replica.id, ReplicaMove { segment: replica.segment, to, cause }));
+        }
+        moves
+    }
+
+    /// Reassigns each replica that shares its node to the emptiest pool on a node without one. Returns
+    /// [`PlannedMoves::confined`].
+    fn separate_nodes(&mut self) -> BTreeMap<VolumeId, PoolId> {
+        let mut confined = BTreeMap::new();
+        for index in 0..self.replicas.len() {
+            if self.moves >= self.moves_max || self.work.get() >= WORK_MAX {
+                break;
+            }
+            let replica = &self.replicas[index];
+            let from = self.pools[replica.origin].location;
+            if !replica.constraints.should_leave_node() || from.is_closed() {
+                continue;
+            }
+            self.work.update(|work| work + self.pools.len() as u64);
+            let node_of = |pool: usize| self.pools[pool].location.pool.node;
+            let used =
+                BTreeSet::from_iter(self.siblings(index).map(|other| node_of(self.replicas[other].pool)));
+            let mut elsewhere = (0..self.pools.len())
+                .filter(|to| !self.pools[*to].location.is_closed() && !used.contains(&node_of(*to)))
+                .peekable();
+            let is_confined = used.len() == 1 && elsewhere.peek().is_some();
+            let allowed = elsewhere.filter(|to| self.step(index, *to).is_some());
+            let utilization_with =
+                |to: &usize| self.pools[*to].utilization() + self.pools[*to].share(replica.bytes);
+            if let Some(to) = allowed.min_by_key(utilization_with) {
+                self.assign(index, to);
+            } else if is_confined {
+                confined.insert(replica.segment.volume, from.id);
+            }
+        }
+        confined
     }
 
     /// Takes steps between pools that differ by more than `gap_min`, until each pool has failed to offer one. Returns

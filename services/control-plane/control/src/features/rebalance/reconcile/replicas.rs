@@ -9,7 +9,7 @@ use super::constraints::{Constraints, LocalReplicas, eligible_pools, headroom, i
 use super::locality::lacking_volumes;
 use super::planner;
 use crate::command::ITEMS_MAX;
-use crate::ids::{IdGenerator, PoolId, ReplicaId};
+use crate::ids::{IdGenerator, PoolId, ReplicaId, VolumeId};
 use crate::placement::{Eligibility, Location, Purpose};
 use crate::rebalance::queries::moves;
 use crate::rebalance::{Localities, MoveCause, MoveStage, MoveStatus, RebalanceCommand, ReplicaMove};
@@ -21,6 +21,9 @@ use crate::snapshots::FamilySize;
 use crate::state::State;
 use crate::volumes::Placement;
 use crate::{ClusterView, Command};
+
+/// How the failure to spread a volume over the nodes begins.
+pub const SINGLE_NODE: &str = "all replicas are on node";
 
 /// A byte count for each pool that takes part.
 type PoolBytes = BTreeMap<PoolId, u64>;
@@ -200,6 +203,8 @@ pub(crate) struct ReplicaBalancer {
     expected: Option<PoolBytes>,
     /// The revision at which a plan was last considered, or zero if one must be considered again.
     revision: StateRevision,
+    /// The volumes that the last plan has had to leave on a single node, with the reason.
+    confined: BTreeMap<VolumeId, String>,
 }
 
 impl ReplicaBalancer {
@@ -224,7 +229,9 @@ impl Reconciler for ReplicaBalancer {
             || state.pools.values().any(|pool| pool.overcommit_percent.is_some());
         let is_due = has_news && elapsed >= self.last_change + self.settle_time;
         let is_active = !state.replica_moves.is_empty() || lacking_volumes(view).next().is_some();
-        let mut plan = Plan { is_waiting: has_news || is_active, ..Plan::default() };
+        self.confined.retain(|id, _| state.volumes.contains_key(id));
+        let mut plan =
+            Plan { blocked: self.confined.clone(), is_waiting: has_news || is_active, ..Plan::default() };
         if !is_due && !is_active {
             return plan;
         }
@@ -251,7 +258,7 @@ impl Reconciler for ReplicaBalancer {
         }
 
         let limit = ITEMS_MAX.saturating_sub(pending.started.len());
-        let waiting = pending.waiting.iter().filter(|status| status.plan.cause == MoveCause::Utilization);
+        let waiting = pending.waiting.iter().filter(|status| status.plan.cause != MoveCause::Locality);
         let mut moves = merge(&local_moves, waiting.map(plan_entry), limit);
         if is_due && !observed.has_pending_rebuild && !pending.has_followers {
             self.last_change = elapsed;
@@ -262,7 +269,11 @@ impl Reconciler for ReplicaBalancer {
                 let loads = observed.loads_after(state, &local_moves);
                 let planned =
                     planner::plan(view, &eligibility, &loads, limit.saturating_sub(local_moves.len()));
-                moves = merge(&local_moves, planned.into_iter(), limit);
+                moves = merge(&local_moves, planned.moves.into_iter(), limit);
+                let confined = planned.confined.into_iter();
+                self.confined = confined
+                    .filter_map(|(id, pool)| Some((id, describe_confinement(state, id, pool)?)))
+                    .collect();
                 self.expected = Some(observed.loads_after(state, &moves));
             }
         }
@@ -283,6 +294,19 @@ impl Reconciler for ReplicaBalancer {
         }
         plan
     }
+}
+
+/// Explains why all replicas of a segment stay on the node of `pool`. A volume in the trash is not worth a warning.
+fn describe_confinement(state: &State, id: VolumeId, pool: PoolId) -> Option<String> {
+    let name = &state.volumes.get(&id).filter(|volume| !volume.is_hidden())?.name;
+    let pool = state.pools.get(&pool)?;
+    let node = state.node_name(pool.node);
+    let cache = if pool.is_volatile { "" } else { " without a volatile write cache" };
+    Some(format!(
+        "{SINGLE_NODE} {node}: no other node has room in a pool of class {}{cache}; add a device, or accept that with \
+         `ashlar volume set {name} --pin {node}`",
+        pool.class
+    ))
 }
 
 /// Returns up to `limit` moves: those for locality, and then those of `others` that concern other segments.

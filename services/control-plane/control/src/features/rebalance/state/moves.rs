@@ -86,6 +86,8 @@ pub enum MoveCause {
     Utilization,
     /// The volume's only host runs on the destination's node (CONTROL C73).
     Locality,
+    /// The replica shares its node with another of its segment (CONTROL C22).
+    SharedNode,
 }
 
 /// How far a move has progressed.
