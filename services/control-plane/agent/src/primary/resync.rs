@@ -97,6 +97,11 @@ pub(crate) async fn start_resyncs<E: Environment>(
     let id = primary.id();
     // This runs again after each commit, so it must not locate all shards (PROTOCOL R39).
     let idle = find_idle(node, primary, unwritten, avoided).await?;
+    if idle.is_empty() {
+        return Ok(());
+    }
+    // The volume stays pending, so its next pass tries again.
+    let Some(_permit) = locator.admit_resync().await else { return Ok(()) };
     let pools = idle.iter().map(|replica| replica.pool).collect();
     let scope = OpenScope::Segments(idle.iter().map(|replica| replica.segment).collect());
     let mut locations = locator.locate_in_pools(id, &pools, &scope).await?;

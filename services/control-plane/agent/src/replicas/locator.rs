@@ -15,6 +15,7 @@ use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
 use futures_util::future::join_all;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
@@ -26,6 +27,10 @@ const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shorter timeout for a node that is marked down, because host I/O is stalled meanwhile.
 const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Maximum number of volumes whose resyncs are being started. When a node returns, all its volumes want one at once.
+/// Their calls share a thread with the Raft messages, and would delay those and each other beyond their timeouts.
+const RESYNC_STARTS_MAX: usize = 16;
 
 /// A node that has opened its replicas.
 #[derive(Debug, Clone, Copy)]
@@ -73,11 +78,23 @@ pub(crate) struct ReplicaLocator<E: Environment> {
     replicas: Rc<LocalReplicas<E>>,
     /// Nodes that are marked down and also failed to respond to this node.
     unreachable: RefCell<BTreeSet<NodeId>>,
+    resync_starts: Semaphore,
 }
 
 impl<E: Environment> ReplicaLocator<E> {
     pub(crate) fn new(node: &Rc<LocalNode<E>>, replicas: &Rc<LocalReplicas<E>>) -> Self {
-        Self { node: Rc::clone(node), replicas: Rc::clone(replicas), unreachable: RefCell::default() }
+        Self {
+            node: Rc::clone(node),
+            replicas: Rc::clone(replicas),
+            unreachable: RefCell::default(),
+            resync_starts: Semaphore::new(RESYNC_STARTS_MAX),
+        }
+    }
+
+    /// Waits until a volume may locate replicas in order to resync them. Gives up after as long as one call may take,
+    /// because the volume's task has other work.
+    pub(crate) async fn admit_resync(&self) -> Option<SemaphorePermit<'_>> {
+        self.node.timeout(REMOTE_TIMEOUT, self.resync_starts.acquire()).await?.ok()
     }
 
     /// Returns the other nodes that have replicas of a volume.
