@@ -295,6 +295,30 @@ fn new_leader_immediately_reports_failed_leader_unreachable() {
     );
 }
 
+/// CONTROL C1.
+#[test]
+fn members_that_cannot_read_their_sockets_suspect_no_peer() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let timeout_ticks = Settings::default().election_ticks;
+    let reachable = |fixture: &mut Fixture| {
+        Vec::from_iter(fixture.member(1).followers().into_values().map(|follower| follower.is_reachable))
+    };
+    for _ in 0..2 * timeout_ticks {
+        fixture.tick(&[1, 2]);
+        fixture.exchange(&[1, 2]);
+    }
+    for _ in 0..10 * timeout_ticks {
+        for id in [1, 2] {
+            fixture.member(id).report_transport_lag();
+            assert_eq!(reachable(&mut fixture), [true, false]);
+            fixture.tick(&[id]);
+            fixture.process(id);
+        }
+    }
+    assert_eq!(fixture.member(2).status().leader, Some(MemberId(1)));
+}
+
 #[test]
 fn one_way_partition_counts_as_unreachable() {
     let mut fixture = Fixture::new();

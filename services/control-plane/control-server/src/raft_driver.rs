@@ -26,7 +26,7 @@ use crate::peers::{self, PeerEvent, Peers};
 use crate::raft_counters::RaftCounters;
 use crate::rollback_guard::RollbackGuard;
 use crate::route_table::RouteTable;
-use crate::runtimes::{FailoverRuntime, WorkClass};
+use crate::runtimes::{FailoverRuntime, LagProbe, WorkClass};
 use crate::storage::DynStorage;
 
 /// Capacity of the driver's request queue.
@@ -173,6 +173,8 @@ struct RaftDriver {
     reconcilers: Reconcilers,
     requests: Receiver<DriverRequest>,
     peers: Arc<Mutex<Peers>>,
+    /// Watches the runtime that receives the messages of the peers.
+    transport: LagProbe,
     /// Peer addresses at join time, used until the state arrives.
     seed_peers: BTreeMap<MemberId, String>,
     /// The member is not at its registered address, and may be a copy of one that still is. Its reports would outrank
@@ -246,6 +248,7 @@ impl RaftHandle {
             reconcilers,
             requests: receiver,
             peers,
+            transport: LagProbe::new(runtime.handle()),
             seed_peers,
             rollback_guard,
             counters,
@@ -482,6 +485,9 @@ impl RaftDriver {
             if now >= next_tick {
                 // Skip missed ticks (CONTROL C1).
                 next_tick = now + TICK;
+                if self.transport.is_lagging() {
+                    self.member.report_transport_lag();
+                }
                 self.member.tick();
                 self.reconcilers.tick(&mut self.member, now_ms());
             }

@@ -3,7 +3,7 @@
 //! Callers do not declare a class, so a new handler cannot claim the wrong one.
 
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// Each class has its own connections to the other members, and its own part of the Raft driver's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +33,28 @@ impl FailoverRuntime {
             Ok(current) if current.id() == self.0.id() => WorkClass::Failover,
             _ => WorkClass::Management,
         }
+    }
+}
+
+/// Finds out whether the tasks of a runtime have to wait long for their turn.
+#[derive(Debug)]
+pub(crate) struct LagProbe {
+    runtime: Handle,
+    task: JoinHandle<()>,
+}
+
+impl LagProbe {
+    pub(crate) fn new(runtime: &Handle) -> Self {
+        Self { runtime: runtime.clone(), task: runtime.spawn(async {}) }
+    }
+
+    /// Returns whether a task that was queued at an earlier call has still not run.
+    pub(crate) fn is_lagging(&mut self) -> bool {
+        if !self.task.is_finished() {
+            return true;
+        }
+        self.task = self.runtime.spawn(async {});
+        false
     }
 }
 

@@ -44,6 +44,17 @@ impl<S: Storage> Member<S> {
         }
     }
 
+    /// Keeps the next tick from counting toward the timeouts, because this node is behind with reading its sockets. Its
+    /// peers are then not silent, but unheard. A timeout that has expired stays so.
+    pub fn report_transport_lag(&mut self) {
+        let reachable = self.ticks_since_contact.keys().copied().filter(|member| self.is_reachable(*member));
+        for member in Vec::from_iter(reachable) {
+            self.ticks_since_contact.entry(member).and_modify(|ticks| *ticks = ticks.saturating_sub(1));
+        }
+        let raft = &mut self.node.raft;
+        raft.election_elapsed = raft.election_elapsed.saturating_sub(1);
+    }
+
     /// Resets the timers after winning an election, since followers do not monitor each other. Timers of the previous
     /// leader and of nodes known to be down keep running, so that failover does not wait for a second timeout.
     pub(super) fn reset_failure_detector(&mut self) {
