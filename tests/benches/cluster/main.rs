@@ -1,6 +1,7 @@
 //! Benchmarks a three-node cluster on one machine and prints tables for `docs/performance.md`.
 //!
-//! Usage: `cluster [scale|scrapes|cpu|flood|replicas|backups|console]… [--rounds N] [--seconds N] [--volumes N]`.
+//! Usage: `cluster [scale|scrapes|cpu|recovery|flood|replicas|backups|console]… [--rounds N] [--seconds N]
+//! [--volumes N]`.
 //! Nodes and hosts share the machine's cores, so only the ratios carry over to other hardware.
 
 mod backups;
@@ -8,6 +9,7 @@ mod console;
 mod cpu;
 mod fixture;
 mod flood;
+mod recovery;
 mod replicas;
 mod scale;
 
@@ -20,14 +22,14 @@ struct Settings {
     rounds: usize,
     /// Duration of each measurement.
     seconds: u64,
-    /// Number of volumes in the scale, scrape, CPU and console benchmarks.
+    /// Number of volumes in the scale, scrape, CPU, recovery and console benchmarks.
     volumes: usize,
 }
 
 fn reject(argument: &str) -> ExitCode {
     eprintln!(
-        "bench: invalid argument {argument}; usage: cluster [scale|scrapes|cpu|flood|replicas|backups|console]... \
-         [--rounds N] [--seconds N] [--volumes N]"
+        "bench: invalid argument {argument}; usage: cluster \
+         [scale|scrapes|cpu|recovery|flood|replicas|backups|console]... [--rounds N] [--seconds N] [--volumes N]"
     );
     ExitCode::FAILURE
 }
@@ -51,20 +53,21 @@ fn main() -> ExitCode {
             }
             // Cargo passes this to every bench.
             "--bench" => {}
-            "scale" | "scrapes" | "cpu" | "flood" | "replicas" | "backups" | "console" => {
+            "scale" | "scrapes" | "cpu" | "recovery" | "flood" | "replicas" | "backups" | "console" => {
                 benchmarks.push(argument)
             }
             _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {
-        benchmarks = vec!["replicas", "scale", "scrapes", "cpu", "flood", "backups", "console"];
+        benchmarks = vec!["replicas", "scale", "scrapes", "cpu", "recovery", "flood", "backups", "console"];
     }
     for benchmark in benchmarks {
         match benchmark {
             "scale" => scale::run(settings),
             "scrapes" => scale::run_scrapes(settings),
             "cpu" => cpu::run(settings),
+            "recovery" => recovery::run(settings),
             "flood" => flood::run(settings),
             "backups" => backups::run(settings),
             "console" => console::run(settings),

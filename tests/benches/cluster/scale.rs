@@ -40,7 +40,7 @@ const FAILOVER_LOAD_TIME: &str = "30s";
 const KILL_DELAY: Duration = Duration::from_secs(8);
 
 /// Interval for polling whether all volumes are available again.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn name(number: usize) -> String {
     format!("v{number}")
