@@ -14,7 +14,7 @@ use ashlar_control::backups::BACKUP_PREFIX;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::snapshots::{CopyStage, SnapshotRef, SnapshotState};
 use ashlar_control::state::State;
-use ashlar_control::volumes::{Revert, Volume};
+use ashlar_control::volumes::{Presence, Revert, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
 use ashlar_sim::model::Model;
@@ -146,6 +146,12 @@ impl SnapshotModel {
             self.flattening.insert(id);
         } else if self.flattening.remove(&id) && volume.ancestors().is_empty() {
             self.simulation.cover("flattens");
+        }
+        if volume.presence == Presence::Purged {
+            // The snapshots of its policies expire with it (CONTROL C35).
+            for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(id)) {
+                image.may_be_deleted = true;
+            }
         }
         for snapshot in history.snapshots.values() {
             let image =
@@ -354,8 +360,12 @@ impl SnapshotModel {
 
     /// Returns a snapshot that was ready and has disappeared without being deleted.
     pub(crate) fn find_lost(&self, state: &State) -> Option<SnapshotRef> {
-        let expected =
-            self.images.iter().filter(|(_, image)| image.window.end != NEVER && !image.may_be_deleted);
+        let has_expired =
+            |image: &Image| image.scheduled_for.is_some_and(|id| !state.volumes.contains_key(&id));
+        let expected = self
+            .images
+            .iter()
+            .filter(|(_, image)| image.window.end != NEVER && !image.may_be_deleted && !has_expired(image));
         expected.map(|(key, _)| *key).find(|key| state_of(state, *key) != Some(SnapshotState::Ready))
     }
 }

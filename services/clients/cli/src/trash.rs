@@ -29,7 +29,7 @@ use crate::watch::ListArgs;
 pub(crate) enum TrashCommand {
     /// List the deleted volumes that `ashlar volume undelete` can bring back
     List(ListArgs),
-    /// Permanently delete volumes in the trash, but not their snapshots, clones and backups
+    /// Permanently delete volumes in the trash, but not their clones, backups and manual snapshots
     Purge(PurgeArgs),
     /// Change how long deleted volumes are kept, and how many
     Set(SetArgs),
@@ -154,8 +154,11 @@ fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
 fn purge(args: &PurgeArgs) -> Outcome {
     let PurgeArgs { names, all, yes, node } = args;
     if !yes {
-        return Err(Failure::usage("purging the trash", "all data will be lost, except for snapshots")
-            .hint("use --yes to confirm"));
+        return Err(Failure::usage(
+            "purging the trash",
+            "all data will be lost, except for manual snapshots",
+        )
+        .hint("use --yes to confirm"));
     }
     let mut names = names.clone();
     if *all {

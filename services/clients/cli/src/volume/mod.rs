@@ -48,7 +48,7 @@ pub(crate) enum VolumeCommand {
     Clone(clone::CloneArgs),
     /// Return a detached volume to one of its snapshots
     Revert(clone::RevertArgs),
-    /// Move a volume to the trash. Its snapshots, clones and backups remain
+    /// Move a volume to the trash. Its clones, backups and manual snapshots remain
     Delete(DeleteArgs),
     /// Bring a deleted volume back from the trash
     Undelete(trash::UndeleteArgs),
@@ -140,8 +140,11 @@ fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting volume {}", args.name);
     if !args.yes {
         let when = if args.purge { "" } else { ", once it is purged from the trash" };
-        return Err(Failure::usage(action, format!("all data will be lost, except for its snapshots{when}"))
-            .hint("use --yes to confirm"));
+        return Err(Failure::usage(
+            action,
+            format!("all data will be lost, except for manual snapshots{when}"),
+        )
+        .hint("use --yes to confirm"));
     }
     let request =
         DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force, purge: args.purge };

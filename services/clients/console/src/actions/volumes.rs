@@ -186,7 +186,8 @@ impl Action for Delete {
         Form {
             title: format!("Delete volume {name}"),
             parent: self.subject.link(),
-            summary: "This deletes the volume itself. Its snapshots, clones and backups remain.".to_owned(),
+            summary: "This deletes the volume itself. Its clones, backups and manual snapshots remain."
+                .to_owned(),
             status: None,
             confirmation: Some(Confirmation {
                 consequences: self.consequences.clone(),

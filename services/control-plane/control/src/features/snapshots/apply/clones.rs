@@ -222,9 +222,11 @@ pub(super) fn release_copy(state: &mut State, id: VolumeId) -> Result<(), Reject
     Ok(())
 }
 
-/// Drops a volume's head. The volume remains while it has snapshots, and gets a new primary for them (CONTROL C35).
+/// Drops a volume's head and the snapshots of its policies. The volume remains while it has other snapshots, and gets a
+/// new primary for them (CONTROL C35).
 pub(crate) fn drop_head(state: &mut State, id: VolumeId) {
     lifecycle::abort(state, id, AbortCause::Deleted);
+    lifecycle::expire_scheduled(state, id);
     hosts::remove_hosts(state, id);
     update_space(state, id, |volume| {
         // The head's space stays provisioned until the primary has reclaimed it.

@@ -274,6 +274,19 @@ fn hide(state: &mut State, id: VolumeId, layer: Layer, cause: AbortCause) {
     volume.history.last_removal = Some((snapshot.id, cause));
 }
 
+/// Hides the snapshots that policies have taken of a volume, which no retention would delete once it is purged. Those
+/// of backups are released with their series (BACKUP B19).
+pub(super) fn expire_scheduled(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let scheduled = volume
+        .history
+        .listed()
+        .filter(|(_, snapshot)| snapshot.policy.is_some() && !snapshot.name.starts_with(BACKUP_PREFIX));
+    for layer in Vec::from_iter(scheduled.map(|(layer, _)| layer)) {
+        hide(state, id, layer, AbortCause::Deleted);
+    }
+}
+
 pub(super) fn delete(
     state: &mut State,
     snapshot: SnapshotId,

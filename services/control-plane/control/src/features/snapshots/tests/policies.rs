@@ -18,6 +18,7 @@ use crate::policies::{
     self, Policy, PolicyCommand, PolicyRef, PolicyScope, Retention, Timing, policy_condition,
 };
 use crate::projects::{ProjectChange, ProjectCommand};
+use crate::snapshots::SnapshotRef;
 use crate::snapshots::queries::history;
 use crate::volumes::{Contents, SpecPatch, VolumePatch};
 use crate::{Command, Rejection, State};
@@ -496,6 +497,33 @@ fn lower_retention_applies_at_once_and_only_to_the_snapshots_of_its_policy() {
     model.set_own_policy(volume, "short", None);
     model.run(1, &[]);
     assert_eq!(["long", "short"].map(|name| model.snapshot_count(name)), [3, 1]);
+}
+
+#[test]
+fn purge_expires_the_snapshots_of_policies_but_not_backups_clones_or_other_snapshots() {
+    let (mut model, [plain, kept]) = cluster();
+    for volume in [plain, kept] {
+        model.set_own_policy(volume, "local", None);
+        model.set_own_policy(volume, "remote", Some(TARGET));
+    }
+    model.run(15, &[plain, kept]);
+    let backups = model.backups(plain);
+    assert!(!backups.is_empty());
+    let mut listed = model.state.volumes[&kept].history.listed().map(|(_, snapshot)| snapshot);
+    let scheduled =
+        listed.find(|snapshot| snapshot.name.starts_with("local")).expect("the policy has run").id;
+    drop(listed);
+    let source = SnapshotRef { volume: kept, snapshot: scheduled };
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    let manual = model.snapshot(kept);
+    for volume in [plain, kept] {
+        model.execute(&Request::DeleteVolume { volume }).expect("delete volume");
+    }
+    assert!(!model.state.volumes.contains_key(&plain));
+    assert_eq!(model.backups(plain), backups);
+    let remaining = history::all_snapshots(&model.state).map(|(.., snapshot)| snapshot.id);
+    assert_eq!(Vec::from_iter(remaining), [manual.snapshot]);
+    assert_eq!(model.state.volumes[&clone].depth(), 1);
 }
 
 #[test]
