@@ -158,18 +158,18 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: '{{ $labels.object }} is overcommitted and almost full'
+          summary: '{{ $labels.object }} has almost no unreserved space left'
           runbook_url: docs/runbooks/AshlarPoolFull.md
 
-      - alert: AshlarSnapshotSpaceLow
+      - alert: AshlarSnapshotLimitNear
         expr: >-
           max by (cluster, object)
-          (object:ashlar_condition:present{kind=~"SnapshotSpaceLow|SnapshotIndexLarge|CloneCountHigh"})
+          (object:ashlar_condition:present{kind=~"SnapshotIndexLarge|CloneCountHigh"})
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $labels.object }} is running out of space for snapshots'
-          runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
+          summary: '{{ $labels.object }} is close to a limit for snapshots or clones'
+          runbook_url: docs/runbooks/AshlarSnapshotLimitNear.md
 
       - alert: AshlarBackupBehind
         expr: >-
@@ -242,7 +242,7 @@ groups:
         expr: >-
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
-          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge|Overdue)",
+          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(IndexLarge|Overdue)",
           kind!~"Backup(Damaged|Unverified)|RestoreIncomplete",
           kind!~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"} > 0
         for: 15m

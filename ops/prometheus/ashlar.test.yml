@@ -365,26 +365,26 @@ tests:
         exp_alerts:
           - exp_labels: { cluster: main, object: 'pool b/fast', severity: page }
             exp_annotations:
-              summary: 'pool b/fast is overcommitted and almost full'
+              summary: 'pool b/fast has almost no unreserved space left'
               runbook_url: docs/runbooks/AshlarPoolFull.md
 
-  - name: AshlarSnapshotSpaceLow
+  - name: AshlarSnapshotLimitNear
     interval: 1m
     input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="SnapshotSpaceLow", object="pool b/fast"}'
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="SnapshotIndexLarge", object="node b"}'
         values: '_x11 1x30'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="SnapshotSpaceLow", severity="warning"}'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="SnapshotIndexLarge", severity="warning"}'
         values: '0x10 1x30'
     alert_rule_test:
-      - { alertname: AshlarSnapshotSpaceLow, eval_time: 25m }
+      - { alertname: AshlarSnapshotLimitNear, eval_time: 25m }
       - { alertname: AshlarHealthWarning, eval_time: 30m }
-      - alertname: AshlarSnapshotSpaceLow
+      - alertname: AshlarSnapshotLimitNear
         eval_time: 30m
         exp_alerts:
-          - exp_labels: { cluster: main, object: 'pool b/fast', severity: ticket }
+          - exp_labels: { cluster: main, object: 'node b', severity: ticket }
             exp_annotations:
-              summary: 'pool b/fast is running out of space for snapshots'
-              runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
+              summary: 'node b is close to a limit for snapshots or clones'
+              runbook_url: docs/runbooks/AshlarSnapshotLimitNear.md
 
   - name: AshlarBackupDamaged
     interval: 1m

@@ -90,6 +90,7 @@ sub placement_options {
     return (
         option('replicas', 'number', $scfg->{'ashlar-replicas'}),
         option('class', 'pool class', $scfg->{'ashlar-class'}),
+        ($scfg->{sparse} ? '--thin' : ()),
     );
 }
 
@@ -203,7 +204,8 @@ sub properties {
 # The credential uses the existing property `keyring`, because pvesm reads that one from a file. With a property of our
 # own, the private key would be on the command line.
 sub options {
-    return { map { $_ => { optional => 1 } } qw(ashlar-class ashlar-replicas bwlimit content disable keyring nodes) };
+    my @names = qw(ashlar-class ashlar-replicas bwlimit content disable keyring nodes sparse);
+    return { map { $_ => { optional => 1 } } @names };
 }
 
 # Storage entries

@@ -66,7 +66,7 @@ pub use error::{DeviceError, EngineError, MoveError, RecoverError};
 pub use exports::{DataRange, Gates, Transfer, Transfers};
 pub use lanes::{JournalPositions, Lanes};
 pub use moves::{MovePolicy, MoveProgress, MoveReason, MoveTracker, Mover};
-pub use placement::{Clones, Placement, SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
+pub use placement::{Clones, Placement, SharedSpace, SharedUsage, SharingPolicy};
 pub use platform::{BoxedOutput, BoxedTask, CoreStopped, DeviceOf, Platform};
 pub use rate_limiter::RateLimit;
 pub use replicas::{Assignment, OpenedReplicas, Replicas, ShardCores};

@@ -10,7 +10,7 @@ use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_store::format::Superblock;
 use ashlar_store::format::layout::{LANE_RESERVE_EXTENTS_MAX, writable_extents};
-use ashlar_store::lane::{LOG_EXTENTS, Occupancy};
+use ashlar_store::lane::{LOG_EXTENTS, Occupancy, PACK_OVERHEAD_DIVISOR};
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 
 pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
@@ -19,9 +19,6 @@ pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar
 const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
 
 const _: () = assert!(LANE_RESERVE_EXTENTS_MAX == QUOTA_MAX - 1);
-
-/// Data in packs is provisioned with this fraction more space, for their metadata (CONTROL C33).
-const PACK_OVERHEAD_DIVISOR: u64 = 64;
 
 /// Returns the number of extents that a shard has when its volume is fully written.
 pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
@@ -33,7 +30,7 @@ pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
 pub enum HeadSpace {
     /// Nowhere, because the volume is read-only or hidden.
     None,
-    /// To shared space, because the volume has thin snapshots. The quota is that of a plain volume.
+    /// To shared space, because the volume is thin. The quota is that of a plain volume.
     Thin,
     /// To packs.
     Packed,
@@ -45,7 +42,7 @@ pub enum HeadSpace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LayeredSpace {
     pub head: HeadSpace,
-    /// The extents that thick snapshots hold.
+    /// The extents that are provisioned for snapshots.
     pub held_extents: u64,
 }
 

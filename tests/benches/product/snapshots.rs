@@ -71,11 +71,8 @@ fn first_writes() {
     // Limited by the size of the devices, because every snapshot is kept.
     const ROUNDS: u64 = 21;
     let server = start_server(&preallocated(&pools(2, &["memory:6 GiB"; 2])));
-    let volumes = ["plain", "db"].map(|name| server.create_mirror(name, &format!("{MIB}m")));
-    for pool in json(&mut server.cli("pool list -o json"))["pools"].as_array().expect("list of pools") {
-        let pool = pool["pool"]["uid"].as_str().expect("pool has an ID");
-        succeed(&mut server.cli(&format!("pool set {pool} --overcommit 200")));
-    }
+    let options = format!("--size {MIB}m --failure-domain device --provisioning thin");
+    let volumes = ["plain", "db"].map(|name| server.create_volume(name, &options));
     for volume in &volumes {
         volume.fill(MIB);
     }
@@ -180,7 +177,7 @@ fn space() {
     row("space for 24 snapshots ÷ bytes changed", added / changed, Goal::AtMost(1.5), &details);
 }
 
-/// Starts two nodes whose pools allow overcommit. `edit` is applied to their configurations.
+/// Starts two nodes. `edit` is applied to their configurations.
 fn start_cluster(device: &str, edit: fn(&str) -> String) -> Cluster {
     let nodes = NAMES[..2].iter().map(|name| {
         let ports = free_ports(2).expect("reserve ports");
@@ -191,11 +188,7 @@ fn start_cluster(device: &str, edit: fn(&str) -> String) -> Cluster {
         };
         Node::start(&ports[..1], configure).expect("start process")
     });
-    let cluster = Cluster::form(nodes.collect());
-    for name in &NAMES[..2] {
-        run_on(&cluster, &format!("pool set {name}/fast --overcommit 10000"));
-    }
-    cluster
+    Cluster::form(nodes.collect())
 }
 
 fn run_on(cluster: &Cluster, line: &str) {
@@ -203,7 +196,19 @@ fn run_on(cluster: &Cluster, line: &str) {
 }
 
 fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Host {
-    let create = ["volume", "create", name, "--size", size, "--replicas", "2", "--host", HOST];
+    let create = [
+        "volume",
+        "create",
+        name,
+        "--size",
+        size,
+        "--replicas",
+        "2",
+        "--provisioning",
+        "thin",
+        "--host",
+        HOST,
+    ];
     wait_until("the pools have capacity for the volume", || {
         cluster.command(&create).output().is_ok_and(|output| output.status.success())
     });

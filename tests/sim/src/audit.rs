@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 
 use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::snapshots::Guarantee;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_control::volumes::Volume;
 use ashlar_io::{BLOCK_BYTES, SegmentIndex, World};
@@ -111,8 +112,8 @@ async fn check_replica(
         }
     }
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
-    // Thin snapshots are provisioned only after they have grown (C33).
-    let is_guaranteed = !volume.has_thin_snapshots();
+    // Thin volumes and snapshots are provisioned only after they have grown (C33).
+    let is_guaranteed = volume.guarantee() == Guarantee::AllWrites;
     if is_guaranteed && allocated > provisioned {
         return Err(
             format!("{allocated} extents are allocated, but only {provisioned} provisioned (C33)").into()

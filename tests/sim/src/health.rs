@@ -128,11 +128,6 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
     let recorded = state.conditions.keys().map(|key| (key.clone(), "not cleared".to_owned()));
     let mut all = reported.chain(recorded);
 
-    // Hosts and snapshots may really have filled a pool.
-    let is_half_provisioned = |object: &Object| {
-        let Object::Pool(id) = object else { return false };
-        state.pools.get(id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes / 2)
-    };
     let is_write_through_on_cache = |object: &Object| {
         let Object::Volume(id) = object else { return false };
         let Some(volume) = state.volumes.get(id) else { return false };
@@ -155,13 +150,13 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
             .any(|pool| pool.capacity_bytes > 0 && pool.provisioned_bytes + bytes > pool.capacity_bytes)
     });
     let (key, cause) = all.find(|(key, _)| {
+        // Hosts and snapshots may really have filled a pool.
         let is_justified = key.kind == Kind::PoolNearFull.name()
             || (key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
             || (key.kind == Kind::SpareCapacityLow.name() && lacks_spare_capacity)
             || (key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
             || (key.kind == Kind::WriteThroughSlow.name() && is_write_through_on_cache(&key.object))
-            || (key.kind == Kind::ReconcileFailing.name() && is_confined(&key.object))
-            || (key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object));
+            || (key.kind == Kind::ReconcileFailing.name() && is_confined(&key.object));
         !is_justified
     })?;
     Some(format!("{} on {} in a healthy cluster (C16): {cause}", key.kind, key.object.describe(&state)))

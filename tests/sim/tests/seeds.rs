@@ -116,13 +116,12 @@ fn undeleted_volumes_are_intact_and_no_purge_is_needless() {
 
 #[test]
 #[ignore = "make test-long: make test runs fewer seeds"]
-fn trash_seeds_reach_every_cause_of_a_purge() {
+fn trash_seeds_reach_purges_and_thin_undeletes() {
     let Summary { coverage, .. } = assert_passes(named("trash"), 60);
     for name in [
         "volumes read after an undelete",
         "purges after the retention",
-        "purges from a full trash",
-        "purges for a nearly full pool",
+        "volumes undeleted as thin",
         "purges for a rebuild or drain",
         "purges shown to be necessary",
         "refused requests that purged nothing",

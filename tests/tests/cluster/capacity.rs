@@ -1,4 +1,4 @@
-//! Rebalancing and overcommit through the CLI.
+//! Rebalancing and thin volumes through the CLI.
 
 use ashlar_tests::cluster::{Cluster, node};
 use ashlar_tests::command::wait_until;
@@ -57,18 +57,18 @@ fn rebalance_can_be_paused_and_reports_an_eta() {
 }
 
 #[test]
-fn overcommit_is_opt_in() {
+fn only_a_thin_volume_can_be_larger_than_its_pool() {
     let cluster = Cluster::start(1);
     let create = ["volume", "create", "db", "--size", "2g", "--replicas", "1", "--allow-any-host"];
     let largest = || query(&cluster, &["pool", "query-size", "--replicas", "1"])["size_bytes"].as_u64();
     let capacity = largest().expect("size is a number");
-    cluster.expect_failure(&create, 5);
-    cluster.run(&["pool", "set", "a/fast", "--overcommit", "300%"]);
-    assert!(cluster.run(&["pool", "list"]).contains("300%"));
-    wait_until("the node has reported its usage", || largest() == Some(3 * capacity));
-    cluster.run(&create);
-    let error = cluster.expect_failure(&["pool", "set", "a/fast", "--overcommit", "100"], 5);
-    assert!(error.contains("more than the new limit"), "{error}");
+    assert!(cluster.expect_failure(&create, 5).contains("--provisioning thin"));
+    cluster.run(&[&create[..], &["--provisioning", "thin"]].concat());
+    cluster.wait_until_healthy("db");
+    cluster.run(&["io", "verify", "--volume", "db", "--length", "64m"]);
+    wait_until("the node has reported the data", || largest() == Some(capacity - (64 << 20)));
+    let error = cluster.expect_failure(&["volume", "set", "db", "--provisioning", "reserved"], 5);
+    assert!(error.contains("to stay fully writable"), "{error}");
 }
 
 #[test]

@@ -68,7 +68,6 @@ fn snapshots_have_one_spelling_and_objects_have_short_ids_and_completion() {
         (format!("node show {node}"), "node a"),
         (format!("node uncordon {node}"), "uncordoned"),
         (format!("pool show {pool}"), "a/fast"),
-        (format!("pool set {pool} --overcommit 200"), "200"),
         (format!("device show {device}"), "a/fast"),
     ] {
         let output = run(&line);

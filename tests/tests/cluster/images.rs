@@ -67,7 +67,8 @@ fn images_survive_round_trips_through_any_node() {
     let mut export =
         command(0, "volume export raw@before -").stdout(Stdio::piped()).spawn().expect("run export");
     succeed(
-        command(1, "volume import piped - --size 200M").stdin(export.stdout.take().expect("output is piped")),
+        command(1, "volume import piped - --size 200M --provisioning thin")
+            .stdin(export.stdout.take().expect("output is piped")),
     );
     assert!(export.wait().expect("wait for export").success());
     succeed(&mut command(0, "volume export piped copy.raw --force"));

@@ -136,7 +136,7 @@ fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
     let cli = Cli { cluster: Cluster::start(1) };
     cli.run("volume create db --size 512m --replicas 1 --allow-any-host --snapshot-provisioning thick");
     cli.cluster.wait_until_healthy("db");
-    cli.refuses("snapshot create db@one", 5, "overcommit");
+    cli.refuses("snapshot create db@one", 5, "to stay fully writable");
     assert!(cli.names("snapshot list db", "snapshots").is_empty());
     assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["spec"]["thick_snapshots"], false);
     cli.cluster.snapshot("one", &["db"]);
@@ -146,8 +146,7 @@ fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
 #[ignore = "make test-long: creates 20 clones in sequence"]
 fn long_chain_of_clones_needs_no_manual_flatten() {
     let cli = Cli { cluster: Cluster::start(1) };
-    cli.run("volume create v0 --size 24m --replicas 1 --allow-any-host");
-    cli.run("pool set a/fast --overcommit 500");
+    cli.run("volume create v0 --size 24m --replicas 1 --allow-any-host --provisioning thin");
     for depth in 0..20 {
         cli.change(&format!("v{depth}"), depth, &format!("s{depth}"));
         cli.run(&format!("volume clone v{depth}@s{depth} v{} --allow-any-host", depth + 1));

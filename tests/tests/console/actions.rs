@@ -115,7 +115,7 @@ fn deletion_needs_the_current_name_and_consequences() {
     assert_eq!(status(&before_rename), 409);
 
     let with_trash = user.fill(&form, &[("confirm", "important")]);
-    run(&cluster, "trash set --retention 0");
+    run(&cluster, "trash set --retention 0 --yes");
     user.wait_for(&form, "deleted permanently");
     assert_eq!(status(&with_trash), 409);
     assert_eq!(list(&cluster, "volume").len(), 2);

@@ -166,13 +166,12 @@ fn impossible_clones_are_refused_and_leave_nothing_behind() {
 #[ignore = "make test-long: formats and grows file systems in an emulated guest"]
 fn larger_clone_mounts_beside_its_source_and_is_grown() {
     let cluster = cluster(2, IPV4);
-    for pool in ["a/fast", "b/fast"] {
-        cluster.run(&["pool", "set", pool, "--overcommit", "200"]);
-    }
     let plugin = Plugin::with_credential_for(&cluster, "default");
     let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_12, "csi-clones"));
     for (filesystem, bytes) in [("xfs", 320 * MIB), ("ext4", 64 * MIB)] {
         let source = claim(&plugin, filesystem, bytes, mount_capability(filesystem));
+        // The pools cannot reserve the clone, which inherits this setting.
+        cluster.run(&["volume", "set", &source.volume, "--provisioning", "thin"]);
         let source_file = format!("{}/note", source.target_path());
         worker.mount(&plugin, &source);
         worker.run(&format!("echo shared | dd of={source_file} conv=fsync"));

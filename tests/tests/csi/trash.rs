@@ -2,12 +2,13 @@
 
 use ashlar_csi::v1::{CapacityRange, DeleteVolumeRequest, GetCapacityRequest};
 use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::wait_until;
 use tonic::Code;
 
 use crate::csi::fixture::{Plugin, create_request, read_block, write_block};
 
 #[test]
-fn deleted_claim_can_be_undeleted_until_its_space_is_needed() {
+fn deleted_claim_can_be_undeleted_even_if_another_needs_its_space() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::with_credential(&cluster);
     let capacity = || {
@@ -40,15 +41,18 @@ fn deleted_claim_can_be_undeleted_until_its_space_is_needed() {
 
     let capacity_in_use = capacity();
     plugin.delete(&volume);
-    assert!(capacity() > capacity_in_use);
+    wait_until("the reservation has ended", || capacity() > capacity_in_use);
     let create = |required_bytes| {
         let mut request = create_request("pvc-2");
         request.capacity_range = Some(CapacityRange { required_bytes, limit_bytes: 0 });
         plugin.code(async |mut client| client.create_volume(request).await)
     };
-    assert_eq!(create(capacity() + (64 << 20)), Code::ResourceExhausted);
-    assert!(cluster.run(&["trash", "list"]).contains("rescued"));
+    let too_large = (capacity() + (4 << 20)).to_string();
+    let error =
+        cluster.expect_failure(&["volume", "create", "new", "--replicas", "1", "--size", &too_large], 5);
+    assert!(error.contains("`ashlar trash purge` for kubernetes/rescued~"), "{error}");
     assert_eq!(create(capacity()), Code::Ok);
-    assert!(cluster.run(&["events"]).contains("purged from the trash early"));
-    cluster.expect_failure(&["volume", "undelete", "rescued"], 3);
+    assert!(cluster.expect_failure(&["trash", "set", "--retention", "0"], 2).contains("--yes"));
+    assert!(cluster.run(&["volume", "undelete", "rescued"]).contains("the volume is thin now"));
+    assert_eq!(read_block(&cluster, &volume), [b'a'; 4096]);
 }

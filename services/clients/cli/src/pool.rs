@@ -9,13 +9,9 @@ use ashlar_client::requests::fetch_nodes;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{
-    GetCapacityRequest, GetCapacityResponse, Node, Pool, UpdatePoolRequest, Volume, VolumeSpec,
-};
+use ashlar_proto::v1::{GetCapacityRequest, GetCapacityResponse, Node, Pool, Volume, VolumeSpec};
 use clap::{Args, Subcommand};
-use prost_types::FieldMask;
 use serde_json::json;
 use tonic::{Response, Status};
 
@@ -25,15 +21,13 @@ use crate::watch::{ListArgs, WatchArgs};
 /// Unusable capacity is mentioned if it exceeds this fraction of the usable capacity.
 const NOTED_CAPACITY_DIVISOR: u64 = 20;
 
-/// Manage storage pools and show their capacity
+/// Show storage pools and their capacity
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
     /// List pools
     List(ListArgs),
     /// Show a pool and the replicas in it
     Show(ShowArgs),
-    /// Change a pool's settings
-    Set(SetArgs),
     /// Show the maximum size of a new volume
     QuerySize(QueryArgs),
 }
@@ -55,20 +49,6 @@ pub(crate) struct QueryArgs {
     node: ApiArgs,
 }
 
-/// Options of `ashlar pool set`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct SetArgs {
-    /// Pool name (NODE/POOL) or ID
-    #[arg(value_name = "POOL")]
-    name: String,
-    /// Total that may be provisioned, as a percentage of the capacity: 100 disables overcommit, 200 allows twice the
-    /// capacity, and 10000 is the maximum. Writes to unallocated space fail when the pool is full
-    #[arg(long, value_name = "PERCENT", value_parser = parse_overcommit)]
-    overcommit: u32,
-    #[command(flatten)]
-    node: ApiArgs,
-}
-
 /// Options of `ashlar pool show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
@@ -81,19 +61,11 @@ pub(crate) struct ShowArgs {
     node: ApiArgs,
 }
 
-fn parse_overcommit(text: &str) -> Result<u32, &'static str> {
-    match text.strip_suffix('%').unwrap_or(text).parse::<u32>() {
-        Ok(percent @ 100..=10_000) => Ok(percent),
-        _ => Err("expected a percentage from 100 (no overcommit) to 10000"),
-    }
-}
-
 /// Runs `ashlar pool`.
 pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
     match command {
         PoolCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         PoolCommand::Show(args) => args.watch.show(|| show(args, format)),
-        PoolCommand::Set(args) => set(args),
         PoolCommand::QuerySize(args) => query_size(args, format),
     }
 }
@@ -139,10 +111,7 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
             qualified_name(node, pool),
             pool.class.clone(),
             format_bytes(pool.capacity_bytes),
-            match pool.overcommit_percent {
-                ..=100 => format_bytes(pool.provisioned_bytes),
-                percent => format!("{} (limit {percent}%)", format_bytes(pool.provisioned_bytes)),
-            },
+            format_bytes(pool.provisioned_bytes),
             // Capacity on an unreachable node cannot be used.
             if node.unreachable { "node unreachable".to_owned() } else { format_bytes(pool.available_bytes) },
             pool.used_bytes.map_or_else(|| "-".to_owned(), format_bytes),
@@ -173,23 +142,6 @@ fn unusable_capacity_note(capacity: GetCapacityResponse) -> String {
         "{} in the largest {place} cannot hold mirrored volumes; add devices to another {place}\n",
         format_bytes(unusable_bytes)
     )
-}
-
-fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { name, overcommit, node } = args;
-    let request = UpdatePoolRequest {
-        pool: Some(Pool {
-            name: format!("pools/{name}"),
-            overcommit_percent: *overcommit,
-            ..Pool::default()
-        }),
-        update_mask: Some(FieldMask { paths: vec!["overcommit_percent".to_owned()] }),
-    };
-    let response = node.call(&format!("updating pool {name}"), async |channel| {
-        NodeServiceClient::new(channel).update_pool(request).await
-    })?;
-    let summary = format!("pool {name} updated: up to {overcommit}% of its capacity can be provisioned");
-    output::print_updated(&response.into_inner().pool.unwrap_or_default(), &summary)
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
@@ -223,12 +175,8 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     }
     let capacity = format_bytes(pool.capacity_bytes);
     let provisioned = format_bytes(pool.provisioned_bytes);
-    let overcommit = match pool.overcommit_percent {
-        ..=100 => String::new(),
-        percent => format!(", overcommit up to {percent}%"),
-    };
     Ok(format!(
-        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned{overcommit}\n\n{}",
+        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned\n\n{}",
         pool.uid,
         pool.class,
         render_table(&replicas)
@@ -262,16 +210,5 @@ fn query_size(args: &QueryArgs, format: Format) -> Outcome {
             "failure_domain": failure_domain,
             "class": class,
         })),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overcommit_is_a_percentage_with_an_optional_sign() {
-        let parsed = ["100", "200%", "99", "10001", "%"].map(|text| parse_overcommit(text).ok());
-        assert_eq!(parsed, [Some(100), Some(200), None, None, None]);
     }
 }

@@ -40,6 +40,9 @@ struct PlacementArgs {
     /// Pool class for the replicas
     #[arg(long)]
     class: Option<String>,
+    /// Reserve no space
+    #[arg(long)]
+    thin: bool,
 }
 
 impl PlacementArgs {
@@ -47,6 +50,7 @@ impl PlacementArgs {
         VolumeSpec {
             replica_count: self.replicas.unwrap_or_default(),
             class: self.class.clone().unwrap_or_default(),
+            thin: self.thin.then_some(true),
             ..VolumeSpec::default()
         }
     }

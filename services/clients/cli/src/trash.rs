@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::describe;
-use ashlar_client::display::{age, allowed_hosts, format_age, health_name, parse_interval};
+use ashlar_client::display::{age, allowed_hosts, format_age, format_interval, health_name, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::naming::{Naming, argument};
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -15,7 +15,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::trash_service_client::TrashServiceClient;
 use ashlar_proto::v1::{
     ListTrashRequest, ListTrashResponse, PurgeVolumeRequest, TrashSettings, TrashedVolume,
-    UndeleteVolumeRequest, UpdateTrashSettingsRequest, Volume,
+    UndeleteVolumeRequest, UndeleteVolumeResponse, UpdateTrashSettingsRequest, Volume,
 };
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
@@ -31,7 +31,7 @@ pub(crate) enum TrashCommand {
     List(ListArgs),
     /// Permanently delete volumes in the trash, but not their clones, backups and manual snapshots
     Purge(PurgeArgs),
-    /// Change how long deleted volumes are kept, and how many
+    /// Change how long deleted volumes are kept
     Set(SetArgs),
 }
 
@@ -54,22 +54,14 @@ pub(crate) struct PurgeArgs {
 /// Options of `ashlar trash set`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetArgs {
-    #[command(flatten)]
-    limits: Limits,
-    #[command(flatten)]
-    node: ApiArgs,
-}
-
-/// Settings for `ashlar trash set`. At least one is required.
-#[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = true)]
-struct Limits {
     /// How long deleted volumes are kept, including those in the trash now. 0 turns the trash off
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
-    retention: Option<u32>,
-    /// Number of volumes beyond which the oldest is purged, 1 to 1024
-    #[arg(long, value_name = "COUNT")]
-    max_volumes: Option<u32>,
+    retention: u32,
+    /// Confirm a shorter retention, which destroys the data of the volumes that are older
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    node: ApiArgs,
 }
 
 /// Options of `ashlar volume undelete`.
@@ -123,6 +115,7 @@ fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
     let mut columns = vec![
         Column::Text("volume"),
         Column::Number("size"),
+        Column::Number("holds"),
         Column::Text("health"),
         Column::Text("deleted"),
         Column::Text("expires"),
@@ -135,6 +128,7 @@ fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
         let mut cells = vec![
             naming.name(&volume.project, &volume.display_name),
             format_bytes(volume.size_bytes),
+            format_bytes(volume.provisioned_bytes),
             health_name(volume.health()).to_owned(),
             age(volume.delete_time),
             remaining_time(volume),
@@ -182,16 +176,20 @@ fn purge(args: &PurgeArgs) -> Outcome {
 }
 
 fn set(args: &SetArgs) -> Outcome {
-    let Limits { retention, max_volumes } = args.limits;
-    let settings = TrashSettings {
-        retention_seconds: retention.unwrap_or_default(),
-        max_volumes: max_volumes.unwrap_or_default(),
-    };
-    let fields = [retention.map(|_| "retention_seconds"), max_volumes.map(|_| "max_volumes")];
-    let paths = fields.into_iter().flatten().map(str::to_owned).collect();
+    let action = "updating the settings of the trash";
+    let current_s = args.node.call(action, fetch_trash)?.settings.unwrap_or_default().retention_seconds;
+    if args.retention < current_s && !args.yes {
+        let problem = format!(
+            "a retention of less than the current {} purges the volumes in the trash that are older, in all projects",
+            format_interval(current_s)
+        );
+        return Err(Failure::usage(action, problem).hint("see `ashlar trash list`, and use --yes to confirm"));
+    }
+    let settings = TrashSettings { retention_seconds: args.retention, ..TrashSettings::default() };
+    let paths = vec!["retention_seconds".to_owned()];
     let request =
         UpdateTrashSettingsRequest { settings: Some(settings), update_mask: Some(FieldMask { paths }) };
-    let response = args.node.call("updating the settings of the trash", async |channel| {
+    let response = args.node.call(action, async |channel| {
         TrashServiceClient::new(channel).update_trash_settings(request).await
     })?;
     let settings = response.into_inner().settings.unwrap_or_default();
@@ -213,9 +211,13 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
     let response = args.node.call(&format!("undeleting volume {}", args.volume), async |channel| {
         TrashServiceClient::new(channel).undelete_volume(request).await
     })?;
-    let volume = response.into_inner().volume.unwrap_or_default();
+    let UndeleteVolumeResponse { volume, became_thin } = response.into_inner();
+    let volume = volume.unwrap_or_default();
     let hosts = allowed_hosts(&volume);
     let mut summary = format!("volume {} undeleted; allowed hosts: {hosts}", argument(&volume));
+    if became_thin {
+        summary += &format!("\nwarning: {}", describe::volume::lost_reservation(&argument(&volume)));
+    }
     if let Some(yaml) = claim_manifests(&volume, args.storage_class.as_deref().unwrap_or_default()) {
         // The volume has been undeleted, so the manifests must not get lost.
         match args.claims.as_ref().map(|path| (path.display(), std::fs::write(path, &yaml))) {

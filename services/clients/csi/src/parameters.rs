@@ -74,7 +74,7 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 17] = [
+const PARAMETERS: [&str; 18] = [
     "replicas",
     "failureDomain",
     "class",
@@ -84,6 +84,7 @@ const PARAMETERS: [&str; 17] = [
     "encrypted",
     "authentication",
     "tls",
+    "provisioning",
     "snapshotProvisioning",
     LABELS,
     "iopsLimit",
@@ -254,6 +255,13 @@ impl VolumeParameters {
                     spec.required_security.get_or_insert_default().authentication = is_required()?
                 }
                 "tls" => spec.required_security.get_or_insert_default().tls = is_required()?,
+                "provisioning" => {
+                    spec.thin = match value.as_str() {
+                        "reserved" => Some(false),
+                        "thin" => Some(true),
+                        _ => return Err(invalid("reserved and thin")),
+                    }
+                }
                 "snapshotProvisioning" => {
                     spec.thick_snapshots = match value.as_str() {
                         "thin" => false,

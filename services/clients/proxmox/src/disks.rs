@@ -61,9 +61,11 @@ impl<N: Node> Storage<N> {
         };
         let parent = source.is_template().then_some(source);
         self.with_name(guest, None, async |name| {
+            // As on other storage types, a linked clone takes only what its guest changes.
+            let spec = VolumeSpec { thin: parent.is_some().then_some(true), ..VolumeSpec::default() };
             let request = CloneVolumeRequest {
                 source: disk.snapshot_resource(&origin),
-                volume: Some(self.new_volume(&name, parent, VolumeSpec::default())),
+                volume: Some(self.new_volume(&name, parent, spec)),
                 read_only: false,
             };
             let response =

@@ -1,7 +1,6 @@
 //! Wires the parts together, starts their tasks, and passes each request to the part that serves it.
 
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,8 +25,7 @@ use crate::devices::import_plan::ImportOptions;
 use crate::devices::pool_import::PoolImporter;
 use crate::devices::registration::{NodeInfo, Registration};
 use crate::devices::shard_moves::reconcile_moves;
-use crate::devices::shared_space::limit_shared_space;
-use crate::devices::trash_usage::TrashUsage;
+use crate::devices::shared_space::SharedSpaceLimiter;
 use crate::dispatcher::Dispatcher;
 use crate::encryption::keyring::MasterKeys;
 use crate::encryption::unlock::Unlocker;
@@ -151,10 +149,16 @@ impl<E: Environment> Agent<E> {
         let mut collector = GarbageCollector::new(&self.node, &self.volumes, &self.replicas);
         self.repeat(Task::Devices, async |agent| agent.devices.reconcile().await);
         self.repeat(Task::ShardMoves, async |agent| reconcile_moves(&agent.node).await);
-        let mut releasing = BTreeSet::new();
-        let mut trash = TrashUsage::default();
-        self.repeat(Task::SharedSpace, async move |agent| {
-            limit_shared_space(&agent.node, &agent.reporter, &mut releasing, &mut trash).await
+        let agent = Rc::clone(self);
+        self.node.spawn(async move {
+            let mut limiter = SharedSpaceLimiter::default();
+            loop {
+                limiter.wait_until_due(&agent.node, MAINTENANCE_INTERVAL).await;
+                let result = limiter.apply(&agent.node, &agent.reporter).await;
+                if let Some(backoff) = agent.failures.record(Task::SharedSpace, result) {
+                    agent.node.platform().sleep(backoff).await;
+                }
+            }
         });
         self.repeat(Task::GarbageCollection, async move |_| collector.collect().await);
         let agent = Rc::clone(self);

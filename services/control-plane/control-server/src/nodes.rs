@@ -84,7 +84,7 @@ fn describe(view: ClusterView<'_>, is_unreachable: impl Fn(NodeId, &nodes::Node)
         capacity_bytes: pool.capacity_bytes,
         provisioned_bytes: pool.provisioned_bytes,
         name: format!("pools/{id}"),
-        overcommit_percent: pool.overcommit_percent.unwrap_or(100),
+
         available_bytes: placement::available_bytes(view, *id),
         used_bytes: view.pool_usage(*id).map(|usage| usage.used_bytes),
     };

@@ -52,7 +52,7 @@ pub struct NodeSummary {
     pub rebuild_outlook: RebuildOutlook,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
-    /// The pools that have volumes with thin snapshots.
+    /// The pools whose unreserved space is in use.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub shared_space: BTreeMap<PoolId, SharedSpace>,
     /// The memory that the whole snapshot index would take, in percent of its limit.
@@ -142,16 +142,26 @@ impl KeyringReport {
     }
 }
 
-/// The space that a pool's volumes with thin snapshots share (CONTROL C33).
+/// The unreserved space of a pool, which thin volumes, snapshots and the trash share (CONTROL C33).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedSpace {
-    /// Bytes that are not guaranteed to other volumes.
+    /// The pool's capacity, less all reservations.
     pub limit_bytes: u64,
     /// Bytes of them that are allocated.
     pub used_bytes: u64,
     /// The part of `used_bytes` that is not provisioned yet, because primaries report their usage only now and then.
     pub unprovisioned_bytes: u64,
+    /// The volume that has taken the most, of those whose hosts can need more. `None` if there is no such volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub largest: Option<Consumer>,
+}
+
+/// A volume, and the unreserved bytes that it has taken in a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consumer {
+    pub volume: VolumeId,
+    pub bytes: u64,
 }
 
 /// The combined progress of resyncs and rebuilds.
@@ -245,10 +255,6 @@ pub struct VolumeReport {
     /// This node's replicas of the volume that are stored on a missing device, wholly or in part.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_replicas: BTreeSet<ReplicaId>,
-    /// The bytes that a volume in the trash has allocated in each of this node's pools. After a purge, they stay until
-    /// the reported usage no longer includes them (CONTROL C64).
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub trashed_bytes: BTreeMap<PoolId, u64>,
 }
 
 /// The direction in which a host path drops large packets.

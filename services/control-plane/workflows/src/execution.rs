@@ -112,9 +112,7 @@ pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: S
         return refusal;
     }
     match volumes::what_fits(view, request) {
-        Some(fit) => {
-            Reason::NoSpace.status(format!("not enough capacity; {fit}. Details: {}", refusal.message()))
-        }
+        Some(fit) => Reason::NoSpace.status(format!("{fit}. Details: {}", refusal.message())),
         None => refusal,
     }
 }
@@ -156,8 +154,8 @@ async fn describe_refusal(
     add_what_fits(view, request, status)
 }
 
-/// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. The
-/// trash is purged as far as the request needs it.
+/// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. Old
+/// volumes in the trash are purged if the request needs their space.
 ///
 /// # Errors
 /// Fails if the request is refused or there is no quorum.
@@ -230,7 +228,7 @@ pub async fn dry_run(client: &impl Client, request: Request) -> Result<State, St
 }
 
 /// Applies to a copy of the state what `execute_with` would commit. If that needs the space of the trash,
-/// the copy loses all of it.
+/// the copy loses all that may be purged.
 pub(crate) async fn simulate(
     client: &impl Client,
     state: &mut State,

@@ -187,7 +187,10 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ("reclaim-finished", Response::Reclaimed { step: ReclaimStep::Finished { reclaimed } }),
         ("metadata-scrubbed", Response::MetadataScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
-        ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
+        (
+            "footprint",
+            Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2, excess_extents: 3 } },
+        ),
         ("changed-blocks", Response::ChangedBlocks { changes: Some(Box::new(changes)) }),
     ]
 }

@@ -21,7 +21,7 @@ impl_codec!(struct LayerUpdate { version, tag, checksums });
 impl_codec!(struct Inventory { extents, inherited, updates });
 impl_codec!(struct Reclaimed { released_cells, moved_blocks, freed_extents, corrupt_blocks, is_deferred });
 impl_codec!(struct ViewUsage { layer, exclusive, shared });
-impl_codec!(struct Footprint { held_blocks, cells });
+impl_codec!(struct Footprint { held_blocks, cells, excess_extents });
 impl_codec!(enum TagKind { 0 => Absent, 1 => Zero, 2 => Data });
 impl_codec!(enum Lineage { 0 => Original, 1 => Clone });
 impl_codec!(enum ReclaimFrom { 0 => Start, 1 => LastStep });

@@ -161,7 +161,7 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
         // One home and one pack, in which the head has one cell.
         assert_eq!(
             node.volume(0).footprint().await?[&SegmentIndex::FIRST],
-            Footprint { held_blocks: 2047, cells: 4 }
+            Footprint { held_blocks: 2047, cells: 4, excess_extents: 1 }
         );
         Ok(())
     });

@@ -127,12 +127,15 @@ pub struct Footprint {
     pub held_blocks: u64,
     /// Cells that are in use, including those of the head.
     pub cells: u64,
+    /// See [`crate::lane::Lane::excess_extents`].
+    pub excess_extents: u64,
 }
 
 impl std::ops::AddAssign for Footprint {
     fn add_assign(&mut self, other: Self) {
         self.held_blocks = self.held_blocks.saturating_add(other.held_blocks);
         self.cells = self.cells.saturating_add(other.cells);
+        self.excess_extents = self.excess_extents.saturating_add(other.excess_extents);
     }
 }
 

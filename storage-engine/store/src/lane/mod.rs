@@ -75,7 +75,7 @@ mod write;
 mod write_load;
 
 pub use self::allocator::log_extents::LOG_EXTENTS;
-pub use self::allocator::space_limit::SpaceLimit;
+pub use self::allocator::space_limit::{PACK_OVERHEAD_DIVISOR, SpaceLimit};
 pub use self::damage::{DamageReport, ShardCondition};
 pub use self::exports::{ExportProgress, TransferError};
 pub use self::handle::{Lane, LaneCounters};

@@ -45,6 +45,8 @@ pub(crate) struct ShardSize {
     pub(crate) shard: ShardId,
     pub(crate) lane: LaneId,
     pub(crate) extents: u64,
+    /// See [`Lane::excess_extents`].
+    pub(crate) excess_extents: u64,
 }
 
 /// One lane's part of the status of its device.
@@ -175,6 +177,7 @@ impl<C: CoreCalls> DataCore<C> {
                 shard,
                 lane: id,
                 extents: lane.extent_count(slot),
+                excess_extents: lane.excess_extents(slot),
             }));
             self.world().yield_now().await;
         }

@@ -49,7 +49,7 @@ impl<P: Platform> Families<P> {
         let mut families = BTreeMap::new();
         let mut pinned = BTreeSet::new();
         let mut unrecorded = BTreeSet::new();
-        for ShardSize { shard: member, lane, extents } in stored {
+        for ShardSize { shard: member, lane, extents, .. } in stored {
             let id = ShardId { segment: state.family_root(member.segment, pool), ..member };
             let family = families.entry((id, lane)).or_insert(Candidate { id, lane, used: 0, quota: 0 });
             family.used += extents;

@@ -1,7 +1,7 @@
 //! Chooses the shard moves of one pool (PROTOCOL V5). Performs no I/O.
 //!
 //! Each move is applied to a model of the pool before the next is chosen, and goes only to a lane with room for the
-//! shard's quota. The quotas of an overcommitted pool cannot all fit, so there only used space counts.
+//! shard's quota. Thin volumes can overcommit a pool. Its quotas then cannot all fit, so only used space counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

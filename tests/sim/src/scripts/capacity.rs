@@ -1,15 +1,13 @@
-//! Rebalancing between nodes, and overcommit (CONTROL C11, C22, C33).
+//! Rebalancing between nodes, and thin volumes (CONTROL C11, C22, C33).
 
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::rebalance::RebalanceUpdate;
 use ashlar_control::snapshots::Access;
 use ashlar_control::state::{EXTENT_BYTES, EventKind, ReplicaChange};
-use ashlar_control::volumes::{Segment, VolumePatch};
+use ashlar_control::volumes::{Segment, SpecPatch, VolumePatch};
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
@@ -90,21 +88,38 @@ pub(super) async fn crashes_during_rebalance(h: &Harness) {
     h.wait("even utilization", || is_balanced(h)).await;
 }
 
-/// The smaller of two overcommitted pools fills up. Only allocating writes fail, until space is freed.
-pub(super) async fn overcommitted_pool_fills(h: &Harness) {
+fn provision(h: &Harness, is_thin: bool) -> Request {
+    let spec = SpecPatch { is_thin: Some(is_thin), has_thick_snapshots: Some(false), ..SpecPatch::default() };
+    Request::UpdateVolume { volume: h.volume_id(), patch: spec.into() }
+}
+
+fn capacity_extents(h: &Harness) -> u64 {
     let pools = h.cluster.state().pools;
-    let fitting =
-        pools.values().map(|pool| pool.capacity_bytes / EXTENT_BYTES).min().expect("there are pools");
+    pools.values().map(|pool| pool.capacity_bytes / EXTENT_BYTES).min().expect("there are pools")
+}
+
+/// Creates and selects a thin volume that is larger than its pools.
+async fn create_filler(h: &Harness) -> VolumeId {
+    let extents = capacity_extents(h);
+    let filler = h.create_volume(Setup { extents: 2, shard_extents: extents, ..PAIR }).await;
+    h.execute(provision(h, true)).await;
+    let patch = VolumePatch { bytes: Some((extents + 1) * EXTENT_BYTES), ..VolumePatch::default() };
+    h.execute(Request::UpdateVolume { volume: filler, patch }).await;
+    h.settle().await;
+    filler
+}
+
+/// A thin volume fills the smaller of two pools. Only allocating writes fail, until space is freed.
+pub(super) async fn thin_volume_fills_a_pool(h: &Harness) {
+    let fitting = capacity_extents(h);
     let extents = fitting + 16;
     let block = |extent| extent * u64::from(EXTENT_BLOCKS);
     let grow = |extents| Request::UpdateVolume {
         volume: h.volume_id(),
         patch: VolumePatch { bytes: Some(extents * EXTENT_BYTES), ..VolumePatch::default() },
     };
-    h.ensure(!h.operator.execute(&grow(extents)).await, "a pool was overcommitted by default").await;
-    for &pool in pools.keys() {
-        h.operator.propose(Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 })).await;
-    }
+    h.ensure(!h.operator.execute(&grow(extents)).await, "a reserved volume has outgrown a pool").await;
+    h.execute(provision(h, true)).await;
     h.execute(grow(extents)).await;
     h.settle().await;
     let node = h.primary().await;
@@ -119,7 +134,7 @@ pub(super) async fn overcommitted_pool_fills(h: &Harness) {
     h.write(node, 1).await;
     h.read(node, block(extent)).await;
     h.sleep_ms(3000).await;
-    h.ensure(!h.operator.execute(&grow(extents + 1)).await, "a full pool was provisioned further").await;
+    h.ensure(!h.operator.execute(&provision(h, false)).await, "a reservation exceeds the pool").await;
     let is_in_sync = h.volume().segments.iter().all(|segment| segment.in_sync().count() == 2);
     h.ensure(is_in_sync, "a full pool cost a replica").await;
     h.ensure(h.path(node).write(0..block(1), Value::Zero).await.is_ok(), "deallocation failed").await;
@@ -142,12 +157,31 @@ async fn fill_pools(h: &Harness, volume: VolumeId, mut extent: u64) -> u64 {
     }
 }
 
+/// A thin volume uses up the unreserved space. A reserved one with a snapshot can then still write its new extents, but
+/// cannot overwrite (CONTROL C33, SNAPSHOTS F9).
+pub(super) async fn reservation_outlasts_a_thin_neighbor(h: &Harness) {
+    let reserved = h.volume_id();
+    h.execute(provision(h, false)).await;
+    h.write_block(0).await;
+    h.snapshot().await;
+    let filler = create_filler(h).await;
+    fill_pools(h, filler, 0).await;
+    h.wait("the condition", || h.cluster.state().conditions.keys().any(|key| key.kind == "PoolFull")).await;
+    h.select(reserved);
+    let result = h.path(h.primary().await).write(0..1, h.value()).await;
+    h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the overwrite returned {result:?} (F9)"))
+        .await;
+    for extent in 1..h.volume().bytes / EXTENT_BYTES {
+        h.write_block(extent * u64::from(EXTENT_BLOCKS)).await;
+    }
+    h.select(filler);
+    h.delete_volume().await;
+}
+
 /// A source, its clones and their snapshots are deleted in a random order, each while the pools are full. The others
 /// keep their data, and all space is returned (CONTROL C33, C35).
 pub(super) async fn deletions_in_full_pool(h: &Harness) {
-    for &pool in h.cluster.state().pools.keys() {
-        h.operator.propose(Command::Node(NodeCommand::SetOvercommit { pool, percent: 400 })).await;
-    }
+    h.execute(provision(h, true)).await;
     // The second extent gets no home, so folding it needs space.
     h.write_block(0).await;
     let mut volumes = vec![h.volume_id()];
@@ -160,9 +194,8 @@ pub(super) async fn deletions_in_full_pool(h: &Harness) {
         snapshots.push(source);
         volumes.push(h.volume_id());
     }
-    let capacity = u64::from(h.drive(0, 0).layout.extents());
-    let filler = h.create_volume(Setup { extents: capacity + 1, shard_extents: capacity, ..PAIR }).await;
-    h.settle().await;
+    let capacity = capacity_extents(h);
+    let filler = create_filler(h).await;
     let mut filled = fill_pools(h, filler, 0).await;
     for remaining in (1..=volumes.len() + snapshots.len()).rev() {
         let index = h.random().index(remaining);

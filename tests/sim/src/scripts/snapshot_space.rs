@@ -49,8 +49,9 @@ async fn leave_one_extent(h: &Harness) -> VolumeId {
     let thin = h.volume_id();
     make_thin(h).await;
     let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
-    // One extent is spare. After a snapshot, each shard needs another for its first pack.
-    let extents = (capacity - h.volume().bytes) / EXTENT_BYTES - 1;
+    // A snapshot reserves a margin for packs. One more extent is spare, but each shard needs one for its first pack.
+    let margin_extents = 1 + u64::from(h.volume().shards);
+    let extents = (capacity - h.volume().bytes) / EXTENT_BYTES - margin_extents - 1;
     let neighbor = h.create_volume(Setup { extents, shard_extents: extents, ..PAIR }).await;
     h.settle().await;
     h.select(thin);

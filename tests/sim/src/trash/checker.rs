@@ -3,44 +3,40 @@
 //! These checks hold under any fault. `probes` has the exact ones, which need a quiet cluster.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::gray_failure;
-use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::ids::VolumeId;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{EventKind, State, VolumeChange};
 use ashlar_control::trash::{self, PurgeCause};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::Cluster;
+use crate::full_pools::uses_shared_space;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long after its cause a purge may be committed.
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// A pool without overcommit cannot be nearly full unless this much of it is provisioned.
-const CROWDED_PERCENT: u64 = 75;
-
 /// A volume in the trash.
 struct Stay {
     volume: VolumeId,
     since: Instant,
-    /// The pools in which it has had replicas during the stay.
-    pools: BTreeSet<PoolId>,
+    /// The run has let it skip the minimum time.
+    is_aged: bool,
 }
 
 pub(super) struct Checker {
     cluster: Rc<Cluster>,
-    has_snapshots: bool,
+    /// Whether any volume has been thin or has had thin snapshots.
+    has_shared_space: Cell<bool>,
     revision: Cell<StateRevision>,
     /// Oldest first.
     stays: RefCell<Vec<Stay>>,
     purges: RefCell<Vec<(VolumeId, PurgeCause)>>,
-    /// When each pool was last provisioned to at least [`CROWDED_PERCENT`].
-    crowded_at: RefCell<BTreeMap<PoolId, Instant>>,
     /// When a node was last down or draining, or a segment lacked a replica.
     degraded_at: Cell<Option<Instant>>,
     /// When a request that could succeed was last in progress.
@@ -50,14 +46,13 @@ pub(super) struct Checker {
 
 impl Checker {
     /// Starts a checker that runs until the simulation ends.
-    pub(super) fn start(cluster: &Rc<Cluster>, has_snapshots: bool) -> Rc<Self> {
+    pub(super) fn start(cluster: &Rc<Cluster>) -> Rc<Self> {
         let checker = Rc::new(Self {
             cluster: Rc::clone(cluster),
-            has_snapshots,
+            has_shared_space: Cell::default(),
             revision: Cell::default(),
             stays: RefCell::default(),
             purges: RefCell::default(),
-            crowded_at: RefCell::default(),
             degraded_at: Cell::default(),
             requested_at: Cell::default(),
             requests: Cell::default(),
@@ -82,6 +77,14 @@ impl Checker {
         self.stays.borrow().iter().map(|stay| stay.volume).collect()
     }
 
+    /// Allows the early purge of a volume in the trash.
+    pub(super) fn mark_aged(&self, volume: VolumeId) {
+        self.poll();
+        for stay in self.stays.borrow_mut().iter_mut().filter(|stay| stay.volume == volume) {
+            stay.is_aged = true;
+        }
+    }
+
     /// Returns all purges so far.
     pub(super) fn purges(&self) -> Vec<(VolumeId, PurgeCause)> {
         self.poll();
@@ -101,13 +104,10 @@ impl Checker {
                 self.cluster.simulation.fail(format!("volume {} {violation}", volume.id));
             }
         }
-        let mut stays = self.stays.borrow_mut();
-        for stay in stays.iter_mut() {
-            stay.pools.extend(state.volumes.get(&stay.volume).into_iter().flat_map(|volume| volume.pools()));
-        }
+        let stays = self.stays.borrow();
         let expected = Vec::from_iter(stays.iter().map(|stay| stay.volume));
         let actual = Vec::from_iter(trash::trashed(&state).iter().map(|trashed| trashed.id));
-        if actual != expected || actual.len() > state.trash.volumes_max as usize {
+        if actual != expected {
             self.cluster
                 .simulation
                 .fail(format!("the trash has {actual:?} after events for {expected:?} (C62)"));
@@ -115,10 +115,8 @@ impl Checker {
     }
 
     fn note_causes(&self, state: &State, now: Instant) {
-        for (id, pool) in &state.pools {
-            if pool.provisioned_bytes * 100 >= pool.capacity_bytes * CROWDED_PERCENT {
-                self.crowded_at.borrow_mut().insert(*id, now);
-            }
+        if state.volumes.values().any(uses_shared_space) {
+            self.has_shared_space.set(true);
         }
         let lacks_replica = state.volumes.values().any(|volume| {
             volume
@@ -143,44 +141,37 @@ impl Checker {
         let mut stays = self.stays.borrow_mut();
         let position = stays.iter().position(|stay| stay.volume == id).ok_or("was not in the trash (C62)");
         match change {
-            VolumeChange::Trashed => stays.push(Stay { volume: id, since: now, pools: BTreeSet::new() }),
-            VolumeChange::Undeleted => {
+            VolumeChange::Trashed => stays.push(Stay { volume: id, since: now, is_aged: false }),
+            VolumeChange::Undeleted | VolumeChange::UndeletedThin => {
+                if change == VolumeChange::UndeletedThin {
+                    self.cluster.simulation.cover("volumes undeleted as thin");
+                }
                 stays.remove(position?);
             }
             VolumeChange::Purged(cause) => {
                 self.purges.borrow_mut().push((id, cause));
-                let position = position?;
-                let is_surplus = position == 0 && stays.len() > state.trash.volumes_max as usize;
-                self.check_purge(state, &stays.remove(position), cause, is_surplus, now)?;
+                self.check_purge(state, &stays.remove(position?), cause, now)?;
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn check_purge(
-        &self,
-        state: &State,
-        stay: &Stay,
-        cause: PurgeCause,
-        is_surplus: bool,
-        now: Instant,
-    ) -> Result<(), String> {
+    fn check_purge(&self, state: &State, stay: &Stay, cause: PurgeCause, now: Instant) -> Result<(), String> {
         let is_recent = |time: Option<Instant>| time.is_some_and(|time| now.since(time) <= DELAY_MAX);
-        let is_crowded = |pool: &PoolId| is_recent(self.crowded_at.borrow().get(pool).copied());
         let age = now.since(stay.since);
         // A run only shortens the retention. A node's clock may run up to 1% fast.
         let retention = Duration::from_secs(state.trash.retention_s.into()) * 98 / 100;
+        let minimum = Duration::from_secs(state.trash.minimum_s().into()) * 98 / 100;
+        if cause != PurgeCause::Requested && !stay.is_aged && age < minimum {
+            return Err(format!("was purged after {age:?}, within the minimum time: {cause:?} (C64)"));
+        }
         let (is_justified, rule, coverage) = match cause {
             PurgeCause::Requested => (true, "C62", "purges on request"),
-            PurgeCause::Expired => (age >= retention, "C62", "purges after the retention"),
-            PurgeCause::TrashFull => (is_surplus, "C62", "purges from a full trash"),
-            // Thin snapshots use space before it is provisioned.
-            PurgeCause::PoolNearFull => (
-                self.has_snapshots || stay.pools.iter().any(is_crowded),
-                "C64",
-                "purges for a nearly full pool",
-            ),
+            PurgeCause::Expired => (stay.is_aged || age >= retention, "C62", "purges after the retention"),
+            // No run has that many volumes.
+            PurgeCause::TrashFull => (false, "C62", "purges from a full trash"),
+            PurgeCause::PoolNearFull => (self.has_shared_space.get(), "C64", "purges for a nearly full pool"),
             PurgeCause::BlockedRequest => (is_recent(self.requested_at.get()), "C64", "purges for a request"),
             PurgeCause::BlockedRebuild => {
                 (is_recent(self.degraded_at.get()), "C64", "purges for a rebuild or drain")

@@ -7,7 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `checker` | every purge has an event and a cause |
-//! | `probes` | requests, drains and rebuilds purge exactly what they need |
+//! | `probes` | requests, drains and rebuilds purge only old volumes, and only if that helps |
 
 mod checker;
 mod probes;
@@ -16,12 +16,13 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
 use ashlar_control::rebalance::RebalanceUpdate;
 use ashlar_control::snapshots::Access;
 use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::trash::{TrashCommand, TrashSettings};
 use ashlar_control::volumes::{Deletion, FailureDomain, Volume, VolumePatch};
 use ashlar_control::{Command, trash};
 use ashlar_io::World;
@@ -33,6 +34,7 @@ use ashlar_workflows as workflows;
 use self::checker::Checker;
 use crate::fault_classes::{FaultClass, FaultSelection};
 use crate::faults::{self, CLOCK_JUMP_MS, Faults};
+use crate::full_pools::uses_shared_space;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::host_log::FullPeriods;
@@ -77,7 +79,7 @@ impl Scenario for TrashScenario {
         let has_snapshots = random.one_in(4);
         simulation
             .run(async move {
-                let checker = Checker::start(&harness.cluster, has_snapshots);
+                let checker = Checker::start(&harness.cluster);
                 Run { harness, checker, has_snapshots }.run(&mut random).await
             })?
             .map_err(RunError::Failed)
@@ -85,8 +87,8 @@ impl Scenario for TrashScenario {
 }
 
 impl Operator {
-    async fn update_trash(&self, update: TrashUpdate) -> bool {
-        let update = ClusterUpdate { trash: Some(update), ..ClusterUpdate::default() };
+    async fn set_retention(&self, retention_s: u32) -> bool {
+        let update = ClusterUpdate { trash: Some(TrashSettings { retention_s }), ..ClusterUpdate::default() };
         self.propose(Command::Cluster(ClusterCommand::Update { update })).await
     }
 
@@ -166,8 +168,6 @@ impl Run {
         // A move would change the sums on which the probes rely.
         let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
         operator.update_rebalance(update).await;
-        let volumes_max = random.one_in(5).then_some(2);
-        operator.update_trash(TrashUpdate { retention_s: None, volumes_max }).await;
         operator.execute(&self.create_request(PROTECTED_NAME, 2, 2, random).1).await;
         if self.has_snapshots {
             // Writes to volumes with thin snapshots can fail in a full pool.
@@ -181,8 +181,8 @@ impl Run {
             }
         }
         self.harness.converge(Duration::ZERO).await?;
-        // Only pools with data become nearly full.
-        let fills_all = random.one_in(3);
+        // The trash is charged only for data.
+        let fills_all = !random.one_in(3);
         for path in host::optimized_paths(cluster) {
             if fills_all {
                 _ = path.verify(random).await;
@@ -193,6 +193,14 @@ impl Run {
         for volume in self.visible() {
             if !random.one_in(3) {
                 operator.move_to_trash(volume).await;
+            }
+        }
+        let state = cluster.state();
+        for trashed in trash::trashed(&state) {
+            if !random.one_in(4) {
+                self.checker.mark_aged(trashed.id);
+                let ages_s = vec![(trashed.reference(), state.trash.minimum_s())];
+                operator.propose(Command::Trash(TrashCommand::RecordAges { ages_s })).await;
             }
         }
         Ok(())
@@ -232,8 +240,11 @@ impl Run {
     /// Starts random faults and operations, and waits until both have ended.
     async fn disturb(&self, random: &mut Random) {
         let Harness { cluster, operator, .. } = &self.harness;
-        let retention_s = *random.pick(&[None, None, Some(8)]);
-        operator.update_trash(TrashUpdate { retention_s, volumes_max: None }).await;
+        if random.one_in(3) {
+            operator.set_retention(8).await;
+        }
+        // An undeleted volume may be thin, and its writes can then fail.
+        cluster.full_periods.set(FullPeriods { started: 1, ended: 0 });
         let faults = Faults::new(cluster, &Media::new(cluster));
         for _ in 0..random.between(6, 16) {
             if random.one_in(3) {
@@ -313,9 +324,7 @@ impl Run {
     /// Undeletes most volumes and lets the others expire.
     async fn empty_trash(&self, random: &mut Random) -> Result<(), String> {
         let Harness { cluster, operator, .. } = &self.harness;
-        if self.has_snapshots {
-            self.make_room_for_snapshots().await?;
-        }
+        self.remove_sharers().await?;
         self.harness.converge(Duration::ZERO).await?;
         for volume in self.checker.trashed() {
             if !random.one_in(4) {
@@ -324,21 +333,21 @@ impl Run {
         }
         let expiry = async {
             while !self.checker.trashed().is_empty() {
-                operator.update_trash(TrashUpdate { retention_s: Some(3), volumes_max: None }).await;
+                operator.set_retention(3).await;
                 operator.pause().await;
             }
         };
         timeout(&cluster.world, STEP_TIMEOUT, expiry).await.ok_or("the trash does not expire (C62)")?;
-        Ok(())
+        self.remove_sharers().await
     }
 
     /// Deletes the snapshots and the volumes that share space, whose resyncs and writes may lack it otherwise.
-    async fn make_room_for_snapshots(&self) -> Result<(), String> {
+    async fn remove_sharers(&self) -> Result<(), String> {
         let Harness { cluster, operator, .. } = &self.harness;
         let remove = async {
             loop {
                 let state = cluster.state();
-                let sharing = state.volumes.iter().filter(|(_, volume)| volume.uses_shared_space());
+                let sharing = state.volumes.iter().filter(|(_, volume)| uses_shared_space(volume));
                 let doomed = sharing.filter(|(_, volume)| volume.has_head() && !volume.spec.is_protected);
                 let doomed = BTreeSet::from_iter(doomed.map(|(id, _)| *id));
                 let snapshots = listed(&state);

@@ -3,7 +3,6 @@
 //! There are three pools. Whatever must go to all that are usable leaves the scheduler no choice, so sums decide what
 //! fits. They do not hold for snapshots, with which a probe only checks that a purge has not been in vain.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::failover::PathPolicy;
@@ -11,8 +10,8 @@ use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::nodes;
 use ashlar_control::operator::Request;
 use ashlar_control::state::{EXTENT_BYTES, State};
-use ashlar_control::trash::PurgeCause;
-use ashlar_control::volumes::{Segment, Volume};
+use ashlar_control::trash::{self, PurgeCause};
+use ashlar_control::volumes::Segment;
 use ashlar_io::World;
 use ashlar_sim::Random;
 
@@ -30,9 +29,16 @@ fn has_room(state: &State, bytes: u64, purged: &[VolumeId]) -> bool {
     })
 }
 
-/// Returns whether the two nodes besides `leaving` can each hold the volumes that match `is_kept`.
-fn fits_without(state: &State, leaving: NodeId, is_kept: impl Fn(&Volume) -> bool) -> bool {
-    let bytes: u64 = state.volumes.values().filter(|volume| is_kept(volume)).map(|volume| volume.bytes).sum();
+fn purgeable(state: &State) -> Vec<VolumeId> {
+    trash::purgeable(state).iter().map(|trashed| trashed.id).collect()
+}
+
+/// Returns whether the two nodes besides `leaving` can each hold all volumes but those in `purged`.
+fn fits_without(state: &State, leaving: NodeId, purged: &[VolumeId]) -> bool {
+    let mut bytes = 0;
+    for (_, volume) in state.volumes.iter().filter(|(id, _)| !purged.contains(id)) {
+        bytes += (0..volume.segments.len() as u64).map(|index| volume.segment_space(index)).sum::<u64>();
+    }
     state.pools.values().all(|pool| pool.node == leaving || bytes <= pool.capacity_bytes)
 }
 
@@ -50,7 +56,7 @@ impl Run {
         self.harness.converge(Duration::ZERO).await?;
         let operator = &self.harness.operator;
         let state = self.harness.cluster.state();
-        let trash = self.checker.trashed();
+        let trash = purgeable(&state);
         let skipped = self.checker.purges().len();
         let largest = |purged: &[VolumeId]| {
             (1_u64..)
@@ -84,12 +90,9 @@ impl Run {
         if !is_alone {
             return Ok(());
         }
-        for id in &purged {
-            // The newer ones were needed in any case. With them, the older ones must not have been enough.
-            let older = trash.iter().take_while(|other| *other != id);
-            let instead = BTreeSet::from_iter(older.chain(&purged).copied().filter(|other| other != id));
-            if has_room(&state, bytes, &Vec::from_iter(instead)) {
-                return Err(format!("{id} was purged needlessly, of {purged:?} in {trash:?} (C64)"));
+        if let Some((last, earlier)) = purged.split_last() {
+            if !trash.starts_with(&purged) || has_room(&state, bytes, earlier) {
+                return Err(format!("{last} was purged needlessly, of {purged:?} in {trash:?} (C64)"));
             }
             self.harness.cluster.simulation.cover("purges shown to be necessary");
         }
@@ -105,7 +108,7 @@ impl Run {
         let node = *random.pick(&Vec::from_iter(state.nodes.keys().copied()));
         let skipped = self.checker.purges().len();
         let is_admitted = operator.execute(&Request::DrainNode { node, paths: PathPolicy::Preserve }).await;
-        if is_admitted != fits_without(&state, node, |volume| !volume.is_trashed()) {
+        if is_admitted != fits_without(&state, node, &purgeable(&state)) {
             return Err(format!("the drain of {node} had the wrong result: {is_admitted} (C64)"));
         }
         if is_admitted {
@@ -118,7 +121,7 @@ impl Run {
             cluster.simulation.cover("drains with volumes in the trash");
         }
         let (purged, _) = self.purged_for(PurgeCause::BlockedRebuild, skipped);
-        if !purged.is_empty() && (!is_admitted || fits_without(&state, node, |_| true)) {
+        if !purged.is_empty() && (!is_admitted || fits_without(&state, node, &[])) {
             return Err(format!("{purged:?} were purged needlessly for a drain (C64)"));
         }
         Ok(())
@@ -131,7 +134,7 @@ impl Run {
         let state = cluster.state();
         let machine = cluster.machine(random.index(NODES as usize));
         let node = machine.node(&state).ok_or("a node has not registered")?;
-        if !fits_without(&state, node, |volume| !volume.is_trashed()) {
+        if !fits_without(&state, node, &purgeable(&state)) {
             return Ok(());
         }
         let skipped = self.checker.purges().len();
@@ -152,7 +155,7 @@ impl Run {
         cluster.world.sleep(Duration::from_secs(2)).await;
         cluster.start(&machine);
         let (purged, _) = self.purged_for(PurgeCause::BlockedRebuild, skipped);
-        if !purged.is_empty() && fits_without(&state, node, |_| true) {
+        if !purged.is_empty() && fits_without(&state, node, &[]) {
             return Err(format!("{purged:?} were purged needlessly for a rebuild (C64)"));
         }
         Ok(())

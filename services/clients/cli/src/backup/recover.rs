@@ -62,6 +62,9 @@ pub(crate) struct RecoverArgs {
     /// Create no policies
     #[arg(long)]
     skip_policies: bool,
+    /// Make all volumes thin, for pools that can hold their data but cannot reserve their sizes
+    #[arg(long)]
+    thin: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -100,6 +103,7 @@ fn fetch_plan(args: &RecoverArgs) -> Outcome<PlanRecoveryResponse> {
         new_names: args.rename.iter().cloned().collect(),
         skip_grants: args.skip_grants,
         skip_policies: args.skip_policies,
+        thin: args.thin,
     };
     let node = args.wait.per_request();
     let node = ApiArgs { timeout: node.timeout.max(PLAN_TIMEOUT), ..node };

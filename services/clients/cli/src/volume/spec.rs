@@ -36,9 +36,12 @@ pub(super) struct SpecArgs {
     /// Before a change, disconnect all hosts and revoke their access. A write-through volume cannot become write-back
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
+    /// Whether space is set aside for the volume. A new volume is reserved, and a clone or restore is like its source
+    #[arg(long, value_name = "MODE")]
+    provisioning: Option<Provisioning>,
     /// Space to provision while the volume has snapshots. A new volume has thin snapshots
     #[arg(long, value_name = "MODE")]
-    snapshot_provisioning: Option<Provisioning>,
+    snapshot_provisioning: Option<SnapshotProvisioning>,
     /// Maximum commands per second, such as 10k, reads and writes combined. 0 means unlimited
     #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     iops_limit: Option<u64>,
@@ -102,12 +105,21 @@ enum WriteCache {
     WriteThrough,
 }
 
-/// Value of `--snapshot-provisioning`.
+/// Value of `--provisioning`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Provisioning {
-    /// Only what is allocated, but at least the volume's size. Writes fail if the pool fills up
+    /// Its whole size is set aside, so it can always write what it has not written yet
+    Reserved,
+    /// It takes only what it has written. Writes fail if a pool's unreserved space is used up
     Thin,
-    /// The volume's size in addition to what its snapshots hold
+}
+
+/// Value of `--snapshot-provisioning`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum SnapshotProvisioning {
+    /// Overwrites after a snapshot take unreserved space, and fail if that is used up
+    Thin,
+    /// A full rewrite stays reserved, in addition to what the snapshots hold
     Thick,
 }
 
@@ -160,7 +172,8 @@ impl SpecArgs {
         });
         let write_through = self.write_cache.map(|mode| mode == WriteCache::WriteThrough);
         let class = self.class.clone().map(|class| if class == ANY_CLASS { String::new() } else { class });
-        let thick_snapshots = self.snapshot_provisioning.map(|mode| mode == Provisioning::Thick);
+        let thick_snapshots = self.snapshot_provisioning.map(|mode| mode == SnapshotProvisioning::Thick);
+        let thin = self.provisioning.map(|mode| mode == Provisioning::Thin);
         let spec = VolumeSpec {
             replica_count: mask.field("replica_count", self.replicas),
             failure_domain: mask.field("failure_domain", self.failure_domain.clone()),
@@ -168,6 +181,7 @@ impl SpecArgs {
             pinned_node: mask.field("pinned_node", self.pin.clone()),
             locality: mask.field("locality", locality).into(),
             write_through: mask.field("write_through", write_through.map(Some)),
+            thin: mask.field("thin", thin.map(Some)),
             thick_snapshots: mask.field("thick_snapshots", thick_snapshots),
             io_limits: Some(IoLimits {
                 iops: mask.field("io_limits.iops", self.iops_limit),

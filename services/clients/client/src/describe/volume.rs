@@ -105,9 +105,17 @@ pub fn trash_settings(settings: TrashSettings) -> String {
         return "the trash is turned off, so every deletion is permanent".to_owned();
     }
     format!(
-        "the trash keeps up to {} volumes for {}, unless their space is needed",
-        settings.max_volumes,
-        format_interval(settings.retention_seconds)
+        "the trash keeps volumes for {}, or for at least {} if their space is needed",
+        format_interval(settings.retention_seconds),
+        format_interval(settings.minimum_seconds)
+    )
+}
+
+/// Explains that the volume `name` has been undeleted without its reservation.
+pub fn lost_reservation(name: &str) -> String {
+    format!(
+        "its reservation no longer fits, so the volume is thin now, and writes fail if a pool fills up; free space, and \
+         run `ashlar volume set {name} --provisioning reserved`"
     )
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use ashlar_client::describe::volume::lost_reservation;
 use ashlar_client::display::{format_interval, format_time, host_name};
 use ashlar_client::requests::update_volume;
 use ashlar_client::units::format_bytes;
@@ -23,7 +24,7 @@ use super::projects::{NamedVolume, Projects};
 use super::values::Values;
 use crate::cluster::query;
 use crate::context::Context;
-use crate::view::{Section, url};
+use crate::view::{Section, capitalize, url};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -225,9 +226,10 @@ fn deletion_consequences(volume: &Volume, name: &str, trash: TrashSettings) -> V
         format!("{what} is deleted permanently, because the trash is turned off.")
     } else {
         format!(
-            "{what} moves to the trash. Its data is destroyed after {}, or earlier if the trash is full or the \
-             space is needed. Until then, you can undelete it.",
-            format_interval(trash.retention_seconds)
+            "{what} moves to the trash. Its data is destroyed after {}, or after {} if the space is needed. \
+             Until then, you can undelete it.",
+            format_interval(trash.retention_seconds),
+            format_interval(trash.minimum_seconds)
         )
     }];
     if volume.spec().delete_protection {
@@ -303,9 +305,15 @@ impl Action for Undelete {
     async fn run(&self, cx: &Context, values: &Values) -> Result<Done, Problem> {
         let name = values.volume_name("name")?;
         let request = UndeleteVolumeRequest { name: self.volume.name.clone(), display_name: name.to_owned() };
-        cx.call(|channel| async { TrashServiceClient::new(channel).undelete_volume(request).await }).await?;
+        let response = cx
+            .call(|channel| async { TrashServiceClient::new(channel).undelete_volume(request).await })
+            .await?;
         wait_until_open(cx, &self.volume.uid).await;
-        let message = format!("Volume {} was undeleted.", self.projects.spell(&self.volume.project, name));
+        let name = self.projects.spell(&self.volume.project, name);
+        let mut message = format!("Volume {name} was undeleted.");
+        if response.became_thin {
+            message += &format!(" {}.", capitalize(&lost_reservation(&name)));
+        }
         Ok(Done { url: url::volume(&self.volume.uid), message })
     }
 }
@@ -317,7 +325,8 @@ mod tests {
     use super::*;
 
     fn consequences(volume: &Volume, retention_seconds: u32) -> String {
-        deletion_consequences(volume, "db", TrashSettings { retention_seconds, max_volumes: 1 }).join(" ")
+        deletion_consequences(volume, "db", TrashSettings { retention_seconds, minimum_seconds: 3600 })
+            .join(" ")
     }
 
     #[test]

@@ -38,8 +38,8 @@ struct RestOfPool {
     pool: PoolId,
     /// The capacity of the attached devices that stay.
     capacity_bytes: u64,
-    /// The data on all devices of the pool.
-    used_bytes: u64,
+    /// The data in the pool beyond what is provisioned, which thin volumes have written since their last reports.
+    unprovisioned_bytes: u64,
 }
 
 impl RestOfPool {
@@ -50,8 +50,7 @@ impl RestOfPool {
         let tombstones = state.tombstones.get(&self.pool).into_iter().flat_map(BTreeMap::values);
         let unfreed_bytes: u64 = tombstones.map(|tombstone| tombstone.bytes).sum();
         let provisioned_bytes = pool.provisioned_bytes.saturating_sub(unfreed_bytes);
-        provisioned_bytes <= pool.limit_for(self.capacity_bytes)
-            && self.used_bytes.min(provisioned_bytes) <= self.capacity_bytes
+        provisioned_bytes.saturating_add(self.unprovisioned_bytes) <= self.capacity_bytes
     }
 }
 
@@ -187,7 +186,7 @@ impl<E: Environment> DeviceAdmin<E> {
         Ok(())
     }
 
-    /// Purges the trash if that lets the rest of a pool take the data of a device (CONTROL C64). Returns whether it
+    /// Purges old trash if that lets the rest of a pool take the data of a device (CONTROL C64). Returns whether it
     /// can now.
     async fn make_room_in_pool(&self, device: DeviceId) -> Result<bool, AgentError> {
         if trash::trashed(&self.node.env().read_local().await?.state).is_empty() {
@@ -205,7 +204,7 @@ impl<E: Environment> DeviceAdmin<E> {
             let reports = self.node.env().reports().await;
             let now_ms = platform.unix_time_s() * 1000;
             let view = ClusterView { state: &state, live_nodes: &live_nodes, reports: &reports, now_ms };
-            match trash::relief_for_request(view, |view| rest.suffices(view.state)) {
+            match trash::relief_for_request(view, None, |view| rest.suffices(view.state)) {
                 Relief::Impossible => return Ok(false),
                 Relief::Pending => platform.sleep(POLL_INTERVAL).await,
                 Relief::Purge(command) => self.node.commit(*command).await?,
@@ -259,9 +258,11 @@ impl<E: Environment> DeviceAdmin<E> {
         let staying = staying.map(|(id, _)| *id).filter(|id| *id != device && !devices.is_read_only(*id));
         let capacity_bytes = devices.pool_capacity(staying);
         let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
-        let used_bytes =
+        let used_bytes: u64 =
             statuses.filter(|status| status.pool_id == pool).map(|status| status.used_bytes).sum();
-        Ok(Some(RestOfPool { pool, capacity_bytes, used_bytes }))
+        let provisioned_bytes = state.pools.get(&pool).map_or(0, |pool| pool.provisioned_bytes);
+        let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
+        Ok(Some(RestOfPool { pool, capacity_bytes, unprovisioned_bytes }))
     }
 
     /// Returns whether provisioned space depends on a device, which may hold no shard yet.

@@ -7,8 +7,7 @@
 //! | `device_drain` | `DeviceAdmin`: adds, drains and rebuilds devices |
 //! | `pool_import`, `import_plan` | `PoolImporter`: takes over the devices of another node |
 //! | `shard_moves` | the policy for moving shards between local devices |
-//! | `shared_space` | the limit on volumes with thin snapshots |
-//! | `trash_usage` | `TrashUsage`: the space of the volumes in the trash |
+//! | `shared_space` | `SharedSpaceLimiter`: the limit on thin volumes and snapshots |
 
 mod cache_reports;
 pub(crate) mod device_drain;
@@ -18,4 +17,3 @@ mod pool_wait;
 pub(crate) mod registration;
 pub(crate) mod shard_moves;
 pub(crate) mod shared_space;
-pub(crate) mod trash_usage;

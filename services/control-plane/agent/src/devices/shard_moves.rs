@@ -28,10 +28,17 @@ fn layered_space(volume: &Volume, index: SegmentIndex) -> Option<LayeredSpace> {
         Some(Access::ReadOnly) | None => HeadSpace::None,
         Some(Access::ReadWrite) if volume.is_plain() => return None,
         Some(Access::ReadWrite) if is_copying && !history.snapshots.is_empty() => HeadSpace::Flattening,
-        Some(Access::ReadWrite) if volume.has_thin_snapshots() => HeadSpace::Thin,
+        Some(Access::ReadWrite) if volume.spec.is_thin => HeadSpace::Thin,
         Some(Access::ReadWrite) => HeadSpace::Packed,
     };
-    let held_bytes = if volume.spec.has_thick_snapshots { segment.history.usage.held_bytes } else { 0 };
+    let usage = segment.history.usage;
+    let held_bytes = if volume.has_thin_snapshots() {
+        usage.excess_bytes
+    } else if volume.spec.has_thick_snapshots {
+        usage.held_bytes
+    } else {
+        0
+    };
     Some(LayeredSpace { head, held_extents: held_bytes.div_ceil(EXTENT_BYTES) })
 }
 

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `revisions` | has each committed history persisted, and then applies it to the data cores |
 //! | `cut` | cuts and seals the pending snapshot, together with the other primaries of its group |
-//! | `reclamation` | frees the space of deleted snapshots, and reports what the others hold |
+//! | `reclamation` | frees the space of deleted snapshots, and reports what the volume holds |
 //! | `ancestors` | flattens a clone; has corrupt inherited blocks repaired |
 //! | `revert` | copies the blocks of a snapshot back into the head |
 //!
@@ -34,14 +34,14 @@ use crate::history::revisions::Revisions;
 use crate::node::failures::{FailureLog, Task};
 use crate::session::Session;
 
-/// Runs the activities from the volume's first snapshot or ancestor until it is closed.
+/// Runs the activities until the volume is closed. A reserved volume needs none before its first snapshot or ancestor.
 pub(crate) async fn run<E: Environment>(
     session: &Session<'_, E>,
     calls: &AgentCalls<E>,
     failures: &FailureLog,
 ) {
     let history = session.history();
-    let has_history = history.wait_until(|history| !history.committed().is_plain());
+    let has_history = history.wait_until(|history| history.committed().is_measured());
     if history.until_closed(has_history).await.is_none() {
         return;
     }

@@ -1,4 +1,4 @@
-//! Frees the space of deleted snapshots, and reports what the others hold (SNAPSHOTS A4, CONTROL C33).
+//! Frees the space of deleted snapshots, and reports what the volume holds (SNAPSHOTS A4, CONTROL C33).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::snapshots::{History, SnapshotCommand, SnapshotUsage};
-use ashlar_control::state::Rejection;
+use ashlar_control::state::{EXTENT_BYTES, Rejection};
 use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::{BLOCK_BYTES, Bug, Instant, SegmentIndex};
 use ashlar_store::lane::Footprint;
@@ -20,6 +20,9 @@ use crate::state::open_history::OpenHistory;
 
 /// Time between runs while the record is unchanged. Discards leave free cells, and writes change the reported usage.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Likewise for a thin volume, whose replicas are rebuilt and moved by the size that was last reported.
+const THIN_IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delay after the first run that leaves work. It doubles with each further one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,7 +57,7 @@ impl LastRun {
 
 /// Returns the applied record, unless a snapshot is pending, during which reports are rejected.
 fn without_cut(history: &OpenHistory) -> Option<Rc<Volume>> {
-    history.applied().filter(|volume| volume.history.cut.is_none() && !volume.is_plain())
+    history.applied().filter(|volume| volume.history.cut.is_none() && volume.is_measured())
 }
 
 /// Runs after each change that may free space, and periodically.
@@ -151,9 +154,11 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
         } else {
             None
         };
+        let is_growing = volume.spec.is_thin && !volume.is_hidden();
+        let idle_interval = if is_growing { THIN_IDLE_INTERVAL } else { IDLE_INTERVAL };
         self.last_run.replace(Some(LastRun {
             volume,
-            next_at: self.session.node().platform().now() + backoff.unwrap_or(IDLE_INTERVAL),
+            next_at: self.session.node().platform().now() + backoff.unwrap_or(idle_interval),
             backoff,
             corrupt_blocks,
         }));
@@ -165,7 +170,7 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
 #[derive(Default)]
 struct SegmentFootprint {
     held: Footprint,
-    /// Measured only if the snapshots are thin.
+    /// Measured only if the volume is charged for it.
     allocated: Footprint,
 }
 
@@ -176,6 +181,7 @@ impl SegmentFootprint {
             held_bytes: bytes(self.held),
             cells: self.held.cells,
             allocated_bytes: bytes(self.allocated),
+            excess_bytes: self.allocated.excess_extents.saturating_mul(EXTENT_BYTES),
         }
     }
 }
@@ -184,10 +190,10 @@ impl SegmentFootprint {
 pub(super) async fn measure<E: Environment>(
     session: &Session<'_, E>,
 ) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
-    let is_thin = !session.history().committed().spec.has_thick_snapshots;
+    let needs_allocation = session.history().committed().is_charged_for_allocation();
     let cores = session.on_cores(async move |shards| {
         let held = shards.footprint().await?;
-        let allocated = if is_thin { shards.allocation().await? } else { BTreeMap::new() };
+        let allocated = if needs_allocation { shards.allocation().await? } else { BTreeMap::new() };
         Ok((held, allocated))
     });
     let mut segments = BTreeMap::<SegmentIndex, SegmentFootprint>::new();

@@ -63,7 +63,7 @@ impl Task {
             Task::Devices => "drain or rebuild device",
             Task::DeviceGrowth => "grow device",
             Task::ShardMoves => "move shards",
-            Task::SharedSpace => "limit the space of snapshots",
+            Task::SharedSpace => "limit the space of thin volumes and snapshots",
             Task::GarbageCollection => "free obsolete replicas",
             Task::StateBackup => "back up node state",
             Task::Keys => "rotate the master key",

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::PoolId;
 use ashlar_control::nodes::{Node, Pool};
 use ashlar_control::recovery::Backup;
 use ashlar_control::state::State;
@@ -58,13 +57,12 @@ pub(crate) async fn save_roster<E: Environment>(
     state: &State,
     saved: Option<&State>,
 ) -> Result<(), AgentError> {
-    let settings = |(id, pool): (&PoolId, &Pool)| (*id, pool.overcommit_percent);
     let is_saved = saved.is_some_and(|saved| {
         saved.feature_level == state.feature_level
             && saved.members == state.members
             && saved.nodes == state.nodes
             && saved.encryption == state.encryption
-            && saved.pools.iter().map(settings).eq(state.pools.iter().map(settings))
+            && saved.pools.keys().eq(state.pools.keys())
     });
     // Until this process is registered, the member may still be replaying old log entries.
     if is_saved || state.nodes.get(&node.id()).is_none_or(|known| known.instance != node.instance()) {

@@ -106,7 +106,6 @@ pub const METHODS: &[Method] = &[
     ("NodeService/RemoveNode", Cluster, &[Admin]),
     ("NodeService/StartMaintenance", Cluster, &[Admin]),
     ("NodeService/UncordonNode", Cluster, &[Admin]),
-    ("NodeService/UpdatePool", Cluster, &[Admin]),
     ("OperationService/GetOperation", Project, &[Admin, Viewer]),
     ("OperationService/GetRebalanceSettings", Cluster, &[Admin, Viewer]),
     ("OperationService/ListOperations", Project, &[Admin, Viewer]),

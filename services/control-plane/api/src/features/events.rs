@@ -184,7 +184,6 @@ fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
         | EventKind::Device { .. }
         | EventKind::Host { .. }
         | EventKind::Node { .. }
-        | EventKind::Overcommit { .. }
         | EventKind::Cluster { .. } => None,
     }
 }
@@ -234,7 +233,7 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,
         VolumeChange::NodeChanged => EventType::VolumePinnedNodeChanged,
         VolumeChange::Deleted | VolumeChange::Trashed => EventType::VolumeDeleted,
-        VolumeChange::Undeleted => EventType::VolumeUndeleted,
+        VolumeChange::Undeleted | VolumeChange::UndeletedThin => EventType::VolumeUndeleted,
         VolumeChange::Purged(PurgeCause::Requested | PurgeCause::Expired) => EventType::VolumePurged,
         VolumeChange::Purged(_) => EventType::VolumePurgedEarly,
         VolumeChange::Protected | VolumeChange::Unprotected => EventType::VolumeProtectionChanged,
@@ -318,10 +317,6 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             ClusterChange::CaRotationFinished => EventType::CaRotationFinished,
             ClusterChange::Upgraded => EventType::ClusterUpgraded,
         },
-        EventKind::Overcommit { node, .. } => {
-            proto.node = node.clone();
-            EventType::PoolOvercommitChanged
-        }
         EventKind::Device { device, node, pool, change, .. } => {
             proto.pool.clone_from(pool);
             proto.node = node.clone();

@@ -1,7 +1,7 @@
 //! `TrashService` handlers.
 
 use ashlar_control::Command;
-use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
+use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
 use ashlar_control::state::State;
 use ashlar_control::trash::{self, TRASH_AGE_STEP_S, TrashSettings, TrashedVolume};
 use ashlar_control::volumes::VolumeHealth;
@@ -12,7 +12,7 @@ use ashlar_workflows as workflows;
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::resource_id;
 use ashlar_workflows::scope::bare_name;
-use ashlar_workflows::trash::find_trashed;
+use ashlar_workflows::trash::{Undeleted, find_trashed};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
@@ -23,7 +23,7 @@ use crate::features::volumes::requests::describe_volume;
 type Reply<T> = Result<Response<T>, Status>;
 
 fn settings_to_proto(settings: TrashSettings) -> v1::TrashSettings {
-    v1::TrashSettings { retention_seconds: settings.retention_s, max_volumes: settings.volumes_max }
+    v1::TrashSettings { retention_seconds: settings.retention_s, minimum_seconds: settings.minimum_s() }
 }
 
 /// Estimates the Unix time in seconds at which a volume expires. The time since its deletion is the best guess of its
@@ -50,7 +50,7 @@ fn to_proto(
         former_name: volume.bare_name().to_owned(),
         project: volume.project().to_owned(),
         size_bytes: volume.bytes,
-        provisioned_bytes: volume.space_by_pool().into_values().fold(0, u64::saturating_add),
+        provisioned_bytes: trashed.held_bytes(),
         delete_time: Some(timestamp(entry.deleted_ms / 1000)),
         expire_time: Some(timestamp(expiry_s(state, trashed, now_s))),
         health: health_to_proto(health).into(),
@@ -84,8 +84,10 @@ impl TrashService for Api {
         request: Request<v1::UndeleteVolumeRequest>,
     ) -> Reply<v1::UndeleteVolumeResponse> {
         let v1::UndeleteVolumeRequest { name, display_name } = request.into_inner();
-        let id = workflows::trash::undelete_volume(self, resource_id("trash", &name)?, &display_name).await?;
-        Ok(Response::new(v1::UndeleteVolumeResponse { volume: Some(describe_volume(self, id).await?) }))
+        let Undeleted { volume, became_thin } =
+            workflows::trash::undelete_volume(self, resource_id("trash", &name)?, &display_name).await?;
+        let volume = Some(describe_volume(self, volume).await?);
+        Ok(Response::new(v1::UndeleteVolumeResponse { volume, became_thin }))
     }
 
     async fn purge_volume(&self, request: Request<v1::PurgeVolumeRequest>) -> Reply<v1::PurgeVolumeResponse> {
@@ -101,12 +103,12 @@ impl TrashService for Api {
     ) -> Reply<v1::UpdateTrashSettingsResponse> {
         let v1::UpdateTrashSettingsRequest { settings, update_mask } = request.into_inner();
         let settings = settings.unwrap_or_default();
-        let mut retention_s = None;
-        let mut volumes_max = None;
+        let mut trash = None;
         for path in update_mask.unwrap_or_default().paths {
             match path.as_str() {
-                "retention_seconds" => retention_s = Some(settings.retention_seconds),
-                "max_volumes" => volumes_max = Some(settings.max_volumes),
+                "retention_seconds" => {
+                    trash = Some(TrashSettings { retention_s: settings.retention_seconds })
+                }
                 other => {
                     return Err(
                         Reason::InvalidField.status(format!("update_mask: {other} cannot be changed"))
@@ -114,7 +116,6 @@ impl TrashService for Api {
                 }
             }
         }
-        let trash = Some(TrashUpdate { retention_s, volumes_max });
         let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
         workflows::submit(self, Command::Cluster(ClusterCommand::Update { update })).await?;
         let settings = self.plane.read(|state| state.trash).await?;

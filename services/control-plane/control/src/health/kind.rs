@@ -156,14 +156,12 @@ kinds! {
     /// connections may fail and I/O may wait. Or, in the last minute, the node has refused an NVMe or API connection
     /// because all are in use, or because a project, host or credential has used up its share.
     NodeResourcesLow: Warning,
-    /// Less than 10% of a pool is physically free.
+    /// Less than 10% of a pool or of its unreserved space is free, or too little for the next snapshot of a volume.
+    /// While unreserved space is low, policies take no additional snapshots.
     PoolNearFull: Warning,
-    /// Less than 3% of a pool is physically free, and its volumes can still write more than that. Or less than 3% is
-    /// left of the space that its volumes with thin snapshots share.
+    /// Less than 3% of a pool's unreserved space is free, so writes to thin volumes and overwrites after a snapshot are
+    /// about to fail. Or the pool is almost full, and has shrunk below its reservations.
     PoolFull: Critical,
-    /// Less than 10% is left of the space that a pool's volumes with thin snapshots share. Or the pool cannot reserve
-    /// the next thick snapshot, or thick snapshots hold 80% of the space up to that point.
-    SnapshotSpaceLow: Warning,
     /// The snapshot index on a node needs at least 80% of its memory limit.
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones are refused.
@@ -253,7 +251,6 @@ impl Kind {
             | Self::NodeResourcesLow
             | Self::PoolNearFull
             | Self::PoolFull
-            | Self::SnapshotSpaceLow
             | Self::SnapshotIndexLarge
             | Self::BackupFailing
             | Self::BackupDamaged

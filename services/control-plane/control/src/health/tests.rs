@@ -313,7 +313,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
     // Of 100 segments, 2.25 are needed for the head and the next snapshot.
     for (segments, expected) in [
         (78, &[][..]),
-        (79, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
+        (79, &["PoolNearFull pool n1/p1: thick snapshots hold 4.9 GiB", "PoolNearFull pool n2/p2"]),
         (1, &[]),
     ] {
         let segments =

@@ -117,15 +117,6 @@ pub enum EventKind {
         /// The type of change.
         change: ClusterChange,
     },
-    /// A pool's provisioning limit changed.
-    Overcommit {
-        /// The pool's node.
-        node: String,
-        /// The pool name.
-        pool: String,
-        /// The new limit as a percentage of the capacity.
-        percent: u32,
-    },
     /// A device changed.
     Device {
         device: DeviceId,
@@ -209,6 +200,8 @@ pub enum VolumeChange {
     Trashed,
     /// The volume was taken out of the trash.
     Undeleted,
+    /// The volume was undeleted without its reservation, which no longer fitted.
+    UndeletedThin,
     /// The volume was in the trash, and has been deleted permanently.
     Purged(PurgeCause),
     /// Delete protection was turned on.
@@ -406,6 +399,7 @@ impl VolumeChange {
             Self::Deleted => "was deleted",
             Self::Trashed => "was deleted, and moved to the trash",
             Self::Undeleted => "was undeleted",
+            Self::UndeletedThin => "was undeleted as a thin volume, because its reservation no longer fits",
             Self::Purged(cause) => cause.description(),
             Self::Protected => "is protected from deletion",
             Self::Unprotected => "is no longer protected from deletion",
@@ -486,9 +480,6 @@ impl fmt::Display for EventKind {
                 None => write!(f, "{} cleared for {subject}", key.kind),
             },
             Self::Cluster { change } => f.write_str(change.description()),
-            Self::Overcommit { node, pool, percent } => {
-                write!(f, "pool {node}/{pool} can now be provisioned to {percent}% of its capacity")
-            }
             Self::Device { node, pool, path, change, .. } => {
                 let text = match change {
                     DeviceChange::Added => "was added",

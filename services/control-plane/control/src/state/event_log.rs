@@ -40,7 +40,7 @@ impl EventKind {
             Self::Reconcile { volume, .. } | Self::Condition { volume, .. } => &volume.as_ref()?.name,
             Self::Host { host, .. } => host,
             Self::Incident(_) => return None,
-            Self::Cluster { .. } | Self::Overcommit { .. } | Self::Device { .. } | Self::Node { .. } => {
+            Self::Cluster { .. } | Self::Device { .. } | Self::Node { .. } => {
                 return None;
             }
         };

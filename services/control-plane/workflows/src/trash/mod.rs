@@ -1,9 +1,10 @@
 //! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
 //!
-//! [`delete_volume`] normally moves a volume to the trash, where it keeps its space. When another request is refused
-//! for lack of space, `make_room` finds out on a copy of the state whether purging would help, purges, and lets the
-//! request try again.
+//! [`delete_volume`] normally moves a volume to the trash, where it keeps its data. When another request is refused for
+//! lack of space, `make_room` finds out on a copy of the state whether purging the volumes that are past the minimum
+//! time would help, purges, and lets the request try again. Younger volumes are only named in the refusal.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use ashlar_control::snapshots::{self, SnapshotCommand, assume_sealed};
 use ashlar_control::state::State;
 use ashlar_control::trash::{self, PurgeCause, Relief, TrashCommand, TrashedVolume};
 use ashlar_control::volumes::{Deletion, VolumeCommand};
-use ashlar_control::{ClusterView, Command};
+use ashlar_control::{ClusterView, Command, Size};
 use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
@@ -33,13 +34,16 @@ use crate::volumes::spec::parse_name;
 /// A request starts no purge later than this, so that it can still see the space before its [`SPACE_TIMEOUT`].
 const PURGE_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// How long an undelete waits for space that is being freed.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Maximum number of volumes that an error lists.
 const LISTED_MAX: usize = 8;
 
 /// The ID of the snapshot in a [`Trial::Snapshot`].
 pub(crate) const TRIAL_SNAPSHOT: SnapshotId = SnapshotId(Uuid::nil());
 
-/// A refused request, in a form that can be tried on a forecast of the cluster.
+/// A refused request, in a form that can be tried on a copy of the state.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Trial<'a> {
     /// See `execute_with`.
@@ -151,11 +155,20 @@ pub async fn delete_volume(
     Ok(trash::trashed_volume(&state, volume).map(|trashed| trashed.volume.display_name(volume)))
 }
 
-/// Takes a volume out of the trash, and returns its ID. An empty `new_name` stands for its former one.
+/// A volume that has been taken out of the trash.
+#[derive(Debug, Clone, Copy)]
+pub struct Undeleted {
+    pub volume: VolumeId,
+    /// Whether its reservation no longer fitted.
+    pub became_thin: bool,
+}
+
+/// Takes a volume out of the trash, as a thin one if its reservation no longer fits. An empty `new_name` stands for its
+/// former one.
 ///
 /// # Errors
 /// Fails if `key` selects no single volume in the trash, or another volume has the name.
-pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) -> Result<VolumeId, Status> {
+pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) -> Result<Undeleted, Status> {
     let state = client.read().await?;
     let trashed = find_trashed(&state, client.scope(), key)?;
     let volume = trashed.id;
@@ -170,8 +183,45 @@ pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) ->
             .status(format!("another volume is named {name}; choose a different name with --name")));
     }
     let stays_closed = client.scope().limit().is_some();
-    change_trash(client, TrashCommand::Undelete { volume, name, stays_closed }).await?;
-    Ok(volume)
+    let undelete = |becomes_thin| {
+        Command::Trash(TrashCommand::Undelete { volume, name: name.clone(), stays_closed, becomes_thin })
+    };
+    let was_thin = trashed.volume.spec.is_thin;
+    let becomes_thin = !was_thin && !wait_for_reservation(client, volume, &undelete(false)).await?;
+    submit(client, undelete(becomes_thin)).await?;
+    let is_thin = client.read().await?.volumes.get(&volume).is_some_and(|record| record.spec.is_thin);
+    Ok(Undeleted { volume, became_thin: is_thin && !was_thin })
+}
+
+/// Returns whether `undelete` can give a volume its reservation back. Waits for space that is being freed, because the
+/// volume that took its place has often just been deleted. Nothing is purged for it.
+async fn wait_for_reservation(
+    client: &impl Client,
+    id: VolumeId,
+    undelete: &Command,
+) -> Result<bool, Status> {
+    let fits = |view: ClusterView<'_>| {
+        let mut after = view.state.clone();
+        // Any other refusal is for the real command to report.
+        simulate_command(client, &mut after, undelete.clone()).is_err()
+            || (after.volumes.get(&id).is_some_and(|volume| !volume.spec.is_thin)
+                && snapshots::check_growth(view, &after, id).is_ok())
+    };
+    let started = client.now();
+    loop {
+        let state = client.read().await?;
+        let observation = observe(client, client.live_nodes().await?).await;
+        let view = observation.view(&state);
+        if fits(view) {
+            return Ok(true);
+        }
+        if client.now().since(started) >= RESERVATION_TIMEOUT
+            || trash::relief_for_request(view, None, fits) != Relief::Pending
+        {
+            return Ok(false);
+        }
+        client.sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Permanently deletes a volume in the trash.
@@ -180,11 +230,7 @@ pub async fn undelete_volume(client: &impl Client, key: &str, new_name: &str) ->
 /// Fails if it has left the trash meanwhile.
 pub async fn purge(client: &impl Client, trashed: TrashedVolume<'_>) -> Result<(), Status> {
     let volumes = vec![trashed.reference()];
-    change_trash(client, TrashCommand::Purge { volumes, cause: PurgeCause::Requested }).await
-}
-
-async fn change_trash(client: &impl Client, change: TrashCommand) -> Result<(), Status> {
-    submit(client, Command::Trash(change)).await
+    submit(client, Command::Trash(TrashCommand::Purge { volumes, cause: PurgeCause::Requested })).await
 }
 
 /// Starts to flatten a clone.
@@ -201,11 +247,11 @@ pub async fn flatten(client: &impl Client, volume: VolumeId) -> Result<(), Statu
     }
 }
 
-/// Purges as much of the trash as a request needs that was refused in `state`, and pauses while nodes free the
+/// Purges old volumes from the trash for a request that was refused in `state`, and pauses while nodes free the
 /// space. The caller then repeats the request with the same `waiting_since`, which is `None` at first.
 ///
 /// # Errors
-/// Returns the refusal, or the one that would remain with an empty trash. Nothing is purged in that case.
+/// Returns the refusal, or the one that would remain without them. Nothing is purged in that case.
 pub(crate) async fn make_room(
     client: &impl Client,
     state: &State,
@@ -220,7 +266,7 @@ pub(crate) async fn make_room(
     let view = observation.view(state);
     let now = client.now();
     let waited = now.since(*waiting_since.get_or_insert(now));
-    let relief = trash::relief_for_project(view, client.scope().project(), |view| {
+    let relief = trash::relief_for_request(view, client.scope().project(), |view| {
         try_out(client, view, trial).is_ok()
     });
     match relief {
@@ -243,7 +289,8 @@ pub(crate) async fn make_room(
     Ok(())
 }
 
-/// Returns `state` with an empty trash, if a request that it has refused would succeed then. Purges nothing.
+/// Returns `state` without the trash that may be purged, if a request that it has refused would succeed then. Purges
+/// nothing.
 pub(crate) async fn assume_room(
     client: &impl Client,
     state: &State,
@@ -258,13 +305,43 @@ pub(crate) async fn assume_room(
     try_without_trash(client, view, trial)
 }
 
-/// Like [`try_out`] with an empty trash, so that a refusal says how much a purge would make room for.
+/// Like [`try_out`] without the trash that may be purged, so that a refusal says how much that would make room for.
 fn try_without_trash(client: &impl Client, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
-    let forecast = trash::without_trash(view);
-    try_out(client, forecast.view(), trial).map_err(|refusal| match trial {
-        Trial::Request { request, .. } => add_what_fits(forecast.view(), request, refusal),
-        Trial::Command(_) | Trial::Snapshot { .. } => refusal,
+    let state = trash::without_purgeable(view);
+    let view = ClusterView { state: &state, ..view };
+    try_out(client, view, trial).map_err(|refusal| {
+        let refusal = match trial {
+            Trial::Request { request, .. } => add_what_fits(view, request, refusal),
+            Trial::Command(_) | Trial::Snapshot { .. } => refusal,
+        };
+        add_what_to_purge(client, view, trial, refusal)
     })
+}
+
+/// Names the caller's largest volumes in the trash, if purging all of them would let a refused request succeed.
+fn add_what_to_purge(
+    client: &impl Client,
+    view: ClusterView<'_>,
+    trial: Trial<'_>,
+    refusal: Status,
+) -> Status {
+    let mut own = trashed_in(view.state, client.scope());
+    let emptied = trash::without(view, &Vec::from_iter(own.iter().map(TrashedVolume::reference)));
+    let Some(reason) = Reason::from_status(&refusal) else { return refusal };
+    if own.is_empty() || try_out(client, ClusterView { state: &emptied, ..view }, trial).is_err() {
+        return refusal;
+    }
+    own.sort_by_cached_key(|trashed| Reverse(trashed.held_bytes()));
+    let largest = own.iter().take(LISTED_MAX);
+    let names = Vec::from_iter(largest.map(|trashed| {
+        format!("{} ({})", trashed.volume.display_name(trashed.id), Size(trashed.held_bytes()))
+    }));
+    reason.status(format!(
+        "{}. The space is held by volumes that were deleted too recently to be purged automatically; if they are no \
+         longer needed, run `ashlar trash purge` for {}",
+        refusal.message(),
+        names.join(", ")
+    ))
 }
 
 /// Returns the state after a request, with all checks that it would have to pass.

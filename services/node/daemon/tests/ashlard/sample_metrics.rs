@@ -171,7 +171,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         capacity_bytes: 100,
         is_volatile: false,
         cache: None,
-        overcommit_percent: None,
+
         provisioned_bytes: 60,
     };
     ClusterStatus {

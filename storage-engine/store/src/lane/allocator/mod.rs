@@ -6,12 +6,11 @@ pub(super) mod space_limit;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Bug, Disk, World};
 
-use self::space_limit::SpaceLimit;
+use self::space_limit::{Purpose, SpaceLimit};
 use super::base::LaneBase;
 use super::checksums::Checksums;
 use super::device::LaneDevice;
@@ -26,7 +25,6 @@ use super::tasks::{BackgroundTasks, TICK};
 use super::types::{Change, LaneError, Occupancy, Space};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::format::shard::{Origin, ShardStage};
 use crate::format::{ChangeSubject, PhysicalExtent, Record, Slab};
 use crate::ids::{EXTENT_BLOCKS, ExtentId, Version};
 
@@ -152,14 +150,18 @@ impl<W: World> Allocator<W> {
             if let Some(target) = self.try_begin_write(change) {
                 return Ok(target);
             }
-            if let Some(target) = self.allocate(change).await? {
+            if let Some(target) = self.allocate(change, Purpose::of(change)).await? {
                 return Ok(target);
             }
         }
     }
 
     /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
-    pub(super) async fn allocate(&self, change: Change) -> Result<Option<WritableExtent>, LaneError> {
+    pub(super) async fn allocate(
+        &self,
+        change: Change,
+        purpose: Purpose,
+    ) -> Result<Option<WritableExtent>, LaneError> {
         let mut failed_attempts = 0;
         while failed_attempts < SLAB_CLAIM_ATTEMPTS {
             self.reserve_next(change.extent).await?;
@@ -167,7 +169,7 @@ impl<W: World> Allocator<W> {
                 return Ok(None);
             }
             if self.tables.borrow().next_free().is_some() {
-                self.charge_extent(change)?;
+                self.charge_extent(change, purpose)?;
             }
             let allocated = self.tables.borrow_mut().allocate(change.extent, change.shard);
             if let Some(extent) = allocated {
@@ -322,31 +324,6 @@ impl<W: World> Allocator<W> {
         }
         written?;
         self.log.flush().await
-    }
-
-    /// Implements [`crate::lane::Lane::set_space_limit`].
-    pub(super) fn set_space_limit(&self, limit: Option<SpaceLimit>) {
-        self.space_limit.replace(limit);
-    }
-
-    /// Takes one extent from the limit, if that applies to the change. The copy of a moving shard replaces its source,
-    /// and so is exempt. An [`Origin::Equalization`] counts, but is never refused.
-    fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
-        debug_assert!(self.tables.borrow().next_free().is_some(), "an allocation that is charged succeeds");
-        let limit = self.space_limit.borrow();
-        let Some(limit) = limit.as_ref() else { return Ok(()) };
-        let stage = self.tables.borrow().shards.get(&change.shard).map(|shard| shard.stage);
-        if !limit.volumes.contains(&change.extent.segment.volume) || stage == Some(ShardStage::Incoming) {
-            return Ok(());
-        }
-        let take = |left: i64| (left > 0).then(|| left - 1);
-        let is_taken = limit.remaining_extents.fetch_update(Relaxed, Relaxed, take).is_ok();
-        let may_exceed =
-            change.origin == Origin::Equalization && !self.device.world.bug(Bug::LimitEqualization);
-        if is_taken || may_exceed || self.device.world.bug(Bug::IgnoreSpaceLimit) {
-            return Ok(());
-        }
-        Err(LaneError::NoSpace { extent: change.extent, is_temporary: limit.expects_space })
     }
 
     /// Returns the extent of `change`. If it has to be allocated, waits until that record is written.

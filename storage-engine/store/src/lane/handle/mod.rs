@@ -26,6 +26,7 @@ use super::transfer::Transfers;
 use super::types::{JournalPosition, LaneError, Occupancy, ShardReport, Space};
 use super::write::BlockWriter;
 use crate::format::Layout;
+use crate::format::shard::ShardSlot;
 use crate::qos::{BackgroundThrottle, FairQueue};
 
 /// Tick by which a lane starts its first checkpoint, late enough not to compete with volumes that are opening.
@@ -273,6 +274,12 @@ impl<W: World> Lane<W> {
     /// Sets whether [`LaneError::NoSpace`] is reported as temporary. Initially it is not.
     pub fn set_expects_space(&self, expects_space: bool) {
         self.0.metadata.allocator.set_expects_space(expects_space);
+    }
+
+    /// Returns the number of extents that a shard has beyond one for each logical extent that it has written. A
+    /// reservation does not cover them (SNAPSHOTS F9).
+    pub fn excess_extents(&self, shard: ShardSlot) -> u64 {
+        self.0.metadata.allocator.excess_extents(shard)
     }
 
     /// Makes the allocations of some volumes fail with [`LaneError::NoSpace`] once they exceed `limit`.

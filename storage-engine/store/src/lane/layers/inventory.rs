@@ -152,10 +152,11 @@ impl<W: World> Layers<W> {
         let slot = self.index.require_shard(shard)?;
         let extent_blocks = u64::from(Blocks::ALL.count());
         let PackUsage { packs, used_cells: cells, .. } = self.pack_usage(slot);
+        let excess_extents = self.allocator.excess_extents(slot);
         let has_homes = head.is_some_and(|head| head.is_base());
         if has_homes && self.lineage(slot) == Lineage::Original {
             // Reclamation folds the head's cells into its homes.
-            return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
+            return Ok(Footprint { held_blocks: packs * extent_blocks, cells, excess_extents });
         }
         let layers = self.index.cells();
         let own_cells = if let Some(index) = layers.get(slot)
@@ -168,6 +169,10 @@ impl<W: World> Layers<W> {
             0
         };
         let extents = if has_homes { packs } else { self.tables.borrow().extent_count(slot) };
-        Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
+        Ok(Footprint {
+            held_blocks: (extents * extent_blocks).saturating_sub(own_cells),
+            cells,
+            excess_extents,
+        })
     }
 }

@@ -13,6 +13,7 @@ use crate::checksum::Checksum;
 use crate::format::pack::PACK_CELLS;
 use crate::format::{Record, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, ShardId};
+use crate::lane::allocator::space_limit::Purpose;
 use crate::lane::allocator::subject;
 use crate::lane::exports::ExportChange;
 use crate::lane::journal::SpaceClass;
@@ -107,6 +108,7 @@ impl<W: World> Layers<W> {
         shard: ShardId,
         change: Change,
         count: usize,
+        purpose: Purpose,
     ) -> Result<Reservation<'_, W>, LaneError> {
         let mut failure = None;
         loop {
@@ -120,7 +122,7 @@ impl<W: World> Layers<W> {
             let pack = pack_ids(shard).find(|pack| self.tables.borrow().find(*pack).is_none());
             let pack = pack.ok_or(LaneError::NoSpace { extent: change.extent, is_temporary: false })?;
             // Cells may be released while the allocation waits for space, so a failure is followed by another attempt.
-            failure = match Box::pin(self.begin_allocation(redirect(change, pack.index))).await {
+            failure = match Box::pin(self.begin_allocation(redirect(change, pack.index), purpose)).await {
                 Err(LaneError::NoSpace { is_temporary, .. }) => {
                     Some(LaneError::NoSpace { extent: change.extent, is_temporary })
                 }
@@ -131,9 +133,9 @@ impl<W: World> Layers<W> {
 
     /// Allocates an extent unless it exists. Does not wait for the record, which can therefore share a journal block
     /// with the first write.
-    pub(super) async fn begin_allocation(&self, change: Change) -> Result<(), LaneError> {
+    pub(super) async fn begin_allocation(&self, change: Change, purpose: Purpose) -> Result<(), LaneError> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let allocated = self.allocator.allocate(change).await;
+        let allocated = self.allocator.allocate(change, purpose).await;
         if let Err(LaneError::NoSpace { is_temporary, .. }) = allocated {
             self.refusals.update(|old| Refusals { count: old.count + 1, is_temporary });
         }

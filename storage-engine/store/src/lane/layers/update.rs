@@ -9,6 +9,7 @@ use crate::checksum::Checksum;
 use crate::format::shard::Origin;
 use crate::format::{PhysicalExtent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
+use crate::lane::allocator::space_limit::Purpose;
 use crate::lane::allocator::subject;
 use crate::lane::journal::SpaceClass;
 use crate::lane::journal::progress::Ticket;
@@ -47,11 +48,21 @@ impl<'a, W: World> UpdateSpace<'a, W> {
         Err(LaneError::NoSpace { extent: self.change.extent, is_temporary })
     }
 
-    async fn reserve_cells(&self, count: usize) -> Result<Reservation<'a, W>, LaneError> {
-        match self.check_not_refused() {
-            Ok(()) => self.layers.reserve_cells(self.shard, self.change, count).await,
-            Err(error) => self.layers.try_reserve_cells(self.change, count).ok_or(error),
+    async fn reserve_cells(&self, delta: Delta, count: usize) -> Result<Reservation<'a, W>, LaneError> {
+        if let Some(reservation) = self.layers.try_reserve_cells(self.change, count) {
+            return Ok(reservation);
         }
+        self.check_not_refused()?;
+        self.layers.reserve_cells(self.shard, self.change, count, self.purpose(delta)).await
+    }
+
+    /// Tells first writes, which a reservation covers, from copies on write (SNAPSHOTS F9).
+    fn purpose(&self, delta: Delta) -> Purpose {
+        let Change { shard, extent, .. } = self.change;
+        let has_old_home = !delta.is_base() && self.layers.tables.borrow().find(extent).is_some();
+        let cells = self.layers.index.cells();
+        let has_old_cells = cells.entries(shard, extent.index).any(|entry| !delta.contains(entry.layer));
+        if has_old_home || has_old_cells { Purpose::Other } else { Purpose::FirstWrite(extent.index) }
     }
 }
 
@@ -81,7 +92,7 @@ impl<W: World> Layers<W> {
         self.allocator.require_log(change).await?;
         let existing = self.existing_targets(delta, change, write.blocks);
         let missing = existing.iter().filter(|target| target.is_none()).count();
-        let reservation = space.reserve_cells(missing).await?;
+        let reservation = space.reserve_cells(delta, missing).await?;
         let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
         let targets: PerBlock<_> =
             existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
@@ -92,7 +103,7 @@ impl<W: World> Layers<W> {
         let needs_home = targets.iter().any(|(target, _)| target.index == change.extent.index);
         if needs_home && self.home(change, delta).is_none() {
             space.check_not_refused()?;
-            Box::pin(self.begin_allocation(change)).await?;
+            Box::pin(self.begin_allocation(change, Purpose::of(change))).await?;
         }
         self.journal_update(change, tag(TagKind::Data, delta, change, write.blocks), write.checksums).await?;
         self.scatter(write, &targets).await
@@ -117,10 +128,10 @@ impl<W: World> Layers<W> {
         let has_home = self.home(change, delta).is_some();
         let reservation = match (covering, has_home) {
             (Some(_), _) => None,
-            (None, false) => Some(space.reserve_cells(1).await?),
+            (None, false) => Some(space.reserve_cells(delta, 1).await?),
             // One cell can replace the whole home, but a discard must not fail for lack of that cell.
             (None, true) if blocks != Blocks::ALL => None,
-            (None, true) if self.allocator.has_free_extent() => space.reserve_cells(1).await.ok(),
+            (None, true) if self.allocator.has_free_extent() => space.reserve_cells(delta, 1).await.ok(),
             (None, true) => self.try_reserve_cells(change, 1),
         };
         let mark = match (covering, &reservation) {
@@ -158,7 +169,7 @@ impl<W: World> Layers<W> {
         }
         self.record_delta(change.shard, delta);
         let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
-        let reservation = space.reserve_cells(splits).await?;
+        let reservation = space.reserve_cells(delta, splits).await?;
         let mut spare = reservation.cells.iter();
         let update = self.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
         // Oldest first, starting with the home, so that a crash cannot expose an older version (SNAPSHOTS L5).

@@ -62,6 +62,14 @@ impl Uncommitted {
     }
 }
 
+/// What a shard has taken from the unreserved space of its pool (SNAPSHOTS F9). It is not persisted.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::lane) struct Excess {
+    pub(in crate::lane) extents: u64,
+    /// The number of the shard's homes and packs for which `extents` is valid.
+    pub(in crate::lane) allocated: u64,
+}
+
 /// Per-shard state of a lane.
 #[derive(Debug)]
 pub(in crate::lane) struct ShardState {
@@ -74,6 +82,7 @@ pub(in crate::lane) struct ShardState {
     ///
     /// [`Tables::pending_marks`]: crate::lane::tables::Tables::pending_marks
     pub(in crate::lane) mark_pending: bool,
+    pub(in crate::lane) excess: Excess,
 }
 
 impl ShardState {
@@ -85,6 +94,7 @@ impl ShardState {
             stage: ShardStage::Live,
             uncommitted: VecDeque::new(),
             mark_pending: false,
+            excess: Excess::default(),
         }
     }
 
@@ -97,6 +107,7 @@ impl ShardState {
             stage: entry.stage,
             uncommitted: VecDeque::new(),
             mark_pending: false,
+            excess: Excess::default(),
         }
     }
 

@@ -9,6 +9,7 @@ mod replica;
 mod rules;
 mod salvage;
 mod simulation;
+mod space_limit;
 pub(super) mod volume;
 mod workload;
 

@@ -144,7 +144,6 @@ fn pools(node: &Node) -> Markup {
                 td.capacity-cell { (usage_bar("Used", pool.used_bytes, pool.capacity_bytes)) }
                 td.num {
                     (format_bytes(pool.provisioned_bytes))
-                    @if pool.overcommit_percent > 100 { div.muted { "limit " (pool.overcommit_percent) "%" } }
                 }
                 td.num {
                     @if node.unreachable { span.muted { "node unreachable" } }

@@ -38,7 +38,7 @@ pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshne
         th scope="col" { "Deleted volume" }
         th scope="col" { "Health" }
         th.num.wide-only scope="col" { "Size" }
-        th.num.wide-only scope="col" { "Provisioned" }
+        th.num.wide-only scope="col" { "Holds" }
         th.wide-only scope="col" { "Deleted" }
         th scope="col" { "Expires" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }

@@ -16,11 +16,10 @@ use ashlar_proto::v1::{
     DrainNodeResponse, EndMaintenanceRequest, EndMaintenanceResponse, ListNodesRequest, ListNodesResponse,
     MarkNodeLostRequest, MarkNodeLostResponse, RebuildNodeRequest, RebuildNodeResponse, ReleaseNodeRequest,
     ReleaseNodeResponse, RemoveNodeRequest, RemoveNodeResponse, StartMaintenanceRequest,
-    StartMaintenanceResponse, UncordonNodeRequest, UncordonNodeResponse, UpdatePoolRequest,
-    UpdatePoolResponse,
+    StartMaintenanceResponse, UncordonNodeRequest, UncordonNodeResponse,
 };
 use ashlar_workflows as workflows;
-use ashlar_workflows::lookup::{find_node, find_pool, resource_id};
+use ashlar_workflows::lookup::{find_node, resource_id};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -146,28 +145,6 @@ impl NodeService for Api {
         let node = resolve_node(self, &request.get_ref().name).await?;
         self.commit(Command::Node(NodeCommand::Rebuild { node })).await?;
         Ok(Response::new(RebuildNodeResponse {}))
-    }
-
-    async fn update_pool(
-        &self,
-        request: Request<UpdatePoolRequest>,
-    ) -> Result<Response<UpdatePoolResponse>, Status> {
-        self.check_caller(request.metadata()).await?;
-        let UpdatePoolRequest { pool, update_mask } = request.into_inner();
-        if update_mask.unwrap_or_default().paths != ["overcommit_percent"] {
-            return Err(Reason::InvalidField.status("invalid update_mask: expected overcommit_percent"));
-        }
-        let desired = pool.unwrap_or_default();
-        let name = resource_id("pools", &desired.name)?;
-        let pool = find_pool(&self.plane.read(State::clone).await?, name)?;
-        let pool = pool.ok_or_else(|| {
-            Reason::NoSuchResource
-                .status(format!("pool {name} not found; specify NODE/POOL, as in `ashlar pool list`"))
-        })?;
-        self.commit(Command::Node(NodeCommand::SetOvercommit { pool, percent: desired.overcommit_percent }))
-            .await?;
-        let mut pools = self.plane.nodes(Delivery::Direct).await?.into_iter().flat_map(|node| node.pools);
-        Ok(Response::new(UpdatePoolResponse { pool: pools.find(|other| other.uid == pool.to_string()) }))
     }
 
     async fn mark_node_lost(

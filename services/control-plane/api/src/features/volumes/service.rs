@@ -7,7 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{self, Deletion, Format, VolumeCommand};
-use ashlar_control::{Command, operator, projects, trash};
+use ashlar_control::{ClusterView, Command, operator, projects, trash};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
@@ -259,7 +259,8 @@ impl VolumeService for Api {
         let (capacity, replica_count) = self
             .plane
             .query(|view| {
-                let capacity = volumes::capacity(trash::without_trash(view).view(), &new);
+                let state = trash::without_purgeable(view);
+                let capacity = volumes::capacity(ClusterView { state: &state, ..view }, &new);
                 (capacity, new.resolve_spec(view.state).replica_count)
             })
             .await?;

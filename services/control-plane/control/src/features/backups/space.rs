@@ -44,7 +44,6 @@ impl Shortage {
 fn shortage(view: ClusterView<'_>, pool: PoolId) -> Option<Shortage> {
     let shared = snapshots::shared_space(view, pool)
         .and_then(|space| Shortage::of(space.used_bytes, space.limit_bytes));
-    let is_overcommitted = view.state.pools.get(&pool)?.overcommit_percent.is_some();
     let report = view.report(view.state.node_of(pool)?)?;
     let devices = report.summary.devices.iter().filter(|(id, usage)| {
         usage.used_bytes > 0 && view.state.devices.get(*id).is_some_and(|device| device.pool == pool)
@@ -53,8 +52,8 @@ fn shortage(view: ClusterView<'_>, pool: PoolId) -> Option<Shortage> {
         .filter_map(|(_, usage)| {
             Shortage::of(usage.used_bytes, usage.used_bytes.saturating_add(usage.free_bytes))
         })
-        // Without overcommit, what a device has left is set aside for its shards.
-        .filter(|shortage| is_overcommitted || *shortage == Shortage::Full);
+        // What a device has left is set aside for its shards.
+        .filter(|shortage| *shortage == Shortage::Full);
     physical.chain(shared).max()
 }
 

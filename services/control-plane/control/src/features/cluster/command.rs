@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::FeatureLevel;
 use crate::ids::{DiskId, MemberId, StartToken};
 use crate::rebalance::{BackgroundPriority, RebalanceUpdate};
+use crate::trash::TrashSettings;
 
 /// A change to the members, the settings and the feature level of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,20 +71,10 @@ pub struct ClusterUpdate {
     /// Pauses, resumes or configures rebalancing (CONTROL C22).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<RebalanceUpdate>,
-    /// The limits of the trash (CONTROL C62).
+    /// The retention of the trash (CONTROL C62).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trash: Option<TrashUpdate>,
+    pub trash: Option<TrashSettings>,
     /// Whether new volumes are encrypted by default. Turning it on requires an active master key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypts_by_default: Option<bool>,
-}
-
-/// A change to [`TrashSettings`](crate::trash::TrashSettings). `None` leaves a setting unchanged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TrashUpdate {
-    /// With 0, a deletion is permanent at once.
-    pub retention_s: Option<u32>,
-    /// Volumes in excess of a new limit are purged.
-    pub volumes_max: Option<u32>,
 }

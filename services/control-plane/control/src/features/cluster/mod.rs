@@ -10,7 +10,7 @@ mod state;
 mod voter_spread;
 
 pub(crate) use apply::apply;
-pub use command::{ClusterCommand, ClusterUpdate, TrashUpdate};
+pub use command::{ClusterCommand, ClusterUpdate};
 pub use feature_level::{FeatureLevel, OLD_CLUSTER_REMEDY, UnsupportedFeatureLevel};
 pub(crate) use health::{LAG_ENTRIES_MAX, check_health};
 pub use membership::{

@@ -72,12 +72,6 @@ pub enum NodeCommand {
         /// The report of the pool's node.
         report: CacheReport,
     },
-    /// Sets how much of a pool can be provisioned (CONTROL C11).
-    SetOvercommit {
-        pool: PoolId,
-        /// The limit as a percentage of the pool's capacity. 100 disables overcommit.
-        percent: u32,
-    },
     /// Transfers a pool, with its replicas, to the node that now has its devices (PROTOCOL R22).
     MovePool {
         pool: PoolId,
@@ -135,7 +129,6 @@ impl NodeCommand {
             | Self::AnnounceShutdown { .. }
             | Self::SetPool { .. }
             | Self::ReportCache { .. }
-            | Self::SetOvercommit { .. }
             | Self::SetDevice { .. }
             | Self::DrainDevice { .. }
             | Self::MarkDeviceLost { .. }

@@ -60,15 +60,15 @@ pub(crate) fn check_drain(view: ClusterView<'_>, node: NodeId) -> Result<(), Dra
     Ok(check_drain_capacity(view, &DrainSet::node(node))?)
 }
 
-/// Checks that there is capacity for draining `new` in addition to the drains in progress. The space of the trash
-/// counts as free, because the rebuild purges as much of it as it needs (CONTROL C64).
+/// Checks that there is capacity for draining `new` in addition to the drains in progress. The part of the trash
+/// that may be purged counts as free, because the rebuild purges it if necessary (CONTROL C64).
 ///
 /// # Errors
 /// Names the first volume whose replica cannot be placed.
 pub fn check_drain_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
     match check_placement(view, new) {
         Err(_) if trash::has_deleted_data(view.state) => {
-            check_placement(trash::without_trash(view).view(), new)
+            check_placement(ClusterView { state: &trash::without_purgeable(view), ..view }, new)
         }
         result => result,
     }

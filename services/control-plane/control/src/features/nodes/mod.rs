@@ -16,6 +16,8 @@ pub use drain::{DrainBlocker, DrainProgress, check_drain_capacity, drain_progres
 pub(crate) use health::check_health;
 #[cfg(test)]
 pub(crate) use health::describe_cordon;
+#[cfg(test)]
+pub(crate) use health::storage::check_pools;
 pub(crate) use health::storage::{
     FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT, awaits_resources, read_only_remedy,
 };

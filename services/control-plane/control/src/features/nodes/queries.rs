@@ -61,7 +61,7 @@ fn offline_free_bytes(state: &State, id: PoolId) -> Option<u64> {
     // Each further device reserves at most one shard (PROTOCOL V5).
     let total = capacities.iter().copied().fold(0, u64::saturating_add);
     let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
-    Some(pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes))
+    Some(total.saturating_sub(reserve).saturating_sub(pool.provisioned_bytes))
 }
 
 /// Returns the pools that have lost devices and no longer have the capacity for their replicas.
@@ -76,7 +76,7 @@ pub(crate) fn is_undersized(state: &State, id: PoolId) -> bool {
     state
         .pools
         .get(&id)
-        .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.limit_bytes())
+        .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.capacity_bytes)
 }
 
 /// Computes a pool's provisioned bytes from its replicas and tombstones.

@@ -110,17 +110,14 @@ pub struct Pool {
     pub class: String,
     /// Bytes that can be written, as reported by the node (CONTROL C11).
     pub capacity_bytes: u64,
-    /// The provisioning limit as a percentage of the capacity, or `None` without overcommit (CONTROL C11).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub overcommit_percent: Option<u32>,
     /// A device has a volatile write cache now. See also [`Pool::can_lose_writes_of`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_volatile: bool,
     /// What those caches have kept across restarts, once the node has reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheRecord>,
-    /// Bytes provisioned to replicas, including those not yet freed. Exceeds the limit only if the pool has shrunk
-    /// or is offline.
+    /// Bytes provisioned to replicas, including those not yet freed. That is their reservations, and what they
+    /// were last reported to hold beyond those (CONTROL C33). Can exceed the capacity if the pool has shrunk.
     pub provisioned_bytes: u64,
 }
 
@@ -170,19 +167,8 @@ impl Pool {
             .unwrap_or(u64::MAX)
     }
 
-    /// Returns how many bytes could be provisioned in total if the pool had `capacity_bytes`.
-    pub fn limit_for(&self, capacity_bytes: u64) -> u64 {
-        let limit = u128::from(capacity_bytes) * u128::from(self.overcommit_percent.unwrap_or(100)) / 100;
-        u64::try_from(limit).unwrap_or(u64::MAX)
-    }
-
-    /// Returns how many bytes can be provisioned in total.
-    pub fn limit_bytes(&self) -> u64 {
-        self.limit_for(self.capacity_bytes)
-    }
-
     /// Returns how many more bytes can be provisioned.
     pub fn free_bytes(&self) -> u64 {
-        self.limit_bytes().saturating_sub(self.provisioned_bytes)
+        self.capacity_bytes.saturating_sub(self.provisioned_bytes)
     }
 }

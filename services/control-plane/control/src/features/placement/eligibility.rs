@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::scheduler::{self, OVERCOMMIT_USAGE_PERCENT_MAX};
 use crate::ids::{NodeId, PoolId};
 use crate::nodes::{Node, Pool, SchedulingState};
 use crate::size::Size;
@@ -74,8 +73,6 @@ pub enum Reason {
     VolatileCache,
     /// No device can hold a shard together with its snapshots and clones (CONTROL C33).
     DevicesTooSmall,
-    /// Only overcommit could provide the space, and the pool is too full for it or its usage is unknown.
-    OvercommitSuspended,
     NoSpace,
 }
 
@@ -200,7 +197,6 @@ pub(crate) struct Location<'a> {
     pub(crate) pool: &'a Pool,
     pub(crate) node: &'a Node,
     standing: Result<Drawbacks, Reason>,
-    is_overcommit_suspended: bool,
 }
 
 impl<'a> Location<'a> {
@@ -324,9 +320,7 @@ impl<'a> Eligibility<'a> {
         for (&id, pool) in &state.pools {
             let Some(node) = state.nodes.get(&pool.node) else { continue };
             let standing = survey.standing(id, pool, node);
-            let is_overcommit_suspended =
-                pool.overcommit_percent.is_some() && scheduler::usage_headroom(view, id) == 0;
-            locations.push(Location { id, pool, node, standing, is_overcommit_suspended });
+            locations.push(Location { id, pool, node, standing });
         }
         Self {
             view,
@@ -433,8 +427,6 @@ impl<'a> Eligibility<'a> {
             Ok(drawbacks)
         } else if drawbacks.contains(Reason::Offline) {
             Err(Reason::Offline)
-        } else if to.is_overcommit_suspended && to.pool.free_bytes() >= request.bytes {
-            Err(Reason::OvercommitSuspended)
         } else {
             Err(Reason::NoSpace)
         }
@@ -501,13 +493,6 @@ impl<'a> Eligibility<'a> {
                 let FamilySize { families, bytes } = request.family;
                 let need = format!("with its snapshots and clones it needs {families} x {}", Size(bytes));
                 (Subject::Pool, format!("{need}, each on a single device, which pool {pool} lacks"))
-            }
-            Reason::OvercommitSuspended => {
-                let cause = match self.view.pool_usage(to.id) {
-                    Some(_) => format!("it is at least {OVERCOMMIT_USAGE_PERCENT_MAX}% used"),
-                    None => "its usage is unknown".to_owned(),
-                };
-                (Subject::Pool, format!("overcommit of pool {pool} is suspended because {cause}"))
             }
             // The free bytes are left out, because every change to the message of a blocked rebuild is a Raft entry.
             Reason::NoSpace => of_pool("has too little free capacity"),

@@ -13,7 +13,7 @@ pub(crate) use eligibility::{
 };
 pub use eligibility::{Reason, Refusals};
 pub use scheduler::{Capacity, InsufficientCapacity, PlacementRequest, available_bytes, pending_segments};
-pub(crate) use scheduler::{capacity, place, usage_headroom};
+pub(crate) use scheduler::{capacity, place};
 pub use spread::SPREAD_GROUP_LABEL;
 pub(crate) use spread::{SpreadGroups, group_counts};
 pub(crate) use tracker::CapacityTracker;

@@ -16,27 +16,10 @@ use crate::state::{EXTENT_BYTES, State};
 use crate::volumes::{FailureDomain, Segment, Volume, VolumeSpec, WriteCache};
 use crate::{ClusterView, snapshots};
 
-/// Physical usage at which a pool accepts nothing more beyond its capacity. The rest is left to existing volumes.
-pub(super) const OVERCOMMIT_USAGE_PERCENT_MAX: u64 = 80;
-
-/// Returns how many more bytes the scheduler provisions in a pool (CONTROL C11).
+/// Returns the free part of a pool's unreserved space, which is what can still be provisioned (CONTROL C11).
 pub fn available_bytes(view: ClusterView<'_>, id: PoolId) -> u64 {
-    match view.state.pools.get(&id) {
-        Some(pool) if pool.overcommit_percent.is_some() && usage_headroom(view, id) > 0 => pool.free_bytes(),
-        Some(pool) => {
-            let unprovisioned_bytes =
-                snapshots::shared_space(view, id).map_or(0, |space| space.unprovisioned_bytes);
-            pool.capacity_bytes.saturating_sub(pool.provisioned_bytes).saturating_sub(unprovisioned_bytes)
-        }
-        None => 0,
-    }
-}
-
-/// Returns how many bytes can be written to a pool before overcommit is suspended, or 0 if its usage is unknown.
-pub(crate) fn usage_headroom(view: ClusterView<'_>, id: PoolId) -> u64 {
-    let Some(pool) = view.state.pools.get(&id) else { return 0 };
-    let Some(usage) = view.pool_usage(id) else { return 0 };
-    (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
+    let unprovisioned_bytes = snapshots::shared_space(view, id).map_or(0, |space| space.unprovisioned_bytes);
+    view.state.pools.get(&id).map_or(0, |pool| pool.free_bytes().saturating_sub(unprovisioned_bytes))
 }
 
 /// Placement requirements for new segments.
@@ -46,6 +29,8 @@ pub struct PlacementRequest {
     pub replica_count: u32,
     /// Size of each segment in bytes.
     pub segments: Vec<u64>,
+    /// The segments have no reservation, so their sizes only rank the pools.
+    pub is_thin: bool,
     /// Required pool class, or `None` for any.
     pub class: Option<String>,
     /// The name of the node that must have all replicas, or `None` for any.
@@ -68,6 +53,7 @@ impl PlacementRequest {
         Self {
             replica_count: spec.replica_count,
             segments,
+            is_thin: spec.is_thin,
             class: spec.class.clone(),
             node: spec.node.clone(),
             group_counts: None,
@@ -78,6 +64,11 @@ impl PlacementRequest {
         }
     }
 
+    /// Returns the free space that a new segment of `bytes` takes.
+    fn charge(&self, bytes: u64) -> u64 {
+        if self.is_thin { bytes.min(EXTENT_BYTES) } else { bytes }
+    }
+
     fn replica(&self, bytes: u64) -> ReplicaRequest<'_> {
         let requirements = Requirements {
             class: self.class.as_deref(),
@@ -85,7 +76,7 @@ impl PlacementRequest {
             domain: &self.required,
             is_write_through: self.write_cache == WriteCache::WriteThrough,
         };
-        ReplicaRequest::new(requirements, bytes)
+        ReplicaRequest::new(requirements, self.charge(bytes))
     }
 }
 
@@ -142,7 +133,7 @@ impl fmt::Display for InsufficientCapacity {
         }
         write!(f, "{}", self.refusals)?;
         let remedy = if !self.is_pinned {
-            "add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
+            "add nodes or devices, use fewer replicas, or make volumes thin with `--provisioning thin`"
         } else if self.needed > 1 {
             "each replica needs its own pool of that node, with `--failure-domain device`; otherwise use \
              `--replicas 1` or another `--pin`, or do not pin the volume"
@@ -190,7 +181,7 @@ impl Candidate<'_> {
     }
 
     /// Returns the free share of the pool after placing `bytes`, in parts per million. Integers keep the ranking
-    /// deterministic. The share is negative beyond the physical capacity, so overcommit is a last resort.
+    /// deterministic. The share is negative if thin volumes could outgrow the pool.
     pub(crate) fn free_ppm(&self, bytes: u64) -> i128 {
         let capacity = i128::from(self.location.pool.capacity_bytes);
         (capacity - i128::from(self.provisioned_bytes) - i128::from(bytes)) * 1_000_000 / capacity.max(1)
@@ -263,8 +254,8 @@ pub(crate) fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Cap
     let mut largest_bytes = 0;
     let total_bytes = (0..replicas).map(bound).min().unwrap_or(0);
     for &bytes in &request.segments {
-        let fitting = by_domain(&candidates, u64::max).get(replicas - 1).map_or(0, |free| bytes.min(*free));
-        largest_bytes += fitting;
+        let free_bytes = by_domain(&candidates, u64::max).get(replicas - 1).copied().unwrap_or(0);
+        largest_bytes += if free_bytes >= request.charge(bytes) { bytes } else { free_bytes };
         if place_segment(&eligibility, &mut candidates, request, bytes).is_err() {
             break;
         }
@@ -280,10 +271,25 @@ fn candidates_for<'a>(
     request: &PlacementRequest,
 ) -> Vec<Candidate<'a>> {
     let mut candidates = candidates(view, eligibility);
+    let growth = if request.is_thin { possible_growth(view.state) } else { BTreeMap::new() };
     for candidate in &mut candidates {
         candidate.free_bytes += request.offline_pools.get(&candidate.location.id).unwrap_or(&0);
+        candidate.provisioned_bytes += growth.get(&candidate.location.id).unwrap_or(&0);
     }
     candidates
+}
+
+/// Returns the bytes by which thin volumes can still grow in each pool. Ranked by their charges alone, all new thin
+/// volumes would go to the same pools.
+fn possible_growth(state: &State) -> BTreeMap<PoolId, u64> {
+    let mut growth = BTreeMap::<PoolId, u64>::new();
+    for volume in state.volumes.values().filter(|volume| volume.spec.is_thin && !volume.is_hidden()) {
+        let unwritten = |index| volume.segment_len(index).saturating_sub(volume.segment_space(index));
+        for (pool, bytes) in volume.sum_by_pool(|index, _| unwritten(index)) {
+            *growth.entry(pool).or_default() += bytes;
+        }
+    }
+    growth
 }
 
 /// Includes the pools that refuse every replica, so that an error can name them.
@@ -326,7 +332,8 @@ fn place_segment<'a>(
             let shortage = shortage(eligibility, candidates, &replica, &chosen);
             return Err(InsufficientCapacity { needed: request.replica_count, ..shortage });
         };
-        best.provision(bytes);
+        best.provision(replica.bytes);
+        best.provisioned_bytes += bytes - replica.bytes;
         chosen.push(best.location);
         let node = best.location.pool.node;
         for candidate in candidates.iter_mut().filter(|candidate| candidate.location.pool.node == node) {

@@ -1,13 +1,13 @@
 //! Volumes whose policies are behind or cannot run (BACKUP B19).
 
 use super::{Assignment, Calendar, Policies, PolicyScope, queries};
-use crate::ClusterView;
 use crate::backups::describe_age;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::VolumeId;
 use crate::reconcile::Reconciler;
 use crate::state::State;
 use crate::volumes::Volume;
+use crate::{ClusterView, snapshots};
 
 const RETRY_REMEDY: &str = "remove the cause; the run is retried automatically";
 
@@ -86,7 +86,21 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         for assignment in &volume.policies {
             let condition = policy_condition(view.state, &mut calendar, id, volume, assignment);
             // The volume's own conditions include its failing tasks.
-            found.extend(condition.filter(|condition| condition.kind != Kind::ReconcileFailing));
+            let condition = condition.filter(|condition| condition.kind != Kind::ReconcileFailing);
+            found.extend(condition.map(|condition| blame_short_pools(view, volume, condition)));
         }
     }
+}
+
+/// Names the pools for whose sake the runs of an overdue snapshot policy are skipped (CONTROL C33).
+fn blame_short_pools(view: ClusterView<'_>, volume: &Volume, mut condition: Condition) -> Condition {
+    if condition.kind != Kind::SnapshotOverdue {
+        return condition;
+    }
+    let pools = snapshots::short_pools(view, volume);
+    let Some(first) = pools.first() else { return condition };
+    condition.cause +=
+        &format!("; runs are skipped while pool {} is low on space", view.state.pool_name(*first));
+    "free space in the pool, or add a device; the run then takes place".clone_into(&mut condition.remedy);
+    condition.caused_by(pools.into_iter().map(Object::Pool))
 }

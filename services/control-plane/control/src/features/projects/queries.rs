@@ -13,8 +13,12 @@ impl Volume {
     pub fn quota_bytes(&self) -> u64 {
         let mut bytes = 0_u64;
         for (index, segment) in (0..).zip(&self.segments) {
+            let usage = segment.history.usage;
             let space = if self.is_trashed() {
-                round_up_to_extents(segment.history.usage.held_bytes)
+                round_up_to_extents(usage.held_bytes)
+            } else if self.is_writable() && self.is_charged_for_allocation() {
+                // A quota limits what hosts can write, so a thin volume counts with its whole size.
+                round_up_to_extents(self.segment_len(index).max(usage.allocated_bytes))
             } else {
                 self.segment_space(index)
             };
@@ -31,10 +35,10 @@ impl Volume {
         }
         let bytes = self.quota_bytes();
         let snapshots = self.history.snapshots.len() as u64;
-        if self.is_trashed() {
-            return ProjectUsage { bytes, snapshots, ..ProjectUsage::default() };
-        }
         let segments = self.segments.len() as u64;
+        if self.is_trashed() {
+            return ProjectUsage { bytes, segments, snapshots, ..ProjectUsage::default() };
+        }
         let grants = self.grants.all_hosts().count() as u64;
         ProjectUsage { bytes, volumes: 1, segments, snapshots, grants }
     }

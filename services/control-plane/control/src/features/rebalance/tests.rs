@@ -14,7 +14,7 @@ use super::reconcile::replicas::progress;
 use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer, SETTLE_TIME};
 use crate::cluster::{ClusterCommand, ClusterUpdate};
 use crate::failover::{Failover, PathPolicy};
-use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, id, report_usage, set_scheduling, start};
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, id, set_scheduling, start};
 use crate::gray_failure::GrayFailureCommand;
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::nodes::{NodeCommand, Pool, SchedulingState};
@@ -437,25 +437,6 @@ fn replicas_stay_in_the_preferred_topology() {
     model.add_node(100);
     model.settle();
     assert_eq!(model.segments(), [4, 0, 4]);
-}
-
-#[test]
-fn moves_beyond_the_capacity_require_physical_space() {
-    let mut model = Model::new(&[4]);
-    apply_ok(
-        &mut model.state,
-        Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 400 }),
-    );
-    model.reports = report_usage(&mut model.state, 1, 0);
-    assert!((0..16).all(|_| model.create(|new| new.spec.replica_count = Some(1))));
-    model.add_node(4).overcommit_percent = Some(400);
-    for (used_segments, expected) in [(3, [12, 4]), (0, [8, 8])] {
-        model.reports = report_usage(&mut model.state, 2, used_segments * SEGMENT_BYTES);
-        model.settle();
-        assert_eq!(model.segments(), expected);
-    }
-    let lower = Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 199 });
-    assert!(crate::apply::execute(&mut model.state, &lower).is_err());
 }
 
 #[test]

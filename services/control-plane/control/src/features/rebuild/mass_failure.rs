@@ -1,10 +1,10 @@
 //! Keeps rebuilds from filling the surviving pools while several nodes are down (CONTROL C11).
 //!
 //! Nodes that fail together usually share a switch or a power feed, and return together. Replacing their replicas at
-//! any cost would leave the survivors without room for new volumes and snapshots, and an overcommitted pool without
-//! room for writes.
+//! any cost would leave the survivors without room for new volumes and snapshots, and thin volumes without room for
+//! writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ashlar_io::Bug;
 
@@ -27,8 +27,7 @@ pub(super) fn set_limits(view: ClusterView<'_>, capacity: &mut CapacityTracker<'
     let used = view.state.pools.values().filter(|pool| pool.provisioned_bytes > 0);
     let failed = BTreeSet::from_iter(used.map(|pool| pool.node).filter(|node| has_failed(view, *node)));
     if failed.len() >= DOWN_NODES_MIN && !view.state.has_bug(Bug::RebuildFillsSurvivors) {
-        let incoming = incoming_bytes(view);
-        capacity.set_limits(|pool| limit_bytes(view, pool, incoming.get(&pool).copied().unwrap_or(0)));
+        capacity.set_limits(|pool| limit_bytes(view, pool));
     }
 }
 
@@ -47,28 +46,9 @@ pub(super) fn is_limited(view: ClusterView<'_>, segment: &ClassifiedSegment<'_>)
     segment.keep.len() + awaited >= segment.desired()
 }
 
-/// Returns the size of the unfinished rebuilds in each pool.
-fn incoming_bytes(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
-    let mut incoming = BTreeMap::<PoolId, u64>::new();
-    for volume in view.state.volumes.values() {
-        for (index, segment) in (0..).zip(&volume.segments) {
-            for replica in
-                segment.replicas.values().filter(|replica| replica.is_blank && replica.in_sync.is_none())
-            {
-                *incoming.entry(replica.pool).or_default() += volume.segment_space(index);
-            }
-        }
-    }
-    incoming
-}
-
-/// Returns how many bytes may be rebuilt in a pool. Beyond its share of the physical capacity, new replicas are assumed
-/// to be fully written.
-fn limit_bytes(view: ClusterView<'_>, id: PoolId, incoming_bytes: u64) -> u64 {
+/// Returns how many bytes may be rebuilt in a pool.
+fn limit_bytes(view: ClusterView<'_>, id: PoolId) -> u64 {
     let Some(pool) = view.state.pools.get(&id) else { return 0 };
-    let room_in = |bytes: u64| {
-        (bytes.div_ceil(100) * MASS_FAILURE_FILL_PERCENT_MAX).saturating_sub(pool.provisioned_bytes)
-    };
-    let writable_bytes = placement::usage_headroom(view, id).saturating_sub(incoming_bytes);
-    room_in(pool.capacity_bytes).max(room_in(pool.limit_bytes()).min(writable_bytes))
+    let taken_bytes = pool.capacity_bytes.saturating_sub(placement::available_bytes(view, id));
+    (pool.capacity_bytes.div_ceil(100) * MASS_FAILURE_FILL_PERCENT_MAX).saturating_sub(taken_bytes)
 }

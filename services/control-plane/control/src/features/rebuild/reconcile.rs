@@ -19,7 +19,7 @@ use crate::reconcile::{Plan, Reconciler};
 use crate::replicas::{self, ReplicaCommand};
 use crate::snapshots::FlattenSlots;
 use crate::state::State;
-use crate::trash::{self, PurgeCause, Relief, TRASH_VOLUMES_MAX};
+use crate::trash::{self, PurgeCause, Relief};
 use crate::volumes::{Placement, Replica, Volume};
 use crate::{ClusterView, Command, gray_failure, nodes, snapshots};
 
@@ -125,7 +125,7 @@ impl Reconciler for Rebuild {
     }
 }
 
-/// Adds the purge that lets as many volumes be rebuilt as an empty trash would (CONTROL C64).
+/// Adds the purge that lets as many volumes be rebuilt as the trash can (CONTROL C64).
 fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) {
     let undersized = nodes::undersized_pools(view.state);
     let shortage = |view: ClusterView<'_>| -> u64 {
@@ -137,9 +137,9 @@ fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) 
         let in_use =
             starved.iter().filter(|id| trash::trashed_volume(view.state, **id).is_none()).count() as u64;
         // To purge a volume for the sake of a drain is of no use while others are stuck too.
-        if in_use > 0 { in_use + u64::from(TRASH_VOLUMES_MAX) } else { starved.len() as u64 }
+        if in_use > 0 { in_use + u64::from(u32::MAX) } else { starved.len() as u64 }
     };
-    let relief = trash::relief(view, PurgeCause::BlockedRebuild, shortage);
+    let relief = trash::relief(view, PurgeCause::BlockedRebuild, None, shortage);
     if relief == Relief::Impossible {
         return;
     }

@@ -17,17 +17,6 @@ use crate::volumes::FailureDomain;
 /// Minimum time between two estimates.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The space of a pool on a live node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Space {
-    /// Bytes that can be provisioned.
-    available_bytes: u64,
-    /// Bytes that can be written. Unlimited without overcommit, because provisioning then guarantees them.
-    writable_bytes: u64,
-    /// How much of the provisioned bytes has been written. 0 if that is unknown, or if no pool is overcommitted.
-    written_percent: u64,
-}
-
 /// A pool's place in the cluster.
 #[derive(Clone, Copy)]
 struct Location<'a> {
@@ -74,29 +63,18 @@ fn destinations<'a>(
 
 /// The cluster after the loss of one node.
 struct Aftermath {
-    /// What the rebuilds so far have left of each pool, by [`Location::index`].
-    spaces: Vec<Space>,
+    /// The bytes that the rebuilds so far have left of each pool, by [`Location::index`].
+    spaces: Vec<u64>,
     /// The size of the replicas that have not fitted.
     shortfall_bytes: u64,
 }
 
 impl Aftermath {
-    /// Places a replica from the pool `lost` in one of `destinations`. If there are none, more space would not help.
-    fn rebuild(&mut self, bytes: u64, lost: usize, destinations: impl Iterator<Item = usize>) {
-        let data_bytes = bytes / 100 * self.spaces[lost].written_percent;
-        let mut destinations = destinations.peekable();
-        if destinations.peek().is_none() {
-            return;
-        }
-        let fitting = destinations.filter(|index| {
-            let space = &self.spaces[*index];
-            space.available_bytes >= bytes && space.writable_bytes >= data_bytes
-        });
-        match fitting.max_by_key(|index| self.spaces[*index].available_bytes) {
-            Some(index) => {
-                self.spaces[index].available_bytes -= bytes;
-                self.spaces[index].writable_bytes -= data_bytes;
-            }
+    /// Places a replica in one of `destinations`. If there are none, more space would not help.
+    fn rebuild(&mut self, bytes: u64, destinations: impl Iterator<Item = usize>) {
+        let Some(emptiest) = destinations.max_by_key(|index| self.spaces[*index]) else { return };
+        match self.spaces[emptiest].checked_sub(bytes) {
+            Some(left_bytes) => self.spaces[emptiest] = left_bytes,
             None => self.shortfall_bytes = self.shortfall_bytes.saturating_add(bytes),
         }
     }
@@ -107,7 +85,7 @@ impl Aftermath {
 pub(crate) struct SpareCapacity {
     due_at: Duration,
     revision: Option<StateRevision>,
-    spaces: BTreeMap<PoolId, Space>,
+    spaces: BTreeMap<PoolId, u64>,
     shortfalls: BTreeMap<NodeId, u64>,
 }
 
@@ -128,34 +106,14 @@ impl SpareCapacity {
     }
 }
 
-/// Usage is rounded to whole percents, so that writes rarely cause a new estimate.
-fn spaces(view: ClusterView<'_>) -> BTreeMap<PoolId, Space> {
-    let has_overcommit = view.state.pools.values().any(|pool| pool.overcommit_percent.is_some());
-    let mut spaces = BTreeMap::new();
-    for (&id, pool) in &view.state.pools {
-        if !view.is_live(pool.node) || pool.capacity_bytes == 0 {
-            continue;
-        }
-        let mut space = Space {
-            available_bytes: placement::available_bytes(view, id),
-            writable_bytes: u64::MAX,
-            written_percent: 0,
-        };
-        if has_overcommit && let Some(usage) = view.pool_usage(id) {
-            space.written_percent =
-                (usage.used_bytes.saturating_mul(100) / pool.provisioned_bytes.max(1)).min(100);
-            if pool.overcommit_percent.is_some() {
-                let percent_bytes = pool.capacity_bytes.div_ceil(100);
-                space.writable_bytes = usage.free_bytes / percent_bytes * percent_bytes;
-            }
-        }
-        spaces.insert(id, space);
-    }
-    spaces
+/// Returns the available bytes of the pools on live nodes.
+fn spaces(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
+    let live = view.state.pools.iter().filter(|(_, pool)| view.is_live(pool.node));
+    live.map(|(id, _)| (*id, placement::available_bytes(view, *id))).collect()
 }
 
 /// Nodes that are down are included, because their rebuilds may be yet to come.
-fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeMap<NodeId, u64> {
+fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, u64>) -> BTreeMap<NodeId, u64> {
     let eligibility = Eligibility::new(view, Purpose::FutureRebuild);
     let all = eligibility.locations().iter();
     let initial = Vec::from_iter(all.map(|location| spaces.get(&location.id).copied().unwrap_or_default()));
@@ -186,7 +144,7 @@ fn shortfalls(view: ClusterView<'_>, spaces: &BTreeMap<PoolId, Space>) -> BTreeM
                 let aftermath = aftermaths
                     .entry(lost.node)
                     .or_insert_with(|| Aftermath { spaces: initial.clone(), shortfall_bytes: 0 });
-                aftermath.rebuild(bytes, lost.index, allowed.map(|pool| pool.index));
+                aftermath.rebuild(bytes, allowed.map(|pool| pool.index));
             }
         }
     }
@@ -241,18 +199,5 @@ mod tests {
         }
         state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 3 * SEGMENT_BYTES;
         assert_eq!(missing_segments(&state), [0, 2, 0]);
-    }
-
-    #[test]
-    fn written_data_must_fit_an_overcommitted_pool() {
-        let state = cluster(5);
-        let source = Space { available_bytes: 0, writable_bytes: u64::MAX, written_percent: 50 };
-        let spare =
-            Space { available_bytes: u64::MAX, writable_bytes: 2 * SEGMENT_BYTES, written_percent: 0 };
-        let spaces = BTreeMap::from([(PoolId(id(1)), source), (PoolId(id(3)), spare)]);
-        assert_eq!(
-            shortfalls(view(&state, &nodes([1, 3])), &spaces),
-            BTreeMap::from([(NodeId(id(1)), SEGMENT_BYTES)])
-        );
     }
 }

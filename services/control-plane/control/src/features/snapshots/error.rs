@@ -50,7 +50,7 @@ pub enum SnapshotError {
     /// A pool has too little unprovisioned capacity.
     #[error(
         "volume {volume} needs another {} in pool {pool} to stay fully writable, but only {} is unprovisioned; \
-         delete snapshots or volumes, add a device, or see `ashlar pool set --help` for overcommit",
+         delete snapshots or volumes, add a device, or make volumes thin with `--provisioning thin`",
         Size(*needed_bytes),
         Size(*free_bytes)
     )]
@@ -64,7 +64,7 @@ pub enum SnapshotError {
     },
     /// With a thin snapshot, the volume's writes could fail almost at once. Only found when planning.
     #[error(
-        "cannot snapshot volume {volume}: its later writes need space in pool {pool}, but only {} is certain to be \
+        "cannot snapshot volume {volume}: its later writes need space in pool {pool}, but only {} is unreserved and \
          free, and at least {} is required; delete snapshots or volumes, or add a device",
         Size(*free_bytes),
         Size(*needed_bytes)

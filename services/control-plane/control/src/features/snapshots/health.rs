@@ -1,17 +1,15 @@
-//! Warnings that snapshots or clones are about to be refused, or to make writes fail (CONTROL C33).
+//! Warnings that snapshots or clones are about to be refused (CONTROL C33).
 
 use std::collections::BTreeMap;
 
 use super::FamilySize;
-use super::queries::{family_size, shared_space};
+use super::queries::family_size;
 use super::state::snapshot::clone_shards_max;
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::PoolId;
-use crate::nodes::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
-use crate::report::SharedSpace;
 use crate::size::Size;
-use crate::state::{EXTENT_BYTES, State};
+use crate::state::State;
 use crate::volumes::Volume;
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
@@ -28,30 +26,8 @@ struct PoolSnapshots {
 }
 
 fn uses_thick_snapshots(volume: &Volume) -> bool {
-    (!volume.history.snapshots.is_empty() || !volume.policies.is_empty()) && volume.spec.has_thick_snapshots
-}
-
-/// Reports the pools whose volumes with thin snapshots are running out of space.
-fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    for &id in view.state.pools.keys() {
-        let Some(SharedSpace { limit_bytes, used_bytes, .. }) = shared_space::shared_space(view, id) else {
-            continue;
-        };
-        let free_bytes = limit_bytes.saturating_sub(used_bytes);
-        let is_below = |percent: u64| free_bytes < (limit_bytes / 100 * percent).max(EXTENT_BYTES);
-        if is_below(NEAR_FULL_FREE_PERCENT) {
-            let kind = if is_below(FULL_FREE_PERCENT) { Kind::PoolFull } else { Kind::SnapshotSpaceLow };
-            found.push(kind.on(
-                Object::Pool(id),
-                format!(
-                    "writes to volumes with snapshots fail once they have used {}, of which {} is left",
-                    Size(limit_bytes),
-                    Size(free_bytes)
-                ),
-                "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
-            ));
-        }
-    }
+    (!volume.history.snapshots.is_empty() || !volume.policies.is_empty())
+        && !volume.is_charged_for_allocation()
 }
 
 /// Returns for each pool a volume whose family is close to outgrowing the devices with its next snapshot, if any.
@@ -88,14 +64,12 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
 }
 
 pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    check_shared_space(view, found);
-    check_thick_snapshots(view.state, found);
     check_clone_count(view.state, found);
     check_index(view, found);
 }
 
-/// Reports the pools that are about to refuse thick snapshots.
-fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
+/// Returns the pools that are about to refuse thick snapshots, each with the cause.
+pub(crate) fn thick_shortages(state: &State) -> BTreeMap<PoolId, String> {
     let mut pools = BTreeMap::<PoolId, PoolSnapshots>::new();
     for volume in state.volumes.values().filter(|volume| uses_thick_snapshots(volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
@@ -112,6 +86,7 @@ fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
         }
     }
     let large_families = large_families(state);
+    let mut causes = BTreeMap::new();
     for (id, PoolSnapshots { held_bytes, next_bytes, pending_bytes }) in pools {
         let Some(pool) = state.pools.get(&id) else { continue };
         // An offline pool has its own condition.
@@ -120,28 +95,26 @@ fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
         }
         let held_bytes = held_bytes.saturating_sub(pending_bytes);
         let free_bytes =
-            pool.limit_bytes().saturating_sub(pool.provisioned_bytes.saturating_sub(pending_bytes));
+            pool.capacity_bytes.saturating_sub(pool.provisioned_bytes.saturating_sub(pending_bytes));
         // Snapshots can grow until the next one is refused.
         let budget = held_bytes.saturating_add(free_bytes.saturating_sub(next_bytes));
         if held_bytes >= budget / 100 * WARNING_PERCENT {
-            found.push(Kind::SnapshotSpaceLow.on(
-                Object::Pool(id),
-                format!(
-                    "snapshots hold {}, and {} is unprovisioned, of which a new snapshot needs up to {}",
-                    Size(held_bytes),
-                    Size(free_bytes),
-                    Size(next_bytes)
-                ),
-                "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
-            ));
+            let cause = format!(
+                "thick snapshots hold {}, and {} is unprovisioned, of which a new one needs up to {}",
+                Size(held_bytes),
+                Size(free_bytes),
+                Size(next_bytes)
+            );
+            causes.insert(id, cause);
         } else if let Some(Volume { name, .. }) = large_families.get(&id) {
-            found.push(Kind::SnapshotSpaceLow.on(
-                Object::Pool(id),
-                format!("volume {name}, with its snapshots, sources and clones, is outgrowing the devices"),
-                "delete its snapshots, flatten or delete its clones, or add a larger device",
-            ));
+            let cause = format!(
+                "volume {name}, with its snapshots, sources and clones, is outgrowing the devices, and needs a larger \
+                 one unless its snapshots or clones are deleted"
+            );
+            causes.insert(id, cause);
         }
     }
+    causes
 }
 
 /// Reports the pools that are about to refuse clones.

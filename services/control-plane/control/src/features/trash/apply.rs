@@ -4,28 +4,28 @@ use std::collections::BTreeMap;
 
 use ashlar_io::Bug;
 
-use super::{PurgeCause, TRASH_VOLUMES_MAX, TrashCommand, TrashEntry, TrashRef, queries};
+use super::{PurgeCause, TrashCommand, TrashEntry, TrashRef, queries};
 use crate::backups::{self, HostProtection, SavedGrant};
-use crate::cluster::TrashUpdate;
 use crate::hosts::{self, ANY_HOST};
 use crate::ids::VolumeId;
 use crate::policies;
 use crate::projects::{self, QualifiedName};
 use crate::snapshots::{self, AbortCause};
 use crate::state::{Rejection, State, VolumeChange, invalid};
-use crate::volumes::{self, Presence};
+use crate::volumes::{self, Presence, Volume};
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(crate) fn apply(state: &mut State, change: &TrashCommand) -> Result<(), Rejection> {
     match change {
-        TrashCommand::Undelete { volume, name, stays_closed } => {
-            undelete(state, *volume, name, *stays_closed)?
+        TrashCommand::Undelete { volume, name, stays_closed, becomes_thin } => {
+            undelete(state, *volume, name, *stays_closed, *becomes_thin)?;
         }
         TrashCommand::Purge { volumes, cause } => {
             for reference in volumes {
                 if !is_current(state, *reference) && !state.has_bug(Bug::PurgeUndeletedVolume) {
                     return Err(not_in_trash(state, reference.volume));
                 }
+                check_age(state, reference.volume, *cause)?;
                 purge(state, reference.volume, *cause);
             }
         }
@@ -43,6 +43,22 @@ pub(crate) fn apply(state: &mut State, change: &TrashCommand) -> Result<(), Reje
 
 fn is_current(state: &State, reference: TrashRef) -> bool {
     queries::trashed_volume(state, reference.volume).is_some_and(|trashed| trashed.reference() == reference)
+}
+
+/// Refuses to destroy data early during the minimum time, whoever proposes it (CONTROL C64).
+fn check_age(state: &State, id: VolumeId, cause: PurgeCause) -> Result<(), Rejection> {
+    let Some(trashed) = queries::trashed_volume(state, id) else { return Ok(()) };
+    let is_allowed = match cause {
+        PurgeCause::Requested | PurgeCause::Expired => true,
+        PurgeCause::TrashFull => trashed.is_old(state) || trashed.is_empty(),
+        PurgeCause::PoolNearFull | PurgeCause::BlockedRequest | PurgeCause::BlockedRebuild => {
+            trashed.is_old(state)
+        }
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    invalid(format!("volume {} was deleted too recently to be purged automatically", state.volume_name(id)))
 }
 
 fn not_in_trash(state: &State, id: VolumeId) -> Rejection {
@@ -68,17 +84,23 @@ pub(crate) fn add(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     state.record_volume_event(id, VolumeChange::Trashed);
     snapshots::abort(state, id, AbortCause::Deleted);
     hosts::remove_hosts(state, id);
-    let volume = volumes::find_mut(state, id)?;
-    // The takeover fences the last writes of hosts, and makes all earlier ones durable.
-    volume.primary_epoch = entry.epoch;
-    volume.policies.clear();
-    volume.presence = Presence::Trashed(Box::new(entry));
+    snapshots::update_space(state, id, |volume| {
+        // The takeover fences the last writes of hosts, and makes all earlier ones durable.
+        volume.primary_epoch = entry.epoch;
+        volume.policies.clear();
+        snapshots::change_charge(volume, |volume| volume.presence = Presence::Trashed(Box::new(entry)));
+    });
     backups::on_volume_deleted(state, id);
-    enforce_limit(state);
     Ok(())
 }
 
-fn undelete(state: &mut State, id: VolumeId, name: &str, stays_closed: bool) -> Result<(), Rejection> {
+fn undelete(
+    state: &mut State,
+    id: VolumeId,
+    name: &str,
+    stays_closed: bool,
+    becomes_thin: bool,
+) -> Result<(), Rejection> {
     let entry = queries::trashed_volume(state, id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
     volumes::check_name(state, name)?;
     // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
@@ -91,8 +113,8 @@ fn undelete(state: &mut State, id: VolumeId, name: &str, stays_closed: bool) -> 
         projects::on_move(state, id, name);
     }
 
+    let change = reinstate(state, id, becomes_thin);
     let volume = volumes::find_mut(state, id)?;
-    volume.presence = Presence::Visible;
     name.clone_into(&mut volume.name);
     for (nqn, saved) in &grants {
         volume.grants.add(nqn).is_read_only = saved.is_read_only;
@@ -106,8 +128,25 @@ fn undelete(state: &mut State, id: VolumeId, name: &str, stays_closed: bool) -> 
     state.backups.rename(id, name);
     hosts::update_key_versions(state, id);
     policies::resume(state, id, entry.policies);
-    state.record_volume_event(id, VolumeChange::Undeleted);
+    state.record_volume_event(id, change);
     Ok(())
+}
+
+/// Makes a trashed volume visible, with its reservation if that still fits. Returns the event for that.
+fn reinstate(state: &mut State, id: VolumeId, becomes_thin: bool) -> VolumeChange {
+    let show = |volume: &mut Volume| volume.presence = Presence::Visible;
+    if !becomes_thin
+        && snapshots::try_update(state, id, |volume| snapshots::change_charge(volume, show)).is_ok()
+    {
+        return VolumeChange::Undeleted;
+    }
+    let was_thin = state.volumes.get(&id).is_some_and(|volume| volume.spec.is_thin);
+    snapshots::update_space(state, id, |volume| {
+        volume.spec.is_thin = true;
+        volume.spec.has_thick_snapshots = false;
+        snapshots::change_charge(volume, show);
+    });
+    if was_thin { VolumeChange::Undeleted } else { VolumeChange::UndeletedThin }
 }
 
 /// Drops the head of a trashed volume. The volume remains for as long as it has snapshots (CONTROL C35).
@@ -115,25 +154,4 @@ pub(super) fn purge(state: &mut State, id: VolumeId, cause: PurgeCause) {
     state.record_volume_event(id, VolumeChange::Purged(cause));
     state.trash_ages_s.remove(&id);
     snapshots::drop_head(state, id);
-}
-
-fn enforce_limit(state: &mut State) {
-    let trashed = Vec::from_iter(queries::purge_order(state, |_| 1).iter().map(|trashed| trashed.id));
-    let excess = trashed.len().saturating_sub(state.trash.volumes_max as usize);
-    for id in trashed.into_iter().take(excess) {
-        purge(state, id, PurgeCause::TrashFull);
-    }
-}
-
-pub(crate) fn configure(state: &mut State, update: TrashUpdate) -> Result<(), Rejection> {
-    let volumes_max = update.volumes_max.unwrap_or(state.trash.volumes_max);
-    if !(1..=TRASH_VOLUMES_MAX).contains(&volumes_max) {
-        return invalid(format!(
-            "invalid limit of {volumes_max} volumes in the trash: must be between 1 and {TRASH_VOLUMES_MAX}"
-        ));
-    }
-    state.trash.retention_s = update.retention_s.unwrap_or(state.trash.retention_s);
-    state.trash.volumes_max = volumes_max;
-    enforce_limit(state);
-    Ok(())
 }

@@ -17,8 +17,11 @@ pub enum TrashCommand {
         /// Set if it must not allow any host, even if it did before. Only a cluster administrator may cause that.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         stays_closed: bool,
+        /// Set if the proposer has found no space for its reservation. The state machine may find the same.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        becomes_thin: bool,
     },
-    /// Deletes volumes permanently. If one has left the trash since, the others stay too.
+    /// Deletes volumes permanently. If one has left the trash since, or is too young for the cause, all stay.
     Purge { volumes: Vec<TrashRef>, cause: PurgeCause },
     /// Records for how many seconds volumes have been in the trash. Those that have left it are skipped.
     RecordAges { ages_s: Vec<(TrashRef, u32)> },

@@ -1,22 +1,28 @@
-//! Purges the volumes in the trash whose retention has ended, and those that fill a pool (CONTROL C62, C64).
+//! Purges the volumes in the trash whose retention has ended, and old ones that fill a pool or the trash
+//! (CONTROL C62, C64).
 //!
 //! Ages count the leader's ticks, so no wall clock can shorten a retention. The leader records them now and then, and
 //! its successor continues from there.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_io::Bug;
 
-use super::{PurgeCause, Relief, TRASH_AGE_STEP_S, TrashCommand, TrashRef, forecast, queries};
+use super::{
+    PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashCommand, TrashRef, TrashedVolume, queries,
+};
 use crate::ids::{IdGenerator, PoolId};
-use crate::nodes::NEAR_FULL_FREE_PERCENT;
 use crate::reconcile::{Plan, Reconciler};
-use crate::state::EXTENT_BYTES;
+use crate::state::{EXTENT_BYTES, State};
 use crate::{ClusterView, Command, snapshots};
 
-/// Maximum number of volumes that expire per pass, so that other proposals are not delayed.
-const EXPIRIES_MAX: usize = 64;
+/// Maximum number of volumes that are purged per pass, so that other proposals are not delayed.
+const PURGES_MAX: usize = 64;
+
+/// Time between two purges for the space of pools. Nodes free the first and report their usage meanwhile.
+const RELIEF_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The moment at which this leader first saw a volume in the trash.
 #[derive(Debug, Clone, Copy)]
@@ -31,6 +37,8 @@ struct FirstSeen {
 #[derive(Debug, Default)]
 pub(crate) struct Trash {
     first_seen: BTreeMap<TrashRef, FirstSeen>,
+    /// The time as leader before which nothing more is purged for the space of pools.
+    next_relief: Duration,
 }
 
 impl Reconciler for Trash {
@@ -40,8 +48,15 @@ impl Reconciler for Trash {
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
         let mut commands = Vec::from_iter(self.plan_expiry(view, elapsed));
         let is_waiting = !self.first_seen.is_empty();
-        if is_waiting && commands.is_empty() {
-            commands.extend(plan_relief(view));
+        if is_waiting && commands.is_empty() && !queries::is_recovering(view.state) {
+            if let Some(command) = plan_surplus(view.state) {
+                commands.push(command);
+            } else if elapsed >= self.next_relief
+                && let Some(command) = plan_relief(view)
+            {
+                commands.push(command);
+                self.next_relief = elapsed + RELIEF_INTERVAL;
+            }
         }
         Plan { commands, is_waiting, ..Plan::default() }
     }
@@ -70,10 +85,15 @@ impl Trash {
             ages_s.push((reference, age_s));
         }
         let expired = ages_s.iter().filter(|(_, age_s)| *age_s >= state.trash.retention_s);
-        let volumes = Vec::from_iter(expired.map(|(reference, _)| *reference).take(EXPIRIES_MAX));
-        let change = if !volumes.is_empty() && !forecast::is_recovering(view) {
+        let volumes = Vec::from_iter(expired.map(|(reference, _)| *reference).take(PURGES_MAX));
+        let change = if !volumes.is_empty() && !queries::is_recovering(state) {
             TrashCommand::Purge { volumes, cause: PurgeCause::Expired }
         } else if is_record_due {
+            // The size of the trash has no hard limit, but that of a command has.
+            ages_s.sort_by_key(|(reference, age_s)| {
+                Reverse(age_s.saturating_sub(state.trash_ages_s.get(&reference.volume).copied().unwrap_or(0)))
+            });
+            ages_s.truncate(TRASH_VOLUMES_MAX);
             TrashCommand::RecordAges { ages_s }
         } else {
             return None;
@@ -82,42 +102,46 @@ impl Trash {
     }
 }
 
-/// Returns the bytes that a pool must get back in order not to be nearly full, in its devices and in the space that
-/// volumes with thin snapshots share.
-fn excess_bytes(view: ClusterView<'_>, pool: PoolId) -> u64 {
-    let physical = view.pool_usage(pool).map_or(0, |usage| {
-        margin_bytes(usage.used_bytes.saturating_add(usage.free_bytes)).saturating_sub(usage.free_bytes)
-    });
-    let shared = snapshots::shared_space(view, pool).map_or(0, |space| {
-        let needed_bytes = space.used_bytes.saturating_add(margin_bytes(space.limit_bytes).max(EXTENT_BYTES));
-        needed_bytes.saturating_sub(space.limit_bytes)
-    });
-    physical.saturating_add(shared)
+fn purge(volumes: &[TrashedVolume<'_>], cause: PurgeCause) -> Option<Command> {
+    let volumes = Vec::from_iter(volumes.iter().take(PURGES_MAX).map(TrashedVolume::reference));
+    (!volumes.is_empty()).then_some(Command::Trash(TrashCommand::Purge { volumes, cause }))
 }
 
-/// Returns the free space below which a space of `bytes` is nearly full.
-fn margin_bytes(bytes: u64) -> u64 {
-    bytes / 100 * NEAR_FULL_FREE_PERCENT
+/// Purges the volumes beyond [`TRASH_VOLUMES_MAX`], as far as they are empty or old. Empty ones go first.
+fn plan_surplus(state: &State) -> Option<Command> {
+    let mut all = queries::purge_order(state, |_| 1);
+    let surplus = all.len().checked_sub(TRASH_VOLUMES_MAX)?;
+    all.retain(|trashed| trashed.is_empty() || trashed.is_old(state));
+    all.sort_by_key(|trashed| !trashed.is_empty());
+    all.truncate(surplus);
+    purge(&all, PurgeCause::TrashFull)
 }
 
-/// Returns the purge that relieves the pools that are nearly full, if there is one.
+/// Purges old volumes that have data in pools whose unreserved space is low, until it no longer would be.
 fn plan_relief(view: ClusterView<'_>) -> Option<Command> {
-    let mut pools = Vec::from_iter(view.state.pools.keys().copied());
-    // The usage of a pool says nothing while it may include a volume that has been purged.
-    pools.retain(|pool| {
-        excess_bytes(view, *pool) > 0 && forecast::purged_allocations(view, *pool).next().is_none()
-    });
-    if pools.is_empty() {
+    let state = view.state;
+    let mut missing = BTreeMap::<PoolId, u64>::new();
+    for &pool in state.pools.keys() {
+        let Some(shortage) = snapshots::shortage(view, pool) else { continue };
+        let tombstones = state.tombstones.get(&pool).into_iter().flat_map(BTreeMap::values);
+        let unfreed_bytes = tombstones.map(|tombstone| tombstone.bytes).sum();
+        missing.insert(pool, shortage.missing_bytes.saturating_sub(unfreed_bytes));
+    }
+    if missing.is_empty() {
         return None;
     }
-    match forecast::relief(view, PurgeCause::PoolNearFull, |view| total_excess_bytes(view, &pools)) {
-        Relief::Purge(command) => Some(*command),
-        Relief::Pending | Relief::Impossible => None,
+    let mut chosen = Vec::new();
+    for trashed in queries::purgeable(state) {
+        let held = trashed.volume.space_by_pool();
+        let is_needed = |pool| missing.get(pool).is_some_and(|bytes| *bytes > 0);
+        if held.iter().any(|(pool, bytes)| *bytes >= EXTENT_BYTES && is_needed(pool)) {
+            for (pool, bytes) in held {
+                missing.entry(pool).and_modify(|missing| *missing = missing.saturating_sub(bytes));
+            }
+            chosen.push(trashed);
+        }
     }
-}
-
-fn total_excess_bytes(view: ClusterView<'_>, pools: &[PoolId]) -> u64 {
-    pools.iter().map(|pool| excess_bytes(view, *pool)).fold(0, u64::saturating_add)
+    purge(&chosen, PurgeCause::PoolNearFull)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Deleted volumes that can still be undeleted (CONTROL C62, C64).
 //!
-//! A trashed volume is a hidden volume (C35) that still has its head. It therefore keeps its primary, its replicas and
-//! its provisioned space, and is failed over, rebuilt and drained like any other. Its entry is part of its record, so
+//! A trashed volume is a hidden volume (C35) that still has its head. It therefore keeps its primary and its replicas,
+//! but not its reservation, and is failed over, rebuilt and drained like any other. Its entry is part of its record, so
 //! adoption restores it.
 
 use std::collections::BTreeMap;
@@ -14,25 +14,33 @@ use crate::backups::SavedGrant;
 use crate::ids::VolumeId;
 use crate::policies::Policy;
 
-/// The highest value of [`TrashSettings::volumes_max`]. A trashed volume costs as much memory as an idle one.
-pub const TRASH_VOLUMES_MAX: u32 = 1024;
+/// The number of volumes beyond which the leader purges those that it may. Each costs as much memory as an idle one.
+pub const TRASH_VOLUMES_MAX: usize = 1024;
+
+/// Seconds for which nothing but a request destroys the data of a deleted volume. Enough to notice a mistake.
+const MINIMUM_S: u32 = 3600;
 
 /// Seconds after which the leader records the ages of trashed volumes again. A new leader loses at most this much.
 pub const TRASH_AGE_STEP_S: u32 = 600;
 
-/// The limits of the trash.
+/// The settings of the trash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrashSettings {
     /// The age at which a volume is purged. With 0, every deletion is permanent.
     pub retention_s: u32,
-    /// The number of volumes beyond which the oldest is purged, from 1 to [`TRASH_VOLUMES_MAX`].
-    pub volumes_max: u32,
 }
 
 impl Default for TrashSettings {
     fn default() -> Self {
-        Self { retention_s: 24 * 3600, volumes_max: 256 }
+        Self { retention_s: 24 * 3600 }
+    }
+}
+
+impl TrashSettings {
+    /// Returns the age in seconds from which a volume may be purged for its space.
+    pub fn minimum_s(self) -> u32 {
+        MINIMUM_S.min(self.retention_s)
     }
 }
 
@@ -70,7 +78,7 @@ pub enum PurgeCause {
     Requested,
     /// Its retention has ended.
     Expired,
-    /// It was the oldest of more than [`TrashSettings::volumes_max`].
+    /// The trash had more than [`TRASH_VOLUMES_MAX`].
     TrashFull,
     PoolNearFull,
     /// A request would have been refused otherwise.

@@ -13,7 +13,7 @@ use crate::rebuild::PendingRebuilds;
 use crate::reconcile::Reconciler as _;
 use crate::replicas::{self, Assessment, Source, Standing};
 use crate::report::{STALE_AFTER, VolumeSymptoms};
-use crate::{ClusterView, State, encryption, gray_failure, integrity, recovery};
+use crate::{ClusterView, State, encryption, gray_failure, integrity, recovery, snapshots};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -442,14 +442,19 @@ impl<'a> VolumeCheck<'a> {
             let mut faults = self.faults(&failed, "returned an error", symptoms);
             let read_only = self.read_only_devices(segment.into_iter().flat_map(in_sync_pools));
             faults.extend(read_only.iter().map(|id| (Object::Device(*id), "is read-only".to_owned())));
+            let mut full = others.clone();
+            full.retain(|pool| snapshots::shortage(self.view, *pool).is_some_and(|short| short.is_full));
+            faults.extend(full.iter().map(|pool| (Object::Pool(*pool), "is full".to_owned())));
+            let suspects = if full.is_empty() { others } else { BTreeSet::new() };
             let remedy = match read_only.first() {
+                None if !full.is_empty() => "resolve PoolFull for these pools".to_owned(),
                 Some(id) => format!("resolve DeviceFailing for the device: {}", read_only_remedy(*id)),
                 None => "check the free space and the devices of these pools, and their links to the primary"
                     .to_owned(),
             };
             let summary = format!("requests for data in {names} do not succeed: {error}");
             let condition = self.condition(Kind::VolumeIoErrors, &summary, faults, &remedy);
-            found.push(condition.caused_by(others.into_iter().map(Object::Pool)));
+            found.push(condition.caused_by(suspects.into_iter().map(Object::Pool)));
         } else {
             found.extend(self.missing_data());
         }

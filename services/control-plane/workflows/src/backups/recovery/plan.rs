@@ -252,7 +252,12 @@ impl<C: DataClient> Planner<'_, C> {
         }
         let keeps_id = !source.was_here(self.state.cluster, &self.remembered);
         let volume = if keeps_id { source.volume } else { VolumeId(self.client.new_id()) };
-        let wanted = entry::settings(name, &choice.manifest, source.settings());
+        let mut wanted = entry::settings(name, &choice.manifest, source.settings());
+        if self.request.thin {
+            let spec = wanted.spec.get_or_insert_default();
+            spec.thin = Some(true);
+            spec.thick_snapshots = false;
+        }
         let fitted = self.fit(wanted.clone(), volume).await?;
         entry.volume = Some(fitted.clone());
         entry.grants = self.grants(name, source);

@@ -39,6 +39,7 @@ const MUTABLE_SETTINGS: &[&str] = &[
     "pinned_node",
     "locality",
     "write_through",
+    "thin",
     "thick_snapshots",
     "io_limits",
     "resync_limit",
@@ -74,7 +75,7 @@ prop_compose! {
         locality in proptest::sample::select(vec![Locality::Follow, Locality::Off]),
         block_bytes in proptest::sample::select(vec![512, 4096]),
         write_cache in proptest::sample::select(vec![WriteCache::WriteBack, WriteCache::WriteThrough]),
-        has_thick_snapshots in any::<bool>(),
+        (is_thin, has_thick_snapshots) in proptest::sample::select(vec![(false, false), (false, true), (true, false)]),
         io_limits in any_io_limits(),
         resync_limit in option::of((1_u64 << 20)..1 << 30),
         mechanisms in proptest::sample::subsequence(vec![Mechanism::Authentication, Mechanism::Tls], 0..=2),
@@ -91,6 +92,7 @@ prop_compose! {
             locality,
             block_size: BlockSize::from_bytes(block_bytes).expect("valid block size"),
             write_cache,
+            is_thin,
             has_thick_snapshots,
             io_limits,
             resync_limit: resync_limit.and_then(NonZeroU64::new),
@@ -227,6 +229,7 @@ proptest! {
             class: original.class.clone(),
             block_size: original.block_size,
             required_security: original.required_security,
+            is_thin: original.is_thin,
             // The default on pools without a volatile cache.
             write_cache: WriteCache::WriteThrough,
             ..VolumeSpec::default()

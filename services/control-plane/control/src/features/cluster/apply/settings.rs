@@ -2,7 +2,7 @@
 
 use crate::cluster::ClusterUpdate;
 use crate::state::{Rejection, State};
-use crate::{encryption, rebalance, trash};
+use crate::{encryption, rebalance};
 
 /// Applies an update. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn update(state: &mut State, update: &ClusterUpdate) -> Result<(), Rejection> {
@@ -12,8 +12,8 @@ pub(super) fn update(state: &mut State, update: &ClusterUpdate) -> Result<(), Re
     if let Some(update) = &update.rebalance {
         rebalance::update_settings(state, update)?;
     }
-    if let Some(update) = update.trash {
-        trash::configure(state, update)?;
+    if let Some(settings) = update.trash {
+        state.trash = settings;
     }
     if let Some(is_default) = update.encrypts_by_default {
         encryption::set_default(state, is_default)?;

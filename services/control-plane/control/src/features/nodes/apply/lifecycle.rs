@@ -8,13 +8,9 @@ use crate::gray_failure::Shutdown;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::nodes::{MaintenanceStart, NODES_MAX, Node, Pool, SchedulingState, queries};
 use crate::replicas::{self, CacheRecord, CacheReport, check_instance};
-use crate::size::Size;
-use crate::state::{EventKind, NodeChange, Rejection, State};
+use crate::state::{NodeChange, Rejection, State};
 use crate::volumes::{self, Replica};
 use crate::{failover, gray_failure, integrity, recovery};
-
-/// Highest overcommit. Without a limit, a mistyped value would disable capacity checks.
-const OVERCOMMIT_PERCENT_MAX: u32 = 10_000;
 
 pub(super) fn register(
     state: &mut State,
@@ -119,10 +115,8 @@ pub(super) fn set_pool(
     };
     let name = name.to_owned();
     let class = class.to_owned();
-    let overcommit_percent = state.pools.get(&id).and_then(|pool| pool.overcommit_percent);
     let cache = state.pools.get(&id).and_then(|pool| pool.cache.clone());
-    let pool =
-        Pool { node, name, class, capacity_bytes, overcommit_percent, is_volatile, cache, provisioned_bytes };
+    let pool = Pool { node, name, class, capacity_bytes, is_volatile, cache, provisioned_bytes };
     state.pools.insert(id, pool);
     Ok(())
 }
@@ -132,32 +126,6 @@ pub(super) fn report_cache(state: &mut State, id: PoolId, report: &CacheReport) 
     check_instance(state, state.node_of(id).ok_or_else(not_found)?, report.instance)?;
     let pool = state.pools.get_mut(&id).ok_or_else(not_found)?;
     pool.cache = Some(CacheRecord::next(pool.cache.as_ref(), report, state.now_ms));
-    Ok(())
-}
-
-/// Sets a pool's provisioning limit. It cannot be lowered below what is provisioned (CONTROL C11).
-pub(super) fn set_overcommit(state: &mut State, id: PoolId, percent: u32) -> Result<(), Rejection> {
-    if !(100..=OVERCOMMIT_PERCENT_MAX).contains(&percent) {
-        return Err(Rejection::Invalid(format!(
-            "invalid overcommit of {percent}%: must be between 100 and {OVERCOMMIT_PERCENT_MAX}"
-        )));
-    }
-    let before = state.pools.get(&id).ok_or_else(|| Rejection::NotFound(format!("pool {id}")))?;
-    let after = Pool { overcommit_percent: (percent > 100).then_some(percent), ..before.clone() };
-    if after.overcommit_percent < before.overcommit_percent && after.provisioned_bytes > after.limit_bytes() {
-        return Err(Rejection::InUse(format!(
-            "pool {} has {} provisioned, more than the new limit of {}; add devices or delete volumes first",
-            state.pool_name(id),
-            Size(after.provisioned_bytes),
-            Size(after.limit_bytes())
-        )));
-    }
-    if after != *before {
-        let node = state.node_name(after.node);
-        let pool = after.name.clone();
-        state.record_event(EventKind::Overcommit { node, pool, percent });
-        state.pools.insert(id, after);
-    }
     Ok(())
 }
 

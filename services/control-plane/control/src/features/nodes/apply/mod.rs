@@ -29,7 +29,6 @@ pub(crate) fn apply(state: &mut State, command: &NodeCommand) -> Result<(), Reje
             lifecycle::set_pool(state, *pool, *node, name, class, *capacity_bytes, *is_volatile)
         }
         NodeCommand::ReportCache { pool, report } => lifecycle::report_cache(state, *pool, report),
-        NodeCommand::SetOvercommit { pool, percent } => lifecycle::set_overcommit(state, *pool, *percent),
         NodeCommand::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, *from, *to, name),
         NodeCommand::SetDevice {
             device,

@@ -2,9 +2,11 @@
 
 use crate::health::{Condition, Kind, Object};
 use crate::ids::{DeviceId, PoolId};
-use crate::nodes::Device;
+use crate::nodes::{Device, Pool};
 use crate::report::{DeviceReport, PoolUsage};
-use crate::{ClusterView, State};
+use crate::size::Size;
+use crate::state::EXTENT_BYTES;
+use crate::{ClusterView, State, snapshots, trash};
 
 /// Free space below which a pool is nearly full. Leaves time to add a device.
 pub(crate) const NEAR_FULL_FREE_PERCENT: u64 = 10;
@@ -104,22 +106,57 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     }
 }
 
-fn check_pools(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    for (id, pool) in &view.state.pools {
-        let Some(PoolUsage { used_bytes, free_bytes }) = view.pool_usage(*id) else { continue };
-        let total_bytes = used_bytes.saturating_add(free_bytes);
-        let is_below = |percent| free_bytes < total_bytes / 100 * percent;
-        if is_below(NEAR_FULL_FREE_PERCENT) {
-            let is_full = is_below(FULL_FREE_PERCENT) && pool.provisioned_bytes > total_bytes;
-            let kind = if is_full { Kind::PoolFull } else { Kind::PoolNearFull };
-            found.push(kind.on(
-                Object::Pool(*id),
-                format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
-                format!(
-                    "{}, delete snapshots or volumes, or run `fstrim` on their hosts",
-                    add_device(view.state, *id)
-                ),
-            ));
+/// A pool has at most one condition for its space, however many signs of a shortage there are.
+pub(crate) fn check_pools(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let mut thick_shortages = snapshots::thick_shortages(view.state);
+    for (&id, pool) in &view.state.pools {
+        let signs = [
+            unreserved_shortage(view, id),
+            view.pool_usage(id).and_then(|usage| physical_shortage(pool, usage)),
+            thick_shortages.remove(&id).map(|cause| (Kind::PoolNearFull, cause)),
+        ];
+        let worst = signs.into_iter().flatten().min_by_key(|(kind, _)| *kind != Kind::PoolFull);
+        let Some((kind, mut cause)) = worst else { continue };
+        let mut remedy = format!(
+            "{}, delete snapshots or volumes, or run `fstrim` on their hosts",
+            add_device(view.state, id)
+        );
+        let trash_bytes = trash::bytes_in_pool(view.state, id);
+        if trash_bytes >= EXTENT_BYTES {
+            cause += &format!("; the trash holds {}", Size(trash_bytes));
+            remedy = format!("run `ashlar trash purge`, {remedy}");
         }
+        found.push(kind.on(Object::Pool(id), cause, remedy));
     }
+}
+
+fn unreserved_shortage(view: ClusterView<'_>, id: PoolId) -> Option<(Kind, String)> {
+    let shortage = snapshots::shortage(view, id)?;
+    let mut cause = format!(
+        "{} of {} of unreserved space is left",
+        Size(shortage.free_bytes),
+        Size(shortage.limit_bytes)
+    );
+    if shortage.largest.bytes > 0 {
+        let name = view.state.volume_name(shortage.largest.volume);
+        cause += &format!(", and volume {name} has taken the most, {}", Size(shortage.largest.bytes));
+    }
+    if shortage.is_full {
+        cause += "; writes to thin volumes and overwrites after a snapshot fail without it";
+        return Some((Kind::PoolFull, cause));
+    }
+    cause += "; policies take no additional snapshots";
+    Some((Kind::PoolNearFull, cause))
+}
+
+/// Reserved writes lack space only in a pool that has shrunk.
+fn physical_shortage(pool: &Pool, usage: PoolUsage) -> Option<(Kind, String)> {
+    let total_bytes = usage.used_bytes.saturating_add(usage.free_bytes);
+    let is_below = |percent| usage.free_bytes < total_bytes / 100 * percent;
+    if !is_below(NEAR_FULL_FREE_PERCENT) {
+        return None;
+    }
+    let is_full = is_below(FULL_FREE_PERCENT) && pool.provisioned_bytes > total_bytes;
+    let kind = if is_full { Kind::PoolFull } else { Kind::PoolNearFull };
+    Some((kind, format!("{} MiB of {} MiB are free", usage.free_bytes >> 20, total_bytes >> 20)))
 }

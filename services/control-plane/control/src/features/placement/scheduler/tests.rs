@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::*;
-use crate::Command;
-use crate::fixture::{apply_ok, nodes, report_usage, view};
+use crate::fixture::{nodes, view};
 use crate::ids::{Instance, MemberId};
-use crate::nodes::{Node, NodeCommand, Pool, SchedulingState};
+use crate::nodes::{Node, Pool, SchedulingState};
 use crate::placement::{CapacityTracker, scheduler};
 
 const GIB: u64 = 1 << 30;
@@ -52,7 +51,6 @@ fn cluster(nodes: &[(&str, u64)]) -> State {
             name: "fast".to_owned(),
             class: "nvme".to_owned(),
             capacity_bytes: gib * GIB,
-            overcommit_percent: None,
             is_volatile: false,
             cache: None,
             provisioned_bytes: 0,
@@ -75,6 +73,7 @@ fn request(replica_count: u32, segments: usize, required: FailureDomain) -> Plac
         preferred_topology,
         offline_pools: BTreeMap::new(),
         write_cache: WriteCache::WriteBack,
+        is_thin: false,
     }
 }
 
@@ -103,7 +102,7 @@ fn segments_are_spread_by_free_capacity() {
         rejected.to_string(),
         "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
          placing the first 80 GiB; pool n1/fast has too little free capacity, likewise n2/fast, n3/fast and 1 more; \
-         add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit"
+         add nodes or devices, use fewer replicas, or make volumes thin with `--provisioning thin`"
     );
 }
 
@@ -152,16 +151,11 @@ fn placement_error_explains_unusable_capacity() {
     let mut state = cluster(&[("a", 40), ("b", 40), ("c", 5)]);
     state.nodes.get_mut(&NodeId(Uuid::from_u128(2))).expect("node exists").scheduling =
         SchedulingState::Cordoned;
-    apply_ok(
-        &mut state,
-        Command::Node(NodeCommand::SetOvercommit { pool: PoolId(Uuid::from_u128(3)), percent: 400 }),
-    );
-    let reports = report_usage(&mut state, 3, 4 * GIB);
-    let view = ClusterView { reports: &reports, ..view(&state, &NO_NODES) };
+    let view = view(&state, &NO_NODES);
     let rejected =
         scheduler::place(view, &request(2, 1, FailureDomain::Node)).expect_err("only n1 is usable");
-    let expected = ": n1; node n2 is cordoned (undo with `ashlar node uncordon n2`); overcommit of pool n3/fast \
-        is suspended because it is at least 80% used; add";
+    let expected = ": n1; node n2 is cordoned (undo with `ashlar node uncordon n2`); pool n3/fast has too \
+        little free capacity; add";
     assert!(rejected.to_string().contains(expected), "{rejected}");
     let request = request(1, 1, FailureDomain::Node);
     let rejected =
@@ -252,22 +246,13 @@ fn placement_error_names_a_maintenance_only_if_it_is_the_obstacle() {
 }
 
 #[test]
-fn overcommit_is_a_last_resort_and_requires_known_low_usage() {
-    let mut state = cluster(&[("a", 20), ("b", 20)]);
-    let pool = PoolId(Uuid::from_u128(1));
-    apply_ok(&mut state, Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 }));
-    assert!(place(&state, &request(1, 5, FailureDomain::Node)).is_err(), "usage is unknown");
-    let mut placed = |used_gib, segments| {
-        let reports = report_usage(&mut state, 1, used_gib * GIB);
-        let view = ClusterView { reports: &reports, ..view(&state, &NO_NODES) };
-        scheduler::place(view, &request(1, segments, FailureDomain::Node))
-            .ok()
-            .map(|all| numbers(&all).concat())
-    };
-    assert_eq!(placed(15, 6), Some(vec![1, 2, 1, 2, 1, 1]));
-    assert_eq!(placed(15, 7), None);
-    assert_eq!(placed(16, 5), None);
-    assert_eq!(placed(16, 4), Some(vec![1, 2, 1, 2]));
+fn thin_segments_take_almost_no_space_but_are_spread_by_their_size() {
+    let state = cluster(&[("a", 20), ("b", 40)]);
+    let reserved = request(1, 9, FailureDomain::Node);
+    assert!(place(&state, &reserved).is_err());
+    let thin = PlacementRequest { is_thin: true, ..reserved };
+    let placed = numbers(&place(&state, &thin).expect("place replicas")).concat();
+    assert_eq!(placed.iter().filter(|pool| **pool == 1).count(), 3);
 }
 
 #[test]

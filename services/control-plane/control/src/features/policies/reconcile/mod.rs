@@ -147,6 +147,10 @@ impl<'a> Pass<'a> {
             // A single volume has a health condition for the obstacle itself.
             return if group.members.len() > 1 { Err(obstacle) } else { Ok(()) };
         }
+        if is_skipped(self.view, group) {
+            // The pool's condition explains that. The run stays due, and takes place once there is room.
+            return Ok(());
+        }
         if let Some((removed, cause)) = group.first().volume.history.last_removal
             && attempts.snapshot.take_if(|snapshot| *snapshot == removed).is_some()
         {
@@ -191,15 +195,16 @@ impl<'a> Pass<'a> {
         Ok(snapshot)
     }
 
-    /// Purges the trash as far as that lets the next attempt of a run take its snapshot (CONTROL C64).
+    /// Purges old trash as far as that lets the next attempt of a run take its snapshot (CONTROL C64).
     fn make_room(&mut self, group: &Group<'_>) {
         if !trash::has_deleted_data(&self.next) {
             return;
         }
         let command = self.snapshot_command(group, SnapshotId(Uuid::nil()));
-        let relief = trash::relief_for_request(ClusterView { state: &self.next, ..self.view }, |view| {
-            check_space(view, group).is_ok() && execute(&mut view.state.clone(), &command).is_ok()
-        });
+        let relief =
+            trash::relief_for_request(ClusterView { state: &self.next, ..self.view }, None, |view| {
+                check_space(view, group).is_ok() && execute(&mut view.state.clone(), &command).is_ok()
+            });
         if let Relief::Purge(purge) = relief {
             self.propose(*purge).expect("the purge was planned for this state");
         }
@@ -239,6 +244,20 @@ impl<'a> Pass<'a> {
         };
         self.propose(Command::Backup(Box::new(change)))
     }
+}
+
+/// Returns whether a run would add a snapshot in a pool whose unreserved space is low (CONTROL C33). One that replaces
+/// the policy's oldest snapshot goes ahead, because skipping it would keep the old data for good.
+fn is_skipped(view: ClusterView<'_>, group: &Group<'_>) -> bool {
+    let policy = group.policy;
+    policy.target.is_none()
+        && group.members.iter().any(|member| {
+            let own = member.volume.history.listed().filter(|(_, snapshot)| {
+                snapshot.policy.as_ref() == Some(&policy.name) && !snapshot.name.starts_with(BACKUP_PREFIX)
+            });
+            (own.count() as u64) < policy.retention.total()
+                && !snapshots::short_pools(view, member.volume).is_empty()
+        })
 }
 
 fn awaits_seal(state: &State, group: &Group<'_>) -> bool {

@@ -6,7 +6,7 @@ use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::backups::{PendingBackup, Series, SeriesKey, VolumeBackup};
-use crate::cluster::{ClusterCommand, ClusterUpdate, ControlMember, TrashUpdate};
+use crate::cluster::ControlMember;
 use crate::credentials::{Credential, CredentialCommand, CredentialRole, Secret};
 use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
 use crate::health::Kind;
@@ -77,6 +77,7 @@ fn trash(number: u128) -> Command {
 fn undelete(number: u128, name: &str) -> Command {
     Command::Trash(TrashCommand::Undelete {
         volume: volume(number),
+        becomes_thin: false,
         name: name.to_owned(),
         stays_closed: false,
     })
@@ -181,7 +182,12 @@ fn project_over_its_quota_can_write_back_up_and_shrink() {
     submit(&mut state, snapshot(2, "backup:1")).expect("take the snapshot of a backup");
 
     let proposer = Proposer { volume: volume(1), primary, epoch: state.volumes[&volume(1)].primary_epoch };
-    let usage = SnapshotUsage { held_bytes: SEGMENT_BYTES, allocated_bytes: 2 * SEGMENT_BYTES, cells: 1 };
+    let usage = SnapshotUsage {
+        held_bytes: SEGMENT_BYTES,
+        allocated_bytes: 2 * SEGMENT_BYTES,
+        cells: 1,
+        excess_bytes: SEGMENT_BYTES,
+    };
     let seal = SnapshotCommand::Seal {
         proposer,
         layer: Default::default(),
@@ -349,21 +355,15 @@ fn share_of_grants_blocks_only_new_grants_of_that_project() {
 
 #[test]
 fn project_displaces_its_own_volumes_from_the_trash() {
-    let mut state = tenants(5);
-    let limit = Some(TrashUpdate { retention_s: None, volumes_max: Some(3) });
-    let update = ClusterUpdate { trash: limit, ..ClusterUpdate::default() };
-    apply_ok(&mut state, Command::Cluster(ClusterCommand::Update { update }));
-    for (number, project) in (1..).zip(["b", "a", "a", "a", "a"]) {
+    let mut state = tenants(3);
+    for (number, project) in (1..).zip(["b", "a", "a"]) {
         apply_ok(&mut state, rename(number, &format!("{project}/v")));
         apply_ok(&mut state, trash(number));
+        state.trash_ages_s.insert(volume(number), state.trash.minimum_s());
     }
-    assert_eq!(
-        Vec::from_iter(trash::trashed(&state).iter().map(|trashed| trashed.id)),
-        [1, 4, 5].map(volume)
-    );
-    for (requester, expected) in [(None, 4), (Some("a"), 4), (Some("b"), 1)] {
+    for (requester, expected) in [(None, 2), (Some("a"), 2), (Some("b"), 1)] {
         let live = nodes([1, 2, 3]);
-        let relief = trash::relief_for_project(view(&state, &live), requester, |view| {
+        let relief = trash::relief_for_request(view(&state, &live), requester, |view| {
             trash::trashed(view.state).len() < 3
         });
         let Relief::Purge(command) = relief else { panic!("{relief:?}") };

@@ -7,9 +7,8 @@ use ashlar_io::Bug;
 
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::placement::{self, Eligibility, Location, ReplicaRequest, SpreadGroups};
-use crate::rebalance::MoveStage;
-use crate::rebalance::queries::{locality, moves};
-use crate::snapshots::FamilySize;
+use crate::rebalance::queries::locality;
+use crate::snapshots::{self, FamilySize};
 use crate::state::State;
 use crate::volumes::{Segment, Volume};
 use crate::{ClusterView, replicas};
@@ -20,29 +19,15 @@ pub(super) fn eligible_pools(eligibility: &Eligibility<'_>) -> BTreeMap<PoolId, 
     open.map(|location| (location.id, location.pool.capacity_bytes)).collect()
 }
 
-/// Returns how many bytes may move into each pool. Beyond its capacity, replicas are assumed to be fully written, so
-/// that rebalancing never fills an overcommitted pool.
+/// Returns how many bytes may move into each pool.
 pub(super) fn headroom(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
-    let mut incoming = BTreeMap::<PoolId, u64>::new();
-    for status in moves::pending_moves(view.state).filter(|status| status.stage != MoveStage::Planned) {
-        *incoming.entry(status.plan.to).or_default() += status.bytes;
-    }
-    let mut headroom = BTreeMap::new();
-    for (&id, pool) in &view.state.pools {
-        let within_capacity = pool.capacity_bytes.saturating_sub(pool.provisioned_bytes);
-        let physical =
-            placement::usage_headroom(view, id).saturating_sub(incoming.get(&id).copied().unwrap_or(0));
-        let with_overcommit = pool.free_bytes().min(physical);
-        headroom.insert(id, with_overcommit.max(within_capacity));
-    }
-    headroom
+    let room = |id: PoolId| if is_filling(view, id) { 0 } else { placement::available_bytes(view, id) };
+    view.state.pools.keys().map(|id| (*id, room(*id))).collect()
 }
 
-/// Returns whether a pool is overcommitted and close to full.
+/// Returns whether thin volumes and snapshots are running out of space in a pool.
 pub(super) fn is_filling(view: ClusterView<'_>, id: PoolId) -> bool {
-    view.state.pools.get(&id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes)
-        && view.pool_usage(id).is_some()
-        && placement::usage_headroom(view, id) == 0
+    snapshots::shortage(view, id).is_some()
 }
 
 /// Returns whether a segment is served and has exactly the desired number of replicas, all of them in sync.

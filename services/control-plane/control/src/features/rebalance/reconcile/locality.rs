@@ -163,7 +163,7 @@ impl<'a> Localities<'a> {
         let eligibility = Eligibility::new(view, Purpose::OptionalMove);
         for id in eligible_pools(&eligibility).into_keys() {
             let Some(pool) = state.pools.get(&id) else { continue };
-            let unreserved = pool.free_bytes().saturating_sub(pool.limit_bytes() / 100 * RESERVE_PERCENT);
+            let unreserved = pool.free_bytes().saturating_sub(pool.capacity_bytes / 100 * RESERVE_PERCENT);
             let limits = [headroom.get(&id), uncrowded.get(&id)];
             room.insert(id, limits.into_iter().flatten().copied().fold(unreserved, u64::min));
         }

@@ -224,9 +224,7 @@ impl Reconciler for ReplicaBalancer {
         if self.pools != pools {
             *self = Self { pools, last_change: elapsed, ..Self::new(self.settle_time) };
         }
-        // Physical usage limits moves into overcommitted pools, and changes without a new revision.
-        let has_news = self.revision != state.revision
-            || state.pools.values().any(|pool| pool.overcommit_percent.is_some());
+        let has_news = self.revision != state.revision;
         let is_due = has_news && elapsed >= self.last_change + self.settle_time;
         let is_active = !state.replica_moves.is_empty() || lacking_volumes(view).next().is_some();
         self.confined.retain(|id, _| state.volumes.contains_key(id));

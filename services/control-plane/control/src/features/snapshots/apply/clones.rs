@@ -282,7 +282,8 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
     update_space(state, proposer.volume, |volume| {
         space::hold(volume, |volume, index| {
             let inherits = volume.segments.get(index as usize).and_then(Segment::parent).is_some();
-            if inherits && !volume.history.snapshots.is_empty() { volume.segment_len(index) } else { 0 }
+            let is_covered = volume.is_reserved() && volume.history.snapshots.is_empty();
+            if inherits && !is_covered { volume.segment_len(index) } else { 0 }
         });
         volume.set_flatten_stage(CopyStage::Copied);
         // Without ancestors, replication would take a volume in layer 0 for plain, and ignore its packs.

@@ -12,7 +12,7 @@ use crate::state::{Rejection, State, VolumeKey};
 use crate::volumes::Volume;
 
 /// Checks that the pools of a new clone can take its shards. Capacity alone does not bound the number of read-only or
-/// overcommitted clones.
+/// thin clones.
 pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rejection> {
     let existing = family_size::clone_shards(state);
     for (pool, added) in clone.inheriting_shards().into_iter().filter(|(_, added)| *added > 0) {

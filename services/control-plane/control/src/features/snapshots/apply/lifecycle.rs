@@ -16,7 +16,7 @@ use crate::snapshots::{
     SnapshotError, SnapshotRef, SnapshotState, SnapshotUsage,
 };
 use crate::state::{EventKind, Rejection, SnapshotEvent, SnapshotKey, State};
-use crate::volumes::{self, Volume};
+use crate::volumes::{self, Volume, VolumeSpec};
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
 pub(crate) const NAME_MAX: usize = 128;
@@ -368,8 +368,8 @@ pub(super) fn report_usage(
     // The report may predate the cut.
     check_idle(volume)?;
     space::check_usage(volume, segments)?;
-    if volume.is_plain() {
-        return Err(Rejection::Invalid(format!("volume {} never had a snapshot", volume.name)));
+    if !volume.is_measured() {
+        return Err(Rejection::Invalid(format!("volume {} is charged for its size", volume.name)));
     }
     update_space(state, proposer.volume, |volume| {
         space::set_usage(volume, segments);
@@ -378,14 +378,14 @@ pub(super) fn report_usage(
     Ok(())
 }
 
-/// Changes how a volume's snapshots are provisioned. Fails if its pools lack the capacity.
-pub(crate) fn set_thick(state: &mut State, id: VolumeId, is_thick: bool) -> Result<(), Rejection> {
+/// Gives a volume and its snapshots the provisioning of `spec`. Fails if its pools lack the capacity.
+pub(crate) fn set_provisioning(state: &mut State, id: VolumeId, spec: &VolumeSpec) -> Result<(), Rejection> {
     // The seal of a pending snapshot reports the usage for the current setting.
     check_idle(volumes::find_visible(state, id)?)?;
     space::try_update(state, id, |volume| {
-        volume.spec.has_thick_snapshots = is_thick;
-        if !volume.is_plain() {
-            volume.history.revision.advance();
-        }
+        space::change_charge(volume, |volume| {
+            volume.spec.is_thin = spec.is_thin;
+            volume.spec.has_thick_snapshots = spec.has_thick_snapshots;
+        });
     })
 }

@@ -26,7 +26,7 @@ pub(crate) fn update_space(state: &mut State, id: VolumeId, change: impl FnOnce(
 }
 
 /// Like [`update_space`], but changes nothing if a pool is too full or its devices are too small.
-pub(super) fn try_update(
+pub(crate) fn try_update(
     state: &mut State,
     id: VolumeId,
     change: impl FnOnce(&mut Volume),
@@ -64,12 +64,33 @@ pub(super) fn hold(volume: &mut Volume, bytes: impl Fn(&Volume, u64) -> u64) {
     volume.history.revision.advance();
 }
 
+/// Makes a `change` after which a volume is charged in another way. If its reservation ends, the charge stays the same
+/// until the primary has reported what the volume holds.
+pub(crate) fn change_charge(volume: &mut Volume, change: impl FnOnce(&mut Volume)) {
+    let before = volume.clone();
+    change(volume);
+    if before.is_reserved() && !volume.is_reserved() {
+        for index in 0..volume.segments.len() {
+            if let Some(segment) = volume.segments.get_mut(index) {
+                segment.history.usage.allocated_bytes = before.segment_space(index as u64);
+            }
+        }
+    }
+    volume.history.revision.advance();
+    if !volume.is_measured() {
+        clear_usage(volume);
+        volume.history.reported_revision = volume.history.revision;
+    }
+}
+
 /// Rejects a report that no replica could have produced, so that sums cannot overflow.
 pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsage>) -> Result<(), Rejection> {
     // Deleted snapshots hold space until they are reclaimed.
     let max = volume.packed_space(volume.segment_bytes).saturating_mul(4 * SNAPSHOTS_MAX as u64);
     for (&index, usage) in segments {
-        if index as usize >= volume.segments.len() || usage.held_bytes.max(usage.allocated_bytes) > max {
+        if index as usize >= volume.segments.len()
+            || usage.held_bytes.max(usage.allocated_bytes).max(usage.excess_bytes) > max
+        {
             return Err(Rejection::Invalid(format!(
                 "invalid usage of segment {index} of volume {}",
                 volume.name
@@ -77,6 +98,10 @@ pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsag
         }
     }
     Ok(())
+}
+
+pub(crate) fn clear_usage(volume: &mut Volume) {
+    set_usage(volume, &BTreeMap::new());
 }
 
 pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUsage>) {

@@ -79,12 +79,11 @@ pub(crate) fn clone_shards(state: &State) -> BTreeMap<PoolId, u64> {
     counts
 }
 
-/// Returns the limits of all devices, including overcommit.
+/// Returns the limits of all devices.
 pub(crate) fn device_limits(state: &State) -> DeviceLimits {
     let mut limits = DeviceLimits::new();
     for device in state.devices.values() {
-        let limit = state.pools.get(&device.pool).map_or(0, |pool| pool.limit_for(device.capacity_bytes));
-        limits.entry(device.pool).or_default().push(limit);
+        limits.entry(device.pool).or_default().push(device.capacity_bytes);
     }
     limits.retain(|_, devices| !devices.contains(&0));
     limits

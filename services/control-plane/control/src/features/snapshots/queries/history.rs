@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{Layer, PoolId, SnapshotId, VolumeId};
-use crate::snapshots::{AbortCause, Access, Ancestor, CopyStage, Snapshot};
-use crate::state::{EXTENT_BYTES, SnapshotKey, State, VolumeKey, round_up_to_extents};
+use crate::snapshots::{AbortCause, Ancestor, CopyStage, Snapshot};
+use crate::state::{BLOCK_BYTES, EXTENT_BYTES, SnapshotKey, State, VolumeKey, round_up_to_extents};
 use crate::volumes::{Segment, Volume};
 
 impl Segment {
@@ -14,13 +14,53 @@ impl Segment {
     }
 }
 
+/// The writes of a volume that cannot fail for lack of space. All others use unreserved space (CONTROL C33).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Guarantee {
+    AllWrites,
+    /// The writes to extents of which no snapshot has a version.
+    FirstWrites,
+    None,
+}
+
 impl Volume {
-    /// Returns whether the volume has or had thin snapshots, and so writes to its pools' shared space (SNAPSHOTS F9).
-    pub fn uses_shared_space(&self) -> bool {
-        !self.spec.has_thick_snapshots && self.history.head > Layer(0)
+    /// Returns whether the pools set aside space for the volume's head.
+    pub fn is_reserved(&self) -> bool {
+        self.is_writable() && !self.spec.is_thin && !self.is_trashed()
     }
 
-    /// Returns whether the volume has thin snapshots, and so has no guarantee of space (CONTROL C33).
+    /// Returns whether the volume's charge depends on what it holds, so that its primary must report that.
+    pub fn is_measured(&self) -> bool {
+        !self.is_plain() || !self.is_reserved()
+    }
+
+    /// Returns whether the primary has yet to reclaim and report after a change.
+    pub fn awaits_usage_report(&self) -> bool {
+        self.history.reported_revision != self.history.revision
+    }
+
+    /// Returns whether the charge is for what the volume has allocated, and not for what its snapshots hold.
+    pub fn is_charged_for_allocation(&self) -> bool {
+        !self.spec.has_thick_snapshots || self.is_trashed()
+    }
+
+    /// Returns what the lanes enforce for the volume (SNAPSHOTS F9). A deleted volume or snapshot keeps its former
+    /// charge until the next usage report, and so the guarantee changes only then.
+    pub fn guarantee(&self) -> Guarantee {
+        let has_snapshots = !self.history.snapshots.is_empty()
+            || (self.history.head > Layer(0) && self.awaits_usage_report());
+        if self.spec.is_thin || (self.is_trashed() && !self.awaits_usage_report()) {
+            Guarantee::None
+        } else if self.spec.has_thick_snapshots || !has_snapshots || self.is_trashed() {
+            Guarantee::AllWrites
+        } else if self.is_writable() {
+            Guarantee::FirstWrites
+        } else {
+            Guarantee::None
+        }
+    }
+
+    /// Returns whether the volume has snapshots whose copies on write use unreserved space (CONTROL C33).
     pub fn has_thin_snapshots(&self) -> bool {
         !self.spec.has_thick_snapshots && !self.history.snapshots.is_empty()
     }
@@ -56,32 +96,46 @@ impl Volume {
             .saturating_add(self.used_shards(bytes) * EXTENT_BYTES)
     }
 
+    /// Returns the space that is set aside for the head in one replica of a segment that is `bytes` long.
+    fn reservation_for(&self, bytes: u64) -> u64 {
+        if !self.is_reserved() {
+            0
+        } else if self.is_plain() {
+            round_up_to_extents(bytes)
+        } else {
+            // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
+            self.packed_space(bytes)
+        }
+    }
+
     /// Returns the pool capacity for one replica of `segment`, or of a new one, if it is `bytes` long (CONTROL C33).
     pub(crate) fn space_for(&self, bytes: u64, segment: Option<&Segment>) -> u64 {
-        let history = &self.history;
-        let whole = round_up_to_extents(bytes);
-        if self.is_plain() {
-            return whole;
+        let reserved = self.reservation_for(bytes);
+        if !self.is_measured() {
+            return reserved;
         }
-        let inherits = segment.is_some_and(|segment| segment.parent().is_some());
-        let has_snapshots = !history.snapshots.is_empty();
-        let head = match self.access() {
-            Some(Access::ReadWrite) if self.has_thin_snapshots() && !inherits => whole,
-            // Even without snapshots, a discarded extent is rewritten in packs until the next reclamation.
-            Some(Access::ReadWrite) => self.packed_space(bytes),
-            Some(Access::ReadOnly) | None => 0,
-        };
-        // A flatten copies to the base delta, which the head does not own.
-        let is_copying = inherits && has_snapshots && self.flatten_stage() == Some(CopyStage::Copying);
         let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
         let held = round_up_to_extents(usage.held_bytes);
-        let stored = if self.spec.has_thick_snapshots {
-            head.saturating_add(held)
+        let has_snapshots = !self.history.snapshots.is_empty();
+        let stored = if self.is_charged_for_allocation() {
+            let excess = if has_snapshots { round_up_to_extents(usage.excess_bytes) } else { 0 };
+            reserved.saturating_add(excess).max(held).max(round_up_to_extents(usage.allocated_bytes))
         } else {
-            head.max(held).max(round_up_to_extents(usage.allocated_bytes))
+            reserved.saturating_add(held)
         };
+        // A flatten copies to the base delta, which only the reservation of a head without snapshots covers.
+        let is_copying = segment.is_some_and(|segment| segment.parent().is_some())
+            && self.flatten_stage() == Some(CopyStage::Copying);
+        let copied =
+            if is_copying && (has_snapshots || reserved == 0) { round_up_to_extents(bytes) } else { 0 };
         // Every replica counts, so that a pool with nothing provisioned is empty.
-        stored.saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)
+        let min_bytes = if self.is_trashed() { BLOCK_BYTES } else { EXTENT_BYTES };
+        stored.saturating_add(copied).max(min_bytes)
+    }
+
+    /// Returns the part of [`Self::space_by_pool`] that is set aside for the head.
+    pub fn reservation_by_pool(&self) -> BTreeMap<PoolId, u64> {
+        self.sum_by_pool(|index, _| self.reservation_for(self.segment_len(index)))
     }
 
     /// Returns the pool capacity that the volume's replicas use in each of their pools.

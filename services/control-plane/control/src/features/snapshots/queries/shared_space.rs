@@ -1,37 +1,106 @@
-//! Queries about the space that volumes with thin snapshots share (CONTROL C33).
+//! Queries about the unreserved space of pools, which thin volumes and snapshots share (CONTROL C33).
 
 use crate::ids::{PoolId, VolumeId};
-use crate::report::SharedSpace;
+use crate::nodes::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
+use crate::report::{Consumer, SharedSpace};
 use crate::snapshots::SnapshotError;
+use crate::state::{EXTENT_BYTES, State};
+use crate::volumes::Volume;
 use crate::{ClusterView, placement};
 
-/// A volume's first thin snapshot needs room for an eighth of the volume, but for no more than a twentieth of the pool.
+/// A volume's first thin snapshot needs room for an eighth of its data, but for no more than a twentieth of the pool.
 const VOLUME_HEADROOM_DIVISOR: u64 = 8;
 const POOL_HEADROOM_DIVISOR: u64 = 20;
 
-/// Returns a pool's shared space, if its node currently reports any.
+/// A pool whose unreserved space is low, although hosts depend on it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Shortage {
+    /// The size of the unreserved space.
+    pub(crate) limit_bytes: u64,
+    pub(crate) free_bytes: u64,
+    /// The bytes that would have to be freed to end the shortage.
+    pub(crate) missing_bytes: u64,
+    /// Whether writes fail, or are about to.
+    pub(crate) is_full: bool,
+    pub(crate) largest: Consumer,
+}
+
+/// Returns a pool's unreserved space, if its node currently reports that something uses it.
 pub(crate) fn shared_space(view: ClusterView<'_>, pool: PoolId) -> Option<SharedSpace> {
     view.report(view.state.node_of(pool)?)?.summary.shared_space.get(&pool).copied()
 }
 
-/// Checks that a volume will not run out of space as soon as a snapshot ends its guarantee. Further snapshots are
-/// not refused, because a policy deletes its oldest one only after it has taken the next.
+/// Returns a pool's shortage, if it has one. The space is low below a tenth, and also if it would not last for one more
+/// snapshot of the volume that has taken the most: a volume that rewrites itself can jump over any fixed margin.
+pub(crate) fn shortage(view: ClusterView<'_>, pool: PoolId) -> Option<Shortage> {
+    let SharedSpace { limit_bytes, used_bytes, largest, .. } = shared_space(view, pool)?;
+    let largest = largest?;
+    let share = |percent: u64| (limit_bytes / 100 * percent).max(EXTENT_BYTES);
+    let wanted_bytes = share(NEAR_FULL_FREE_PERCENT).max(bytes_per_snapshot(view.state, largest));
+    let missing_bytes = used_bytes.saturating_add(wanted_bytes).saturating_sub(limit_bytes);
+    let free_bytes = limit_bytes.saturating_sub(used_bytes);
+    let is_full = free_bytes < share(FULL_FREE_PERCENT);
+    (missing_bytes > 0).then_some(Shortage { limit_bytes, free_bytes, missing_bytes, is_full, largest })
+}
+
+/// Returns what a volume has taken between two snapshots on average, or 0 if its policies take none. The usage of a
+/// thin volume includes its first writes, which do not recur.
+fn bytes_per_snapshot(state: &State, consumer: Consumer) -> u64 {
+    let Some(volume) = state.volumes.get(&consumer.volume) else { return 0 };
+    let is_scheduled = volume.policies.iter().any(|assignment| assignment.policy.target.is_none());
+    if volume.spec.is_thin || !is_scheduled {
+        return 0;
+    }
+    let intervals = volume.history.snapshots.len().saturating_sub(1) as u64;
+    consumer.bytes.checked_div(intervals).unwrap_or(0)
+}
+
+/// Returns the pools of a volume that have a [`shortage`].
+pub(crate) fn short_pools(view: ClusterView<'_>, volume: &Volume) -> Vec<PoolId> {
+    volume.pools().into_iter().filter(|pool| shortage(view, *pool).is_some()).collect()
+}
+
+/// Checks that the pools have what volume `id` is charged in `after` beyond its present charge. The state machine
+/// checks that too, but does not know what thin volumes and snapshots have taken since their last usage reports.
+///
+/// # Errors
+/// Fails if a pool has too little free space.
+pub fn check_growth(view: ClusterView<'_>, after: &State, id: VolumeId) -> Result<(), SnapshotError> {
+    let Some(volume) = after.volumes.get(&id) else { return Ok(()) };
+    let before = view.state.volumes.get(&id).map(Volume::space_by_pool).unwrap_or_default();
+    for (pool, bytes) in volume.space_by_pool() {
+        let needed_bytes = bytes.saturating_sub(before.get(&pool).copied().unwrap_or(0));
+        let free_bytes = placement::available_bytes(view, pool);
+        if needed_bytes > free_bytes && shared_space(view, pool).is_some() {
+            let volume = volume.name.clone();
+            let pool = view.state.pool_name(pool);
+            return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes });
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the overwrites of a reserved volume will not run out of space as soon as a snapshot ends their
+/// guarantee.
 ///
 /// # Errors
 /// Fails if one of the volume's pools has too little room.
 pub fn check_headroom(view: ClusterView<'_>, id: VolumeId) -> Result<(), SnapshotError> {
     let Some(volume) = view.state.volumes.get(&id) else { return Ok(()) };
-    if !volume.history.snapshots.is_empty() || volume.spec.has_thick_snapshots {
+    if !volume.history.snapshots.is_empty() || volume.spec.has_thick_snapshots || volume.spec.is_thin {
         return Ok(());
     }
-    for (pool, bytes) in volume.space_by_pool() {
+    let packed = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
+    for ((pool, bytes), packed_bytes) in volume.space_by_pool().into_iter().zip(packed.into_values()) {
         let capacity_bytes = view.state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes);
         // A pool without a report has its own condition, and is about to leave the in-sync set.
         let Some(usage) = view.pool_usage(pool) else { continue };
         // The volume may have allocated all that the pool has.
-        let free_bytes = placement::available_bytes(view, pool) + bytes.saturating_sub(usage.used_bytes);
-        let needed_bytes = (bytes / VOLUME_HEADROOM_DIVISOR).min(capacity_bytes / POOL_HEADROOM_DIVISOR);
-        let free_bytes = free_bytes.min(usage.free_bytes);
+        let data_bytes = bytes.min(usage.used_bytes);
+        let headroom_bytes =
+            (data_bytes / VOLUME_HEADROOM_DIVISOR).min(capacity_bytes / POOL_HEADROOM_DIVISOR);
+        let needed_bytes = packed_bytes.saturating_sub(bytes) + headroom_bytes;
+        let free_bytes = placement::available_bytes(view, pool);
         if free_bytes < needed_bytes {
             let volume = volume.name.clone();
             let pool = view.state.pool_name(pool);

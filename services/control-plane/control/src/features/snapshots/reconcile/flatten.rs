@@ -54,9 +54,11 @@ fn percent_of(pool: &Pool, bytes: u64) -> u64 {
     pool.share_ppm(bytes) / 10_000
 }
 
-/// Returns the root and the pool of each replica of a clone that inherits data, with the replica's size.
+/// Returns the root and the pool of each replica of a clone that inherits data, with the replica's size. A thin
+/// clone has none, because its flatten would take more space than its move could free.
 fn memberships(clone: &Volume) -> impl Iterator<Item = ((SegmentId, PoolId), u64)> {
-    (0..).zip(&clone.segments).flat_map(move |(index, segment)| {
+    let count = if clone.spec.is_thin { 0 } else { clone.segments.len() };
+    (0..).zip(&clone.segments).take(count).flat_map(move |(index, segment)| {
         let root = segment.history.ancestors.last().map(|root| SegmentId { volume: root.volume, index });
         let bytes = clone.segment_space(index.into());
         segment.replicas.values().filter_map(move |replica| Some(((root?, replica.pool), bytes)))
@@ -72,7 +74,6 @@ pub(crate) fn room_before_crowding(state: &State) -> BTreeMap<PoolId, u64> {
     let mut room = BTreeMap::new();
     for ((_, id), bytes) in families {
         if let Some(pool) = state.pools.get(&id)
-            && pool.overcommit_percent.is_none()
             && percent_of(pool, bytes) > FAMILY_PERCENT_MAX
         {
             let uncrowded_bytes = pool.capacity_bytes / 100 * (CROWDED_PERCENT - 1);
@@ -86,8 +87,7 @@ pub(crate) fn room_before_crowding(state: &State) -> BTreeMap<PoolId, u64> {
 struct Crowding<'a> {
     state: &'a State,
     eligibility: Eligibility<'a>,
-    /// The pools that take part in rebalancing, by their provisioned share. In an overcommitted one, copies of the
-    /// inherited data might not fit.
+    /// The pools that take part in rebalancing, by their provisioned share.
     pools: BTreeMap<PoolId, (Location<'a>, u64)>,
     /// The bytes of the clones of each root in each crowded pool, without those that are being flattened.
     families: BTreeMap<(SegmentId, PoolId), u64>,
@@ -100,7 +100,7 @@ impl<'a> Crowding<'a> {
         let eligibility = Eligibility::new(view, Purpose::OptionalMove);
         for &location in eligibility.locations() {
             let pool = location.pool;
-            if !location.is_closed() && pool.overcommit_percent.is_none() && !state.rebalance.is_paused {
+            if !location.is_closed() && !state.rebalance.is_paused {
                 pools.insert(location.id, (location, percent_of(pool, pool.provisioned_bytes)));
             }
         }

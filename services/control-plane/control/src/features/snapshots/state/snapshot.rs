@@ -136,7 +136,8 @@ pub struct Ancestor {
     pub layer: Layer,
 }
 
-/// What snapshots use in one replica of a segment, as the maximum over its in-sync replicas (CONTROL C33).
+/// What a volume and its snapshots use in one replica of a segment, as the maximum over its in-sync replicas (CONTROL
+/// C33).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotUsage {
@@ -144,9 +145,12 @@ pub struct SnapshotUsage {
     pub held_bytes: u64,
     /// Number of cells in use, including those of the head.
     pub cells: u64,
-    /// Bytes of all allocated extents. Reported only with thin provisioning.
+    /// Bytes of all allocated extents. Reported only if the volume is charged for them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub allocated_bytes: u64,
+    /// The part of them that a reservation does not cover, such as copies on write (SNAPSHOTS F9).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub excess_bytes: u64,
 }
 
 /// What a segment knows about snapshots and ancestors.

@@ -110,7 +110,7 @@ fn restore() -> Restore {
 
 fn shared_usage(model: &mut Model, percent: u64) -> Reports {
     let limit_bytes = 100 * SEGMENT_BYTES;
-    let shared = SharedSpace { limit_bytes, used_bytes: percent * SEGMENT_BYTES, unprovisioned_bytes: 0 };
+    let shared = SharedSpace { limit_bytes, used_bytes: percent * SEGMENT_BYTES, ..SharedSpace::default() };
     reports(model, 0, Some(shared))
 }
 
@@ -148,12 +148,11 @@ fn base_is_released_before_a_running_upload_and_a_users_snapshot_never() {
 }
 
 #[test]
-fn failing_upload_is_released_early_also_in_an_overcommitted_pool() {
+fn failing_upload_is_released_early() {
     let (mut model, volume) = cluster_with_target();
     let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
     start_backup(&mut model, snapshot);
-    model.state.pools.get_mut(&pool()).expect("the pool exists").overcommit_percent = Some(200);
-    let usage = reports(&mut model, 95, None);
+    let usage = shared_usage(&mut model, 95);
     assert_eq!(release(&mut model, volume, &usage), [snapshot]);
     let failure = Some(JobFailure { reason: "TARGET_UNREACHABLE".to_owned(), message: String::new() });
     change_series(&mut model, SeriesChange::SetFailure { job: SeriesJob::Upload, failure });

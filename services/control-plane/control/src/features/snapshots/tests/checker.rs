@@ -72,7 +72,7 @@ impl Checker {
         let is_request = matches!(command, Command::Snapshot(SnapshotCommand::Create { .. }));
         let overfilled = after.pools.iter().find(|(id, pool)| {
             let limit =
-                before.pools.get(*id).map_or(0, |pool| pool.provisioned_bytes.max(pool.limit_bytes()));
+                before.pools.get(*id).map_or(0, |pool| pool.provisioned_bytes.max(pool.capacity_bytes));
             is_request && pool.provisioned_bytes > limit
         });
         overfilled.map_or(Ok(()), |(id, _)| Err(format!("a snapshot has overfilled pool {id} (C33)")))

@@ -17,6 +17,7 @@ use crate::rebuild::Rebuild;
 use crate::reconcile::Reconciler;
 use crate::recovery::{self, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
 use crate::replicas::{InSyncChange, ReplicaCommand};
+use crate::report::Reports;
 use crate::snapshots::{Access, Proposer, SealStage, SnapshotCommand, SnapshotRef, SnapshotUsage, Snapshots};
 use crate::state::ClusterChange;
 use crate::volumes::{NewVolume, Source, SpecPatch, VolumeCommand};
@@ -44,6 +45,8 @@ pub(super) struct Model {
     balancer: ReplicaBalancer,
     snapshots: Snapshots,
     pub(super) policies: Policies,
+    /// What the reconcilers see of the nodes.
+    pub(super) reports: Reports,
 }
 
 impl Drop for Model {
@@ -69,6 +72,7 @@ impl Model {
             balancer: ReplicaBalancer::new(SETTLE_TIME),
             snapshots: Snapshots::default(),
             policies: Policies::default(),
+            reports: Reports::default(),
         };
         for (node, segments) in (1..).zip(capacities) {
             model.set_capacity(node, *segments);
@@ -199,10 +203,14 @@ impl Model {
     fn usage(&self, volume: VolumeId) -> BTreeMap<u32, SnapshotUsage> {
         let record = &self.state.volumes[&volume];
         let held_bytes = if record.history.snapshots.is_empty() { 0 } else { HELD_BYTES };
-        let allocated_bytes = if record.spec.has_thick_snapshots { 0 } else { SEGMENT_BYTES + held_bytes };
+        let mut usage = SnapshotUsage { held_bytes, ..SnapshotUsage::default() };
+        if record.is_charged_for_allocation() {
+            usage.allocated_bytes = SEGMENT_BYTES + held_bytes;
+            usage.excess_bytes = held_bytes;
+        }
         let all = (0..).take(record.segments.len());
         let written = all.filter(|index| !self.unwritten.contains(&SegmentId { volume, index: *index }));
-        written.map(|index| (index, SnapshotUsage { held_bytes, cells: 0, allocated_bytes })).collect()
+        written.map(|index| (index, usage)).collect()
     }
 
     /// Seals the volume's pending snapshot, if it has one.
@@ -276,7 +284,7 @@ impl Model {
     fn plan<R: Reconciler>(&mut self, select: impl FnOnce(&mut Self) -> R) -> R {
         let mut reconciler = select(self);
         let now_ms = self.now_ms();
-        let view = ClusterView { now_ms, ..view(&self.state, &self.live_nodes) };
+        let view = ClusterView { now_ms, reports: &self.reports, ..view(&self.state, &self.live_nodes) };
         let plan = reconciler.plan(view, self.elapsed, &mut self.ids);
         self.blocked.extend(plan.blocked);
         // An earlier command of the pass may have changed a clone along with its parent.

@@ -145,7 +145,7 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     let report = |revision, held_bytes, cells| SnapshotCommand::ReportUsage {
         proposer,
         revision,
-        segments: [(0, SnapshotUsage { held_bytes, cells, allocated_bytes: 0 })].into(),
+        segments: [(0, SnapshotUsage { held_bytes, cells, ..SnapshotUsage::default() })].into(),
     };
     assert!(matches!(
         model.change(report(HistoryRevision(revision.0 - 1), 0, 0)),
@@ -158,9 +158,7 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
         text.contains("needs another 72 MiB in pool n1/p to stay fully writable, but only 56 MiB"),
         "{text}"
     );
-    model
-        .apply(Command::Node(NodeCommand::SetOvercommit { pool: PoolId(id(1)), percent: 200 }))
-        .expect("allow overcommit");
+    model.set_capacity(1, 6);
     let second = model.snapshot(volume);
     for source in [SnapshotRef { volume, snapshot: first }, second] {
         delete(&mut model, source);
@@ -254,8 +252,6 @@ fn families_must_fit_the_devices_of_their_pool() {
     add_device(&mut model, 11, 44);
     model.clone_snapshot(source, |_| {}).expect("the new device takes one family");
     assert!(matches!(refusal(model.clone_snapshot(source, |_| {})), SnapshotError::FamilyTooLarge { .. }));
-    model.apply(Command::Node(NodeCommand::SetOvercommit { pool, percent: 200 })).expect("allow overcommit");
-    model.clone_snapshot(source, |_| {}).expect("overcommit applies to devices");
 }
 
 #[test]

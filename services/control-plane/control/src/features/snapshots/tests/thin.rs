@@ -1,15 +1,17 @@
-//! Tests of thin snapshots, automatic flattening and reverts (CONTROL C33, C36, C48).
+//! Tests of thin volumes and snapshots, automatic flattening and reverts (CONTROL C33, C36, C48).
 
 use super::model::{HELD_BYTES, Model};
-use crate::fixture::{SEGMENT_BYTES, id, report_usage, view};
-use crate::health::Kind;
-use crate::ids::{NodeId, PoolId, VolumeId};
+use crate::fixture::{SEGMENT_BYTES, id, minutely_policy, report_usage, set_own_policy, view};
+use crate::health::{Condition, Kind, Object};
+use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
 use crate::operator::Request;
-use crate::report::{Reports, SharedSpace};
+use crate::policies::{self, Policy, Retention};
+use crate::report::{Consumer, Reports, SharedSpace};
 use crate::snapshots::queries::shared_space;
-use crate::snapshots::{CopyStage, SnapshotCommand, SnapshotError, SnapshotRef, health};
+use crate::snapshots::{CopyStage, Guarantee, SnapshotCommand, SnapshotError, SnapshotRef};
+use crate::state::EXTENT_BYTES;
 use crate::volumes::{SpecPatch, VolumePatch};
-use crate::{ClusterView, Command, Rejection, placement};
+use crate::{ClusterView, Command, Rejection, nodes, placement};
 
 pub(super) fn pool() -> PoolId {
     PoolId(id(1))
@@ -40,22 +42,88 @@ pub(super) fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>)
     reports
 }
 
+/// What a segment with one shard needs for packs, beyond its size.
+const OVERHEAD_BYTES: u64 = 8 << 20;
+
+fn set(volume: VolumeId, is_thin: bool, has_thick_snapshots: bool) -> Command {
+    let patch = SpecPatch {
+        is_thin: Some(is_thin),
+        has_thick_snapshots: Some(has_thick_snapshots),
+        ..SpecPatch::default()
+    };
+    Command::update_volume(volume, patch)
+}
+
+/// Returns the reports of a pool of which `volume` has taken `used` of 100 unreserved segments.
+fn shared_by(model: &mut Model, volume: VolumeId, used: u64) -> Reports {
+    let used_bytes = used * SEGMENT_BYTES;
+    let shared = SharedSpace {
+        limit_bytes: 100 * SEGMENT_BYTES,
+        used_bytes,
+        unprovisioned_bytes: used_bytes,
+        largest: Some(Consumer { volume, bytes: used_bytes }),
+    };
+    reports(model, 0, Some(shared))
+}
+
+fn conditions(model: &Model) -> Vec<Condition> {
+    let view = ClusterView {
+        reports: &model.reports,
+        now_ms: model.elapsed.as_secs() * 1000,
+        ..view(&model.state, &model.live_nodes)
+    };
+    let mut found = Vec::new();
+    nodes::check_pools(view, &mut found);
+    policies::check_health(view, &mut found);
+    found
+}
+
 #[test]
 fn thin_snapshot_is_charged_for_what_it_holds_until_it_becomes_thick() {
     let (mut model, volume) = cluster(4, 3);
     model.request(&[volume]).expect("request snapshot");
-    assert_eq!(provisioned(&model), 3 * SEGMENT_BYTES);
+    assert_eq!(provisioned(&model), 3 * (SEGMENT_BYTES + OVERHEAD_BYTES));
     model.seal(volume);
-    assert_eq!(provisioned(&model), 3 * (SEGMENT_BYTES + HELD_BYTES));
-    let thick =
-        Command::update_volume(volume, SpecPatch { has_thick_snapshots: Some(true), ..SpecPatch::default() });
-    model.apply(thick).expect("reserve a rewrite");
+    assert_eq!(provisioned(&model), 3 * (SEGMENT_BYTES + OVERHEAD_BYTES + HELD_BYTES));
+    assert_eq!(model.state.volumes[&volume].guarantee(), Guarantee::FirstWrites);
+    model.apply(set(volume, false, true)).expect("reserve a rewrite");
+    assert_eq!(model.state.volumes[&volume].guarantee(), Guarantee::AllWrites);
     assert!(model.request(&[volume]).is_err(), "a thick snapshot needs the size once more");
 }
 
 #[test]
+fn volume_that_becomes_thin_keeps_its_charge_until_it_has_been_measured() {
+    let (mut model, volume) = cluster(4, 3);
+    model.unwritten.extend([1, 2].map(|index| SegmentId { volume, index }));
+    assert!(model.apply(set(volume, true, true)).is_err());
+    model.apply(set(volume, true, false)).expect("make volume thin");
+    assert_eq!(provisioned(&model), 3 * SEGMENT_BYTES);
+    model.serve(volume);
+    assert_eq!(provisioned(&model), SEGMENT_BYTES + 2 * EXTENT_BYTES);
+    assert_eq!(model.state.volumes[&volume].quota_bytes(), 3 * SEGMENT_BYTES);
+
+    let other = model.create(2, 1).expect("create volume in the freed space");
+    assert!(model.apply(set(volume, false, false)).is_err());
+    model.set_capacity(1, 5);
+    model.apply(set(volume, false, false)).expect("reserve the volume again");
+    assert_eq!(provisioned(&model), 5 * SEGMENT_BYTES);
+    assert!([volume, other].iter().all(|id| !model.state.volumes[id].awaits_usage_report()));
+}
+
+#[test]
+fn thin_clones_fit_where_reserved_ones_do_not() {
+    let (mut model, image) = cluster(4, 1);
+    let source = model.snapshot(image);
+    for _ in 0..20 {
+        model.clone_snapshot(source, |new| new.spec.is_thin = Some(true)).expect("create thin clone");
+    }
+    model.clone_snapshot(source, |_| {}).expect("create reserved clone");
+    assert!(model.clone_snapshot(source, |_| {}).is_err());
+}
+
+#[test]
 fn only_the_first_snapshot_needs_headroom() {
-    let (mut model, volume) = cluster(40, 40);
+    let (mut model, volume) = cluster(10, 8);
     let check = |model: &mut Model, used| {
         let reports = reports(model, used, None);
         shared_space::check_headroom(
@@ -63,27 +131,64 @@ fn only_the_first_snapshot_needs_headroom() {
             volume,
         )
     };
-    assert_eq!(check(&mut model, 38), Ok(()));
-    assert!(matches!(check(&mut model, 39), Err(SnapshotError::NoHeadroom { .. })));
+    assert_eq!(check(&mut model, 8), Ok(()));
+    model.set_capacity(1, 9);
+    assert!(matches!(check(&mut model, 8), Err(SnapshotError::NoHeadroom { .. })));
+    assert_eq!(check(&mut model, 0), Ok(()));
     model.snapshot(volume);
-    assert_eq!(check(&mut model, 40), Ok(()));
+    assert_eq!(check(&mut model, 8), Ok(()));
 }
 
 #[test]
-fn filling_shared_space_is_reported_and_not_provisioned_again() {
-    let (mut model, _) = cluster(100, 50);
-    for (used, expected) in [(89, None), (91, Some(Kind::SnapshotSpaceLow)), (98, Some(Kind::PoolFull))] {
-        let limit_bytes = 100 * SEGMENT_BYTES;
-        let used_bytes = used * SEGMENT_BYTES;
-        let unprovisioned_bytes = (used - 50) * SEGMENT_BYTES;
-        let reports =
-            reports(&mut model, 0, Some(SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes }));
-        let view = ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) };
-        let mut found = Vec::new();
-        health::check_health(view, &mut found);
-        assert_eq!(found.first().map(|condition| condition.kind), expected);
-        assert_eq!(placement::available_bytes(view, pool()), limit_bytes - used_bytes);
+fn filling_unreserved_space_is_one_condition_and_is_not_provisioned_again() {
+    let (mut model, volume) = cluster(150, 50);
+    for (used, expected) in [(89, &[][..]), (91, &[Kind::PoolNearFull]), (98, &[Kind::PoolFull])] {
+        model.reports = shared_by(&mut model, volume, used);
+        let found = conditions(&model);
+        assert_eq!(Vec::from_iter(found.iter().map(|condition| condition.kind)), expected);
+        assert!(
+            found.iter().all(|condition| condition.cause.contains(&format!("volume {volume} has taken")))
+        );
+        let view = ClusterView { reports: &model.reports, ..view(&model.state, &model.live_nodes) };
+        assert_eq!(placement::available_bytes(view, pool()), (100 - used) * SEGMENT_BYTES);
     }
+}
+
+#[test]
+fn policy_adds_no_snapshot_while_space_is_low_but_replaces_its_oldest() {
+    let (mut model, volume) = cluster(150, 1);
+    let policy =
+        Policy { retention: Retention { last: 3, ..Retention::default() }, ..minutely_policy("p", None) };
+    model.apply(set_own_policy(volume, policy)).expect("set policy");
+    let layers = |model: &Model| {
+        Vec::from_iter(model.state.volumes[&volume].history.listed().map(|(layer, _)| layer.0))
+    };
+    let run_minutes = |model: &mut Model, minutes: u32| {
+        for _ in 0..6 * minutes {
+            model.step();
+        }
+    };
+    while layers(&model).len() < 2 {
+        model.step();
+    }
+    // More than a tenth is free, but less than the volume has taken between its two snapshots.
+    model.reports = shared_by(&mut model, volume, 60);
+    run_minutes(&mut model, 3);
+    assert_eq!(layers(&model), [0, 1]);
+    let found = conditions(&model);
+    assert_eq!(
+        Vec::from_iter(found.iter().map(|found| found.kind)),
+        [Kind::PoolNearFull, Kind::SnapshotOverdue]
+    );
+    assert_eq!(found[1].caused_by, [Object::Pool(pool())].into());
+
+    model.reports = shared_by(&mut model, volume, 10);
+    while layers(&model).len() < 3 {
+        model.step();
+    }
+    model.reports = shared_by(&mut model, volume, 95);
+    run_minutes(&mut model, 3);
+    assert!(layers(&model)[0] > 0, "the oldest snapshot is replaced");
 }
 
 fn delete(model: &mut Model, source: SnapshotRef) {

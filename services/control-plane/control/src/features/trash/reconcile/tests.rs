@@ -1,7 +1,6 @@
 //! Tests of the trash: its commands, its expiry, and the choice of what is purged early (CONTROL C62, C64).
 
 use super::*;
-use crate::cluster::{ClusterCommand, ClusterUpdate, TrashUpdate};
 use crate::fixture::{
     SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, report_usage, set_scheduling, view,
 };
@@ -10,10 +9,10 @@ use crate::nodes::{self, SchedulingState};
 use crate::operator::{self, Request};
 use crate::rebuild::{DrainSet, Rebuild};
 use crate::replicas::{PrimaryChange, ReplicaCommand};
-use crate::report::{Reports, VolumeReport};
-use crate::snapshots::{self, SnapshotCommand};
-use crate::state::{PrimaryChangeCause, State};
-use crate::trash::{forecast, queries};
+use crate::report::{Consumer, SharedSpace};
+use crate::snapshots::{Proposer, SnapshotCommand, SnapshotUsage};
+use crate::state::PrimaryChangeCause;
+use crate::trash::{Relief, relief_for_request};
 use crate::volumes::{Deletion, NewVolume, Primary, SpecPatch, Volume, VolumeCommand, VolumePatch};
 use crate::{Entry, Outcome, Rejection, apply};
 
@@ -48,8 +47,42 @@ fn delete(state: &mut State, number: u128) {
 fn undelete(state: &mut State, number: u128, name: &str) -> Result<Outcome, Rejection> {
     change(
         state,
-        TrashCommand::Undelete { volume: volume(number), name: name.to_owned(), stays_closed: false },
+        TrashCommand::Undelete {
+            volume: volume(number),
+            name: name.to_owned(),
+            stays_closed: false,
+            becomes_thin: false,
+        },
     )
+}
+
+/// Lets a trashed volume pass the minimum time.
+fn age(state: &mut State, number: u128) {
+    let reference =
+        queries::trashed_volume(state, volume(number)).expect("volume is in the trash").reference();
+    change(state, TrashCommand::RecordAges { ages_s: vec![(reference, HOUR_S as u32)] }).expect("record age");
+}
+
+fn assign_primary(state: &mut State, number: u128) -> Proposer {
+    let primary = Primary { node: NodeId(id(1)), instance: Instance(id(1)) };
+    let assignment = PrimaryChange {
+        volume: volume(number),
+        epoch: state.volumes[&volume(number)].primary_epoch,
+        primary: Some(primary),
+        cause: PrimaryChangeCause::Unassigned,
+    };
+    apply_ok(state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![assignment] }));
+    Proposer { volume: volume(number), primary, epoch: state.volumes[&volume(number)].primary_epoch }
+}
+
+/// Deletes a volume, whose primary then reports that its first `written` segments are full and the others empty.
+fn delete_with_data(state: &mut State, number: u128, written: u32) {
+    delete(state, number);
+    let proposer = assign_primary(state, number);
+    let usage = SnapshotUsage { allocated_bytes: SEGMENT_BYTES, ..SnapshotUsage::default() };
+    let segments = (0..written).map(|index| (index, usage)).collect();
+    let revision = state.volumes[&volume(number)].history.revision;
+    apply_ok(state, Command::Snapshot(SnapshotCommand::ReportUsage { proposer, revision, segments }));
 }
 
 fn trashed(state: &State) -> Vec<u128> {
@@ -89,9 +122,8 @@ fn purged_by(commands: &[Command]) -> Vec<u128> {
 /// Returns the volumes that are purged for a new one of `segments` on all nodes.
 fn purged_for(state: &State, segments: u64) -> Vec<u128> {
     let live = nodes([1, 2, 3]);
-    match forecast::relief_for_request(view(state, &live), |view| {
-        plan_creation(view, 99, segments, 3).is_some()
-    }) {
+    match relief_for_request(view(state, &live), None, |view| plan_creation(view, 99, segments, 3).is_some())
+    {
         Relief::Purge(command) => purged_by(&[*command]),
         Relief::Pending | Relief::Impossible => Vec::new(),
     }
@@ -179,28 +211,62 @@ fn late_purge_spares_a_volume_that_was_undeleted() {
 }
 
 #[test]
-fn full_trash_drops_its_oldest_volume() {
-    let mut state = new_cluster(3);
-    let trash = Some(TrashUpdate { retention_s: None, volumes_max: Some(2) });
-    let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
-    apply_ok(&mut state, Command::Cluster(ClusterCommand::Update { update }));
-    for number in [2, 3, 1] {
-        delete(&mut state, number);
+fn full_trash_drops_empty_and_old_volumes_but_no_recent_data() {
+    let mut state = new_cluster(4);
+    for (number, written) in [(1, 1), (2, 1), (3, 0), (4, 1)] {
+        delete_with_data(&mut state, number, written);
     }
-    assert_eq!(trashed(&state), [3, 1]);
-    assert!(!state.volumes.contains_key(&volume(2)));
+    age(&mut state, 2);
+    // Copies of the last one fill the trash. Their replicas do not matter here.
+    let template = state.volumes[&volume(4)].clone();
+    let mut purged_with = |count: usize| {
+        for number in 5..=count as u128 {
+            state.volumes.insert(volume(number), template.clone());
+        }
+        purged_by(plan_surplus(&state).as_slice())
+    };
+    assert!(purged_with(TRASH_VOLUMES_MAX).is_empty());
+    assert_eq!(purged_with(TRASH_VOLUMES_MAX + 1), [3]);
+    assert_eq!(purged_with(TRASH_VOLUMES_MAX + 9), [3, 2]);
+}
+
+#[test]
+fn only_a_request_purges_data_during_the_minimum_time() {
+    let mut state = cluster_with(&[60], 3);
+    delete_with_data(&mut state, 1, 60);
+    assert!(purged_for(&state, 60).is_empty());
+    let volumes = vec![queries::trashed(&state)[0].reference()];
+    for cause in [
+        PurgeCause::TrashFull,
+        PurgeCause::PoolNearFull,
+        PurgeCause::BlockedRequest,
+        PurgeCause::BlockedRebuild,
+    ] {
+        assert!(change(&mut state, TrashCommand::Purge { volumes: volumes.clone(), cause }).is_err());
+    }
+    let mut leader = Trash::default();
+    reconcile(&mut leader, &mut state, 0, 0);
+    reconcile(&mut leader, &mut state, HOUR_S, 0);
+    assert_eq!(purged_for(&state, 60), [1]);
+}
+
+#[test]
+fn volume_returns_thin_only_if_its_reservation_is_taken() {
+    for (other_segments, is_thin) in [(40, false), (60, true)] {
+        let mut state = cluster_with(&[60], 3);
+        delete_with_data(&mut state, 1, 1);
+        let other = plan_creation(view(&state, &nodes([1, 2, 3])), 2, other_segments, 3);
+        apply_ok(&mut state, other.expect("the trash is charged only for its data"));
+        undelete(&mut state, 1, "v1").expect("undelete volume");
+        assert_eq!(state.volumes[&volume(1)].spec.is_thin, is_thin);
+        assert!(state.pools.values().all(|pool| pool.provisioned_bytes <= pool.capacity_bytes));
+    }
 }
 
 #[test]
 fn purged_volume_remains_for_its_snapshots() {
     let mut state = new_cluster(1);
-    let assignment = PrimaryChange {
-        volume: volume(1),
-        epoch: state.volumes[&volume(1)].primary_epoch,
-        primary: Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) }),
-        cause: PrimaryChangeCause::Unassigned,
-    };
-    apply_ok(&mut state, Command::Replica(ReplicaCommand::ChangePrimaries { moves: vec![assignment] }));
+    assign_primary(&mut state, 1);
     let volumes = [volume(1)].into();
     let create =
         SnapshotCommand::Create { snapshot: SnapshotId(id(5)), name: "s".into(), volumes, policy: None };
@@ -232,12 +298,12 @@ fn retention_survives_a_new_leader_and_ignores_the_wall_clock() {
 #[test]
 fn request_purges_the_oldest_volumes_that_it_needs_and_none_if_it_fails_anyway() {
     let mut state = cluster_with(&[5, 30, 20, 40], 3);
-    for number in 1..=3 {
-        delete(&mut state, number);
+    for (number, written) in [(1, 5), (2, 30), (3, 20)] {
+        delete_with_data(&mut state, number, written);
+        age(&mut state, number);
     }
     assert!(purged_for(&state, 5).is_empty());
     assert_eq!(purged_for(&state, 10), [1]);
-    assert_eq!(purged_for(&state, 20), [2]);
     assert_eq!(purged_for(&state, 40), [1, 2]);
     assert_eq!(purged_for(&state, 60), [1, 2, 3]);
     assert!(purged_for(&state, 61).is_empty());
@@ -245,53 +311,56 @@ fn request_purges_the_oldest_volumes_that_it_needs_and_none_if_it_fails_anyway()
 
 #[test]
 fn request_waits_for_space_that_is_being_freed() {
-    let mut state = cluster_with(&[50, 50], 3);
-    delete(&mut state, 1);
-    apply_ok(
-        &mut state,
-        Command::Volume(VolumeCommand::Delete { volume: volume(2), deletion: Deletion::Permanent }),
-    );
-    let live = nodes([1, 2, 3]);
-    let relief =
-        forecast::relief_for_request(view(&state, &live), |view| plan_creation(view, 99, 50, 3).is_some());
-    assert_eq!(relief, Relief::Pending);
+    for deletion in [Deletion::Permanent, Deletion::ToTrash] {
+        let mut state = cluster_with(&[50, 50], 3);
+        delete_with_data(&mut state, 1, 50);
+        age(&mut state, 1);
+        apply_ok(&mut state, Command::Volume(VolumeCommand::Delete { volume: volume(2), deletion }));
+        let live = nodes([1, 2, 3]);
+        let relief =
+            relief_for_request(view(&state, &live), None, |view| plan_creation(view, 99, 40, 3).is_some());
+        assert_eq!(relief, Relief::Pending);
+    }
 }
 
 #[test]
-fn nearly_full_pool_purges_only_volumes_with_data_in_it() {
-    let mut state = cluster_with(&[10, 10, 10], 3);
-    for number in 1..=3 {
-        delete(&mut state, number);
+fn low_unreserved_space_purges_only_old_volumes_with_data_in_the_pool() {
+    let mut state = cluster_with(&[10; 5], 3);
+    for (number, written) in [(1, 10), (2, 0), (3, 10), (4, 10)] {
+        delete_with_data(&mut state, number, written);
+    }
+    for number in 2..=4 {
+        age(&mut state, number);
     }
     let node = NodeId(id(1));
-    let mut purged_with = |free_segments: u64| {
-        let reports = report_usage(&mut state, 1, (100 - free_segments) * SEGMENT_BYTES);
+    let mut purged_with = |free_segments: u64, largest| {
+        let mut reports = report_usage(&mut state, 1, 0);
         let mut report = reports.latest(node).expect("node has reported").0.clone();
-        for device in report.summary.devices.values_mut() {
-            device.free_bytes = free_segments * SEGMENT_BYTES;
-        }
-        for (number, segments) in [(1, 0), (2, 10), (3, 10)] {
-            let trashed_bytes = [(PoolId(id(1)), segments * SEGMENT_BYTES)].into();
-            report
-                .set_volume(volume(number), Some(VolumeReport { trashed_bytes, ..VolumeReport::default() }));
-        }
-        let mut reports = Reports::default();
+        let limit_bytes = 100 * SEGMENT_BYTES;
+        let used_bytes = limit_bytes - free_segments * SEGMENT_BYTES;
+        let space = SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes: 0, largest };
+        report.summary.shared_space.insert(PoolId(id(1)), space);
         reports.insert(node, report);
         let live = nodes([1, 2, 3]);
         purged_by(plan_relief(ClusterView { reports: &reports, ..view(&state, &live) }).as_slice())
     };
-    assert!(purged_with(NEAR_FULL_FREE_PERCENT + 1).is_empty());
-    assert_eq!(purged_with(NEAR_FULL_FREE_PERCENT - 1), [2]);
+    let writer = Some(Consumer { volume: volume(5), bytes: SEGMENT_BYTES });
+    assert!(purged_with(11, writer).is_empty());
+    assert_eq!(purged_with(9, writer), [3]);
+    assert!(purged_with(0, None).is_empty(), "no write can lack space");
 }
 
 #[test]
-fn drain_counts_the_trash_as_free_and_purges_what_it_needs() {
+fn drain_counts_old_trash_as_free_and_purges_what_it_needs() {
     let mut state = cluster_with(&[45, 30, 45], 2);
     let live = nodes([1, 2, 3]);
     let leaving = DrainSet::node(NodeId(id(3)));
     assert!(nodes::check_drain_capacity(view(&state, &live), &leaving).is_err());
-    delete(&mut state, 2);
-    delete(&mut state, 3);
+    delete_with_data(&mut state, 2, 30);
+    delete_with_data(&mut state, 3, 45);
+    assert!(nodes::check_drain_capacity(view(&state, &live), &leaving).is_err());
+    age(&mut state, 2);
+    age(&mut state, 3);
     assert!(nodes::check_drain_capacity(view(&state, &live), &leaving).is_ok());
 
     set_scheduling(&mut state, 3, SchedulingState::Draining);

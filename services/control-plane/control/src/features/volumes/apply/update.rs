@@ -43,8 +43,9 @@ fn change_spec(state: &mut State, id: VolumeId, patch: &SpecPatch) -> Result<(),
     let old = volume.spec.clone();
     let new = patch.applied_to(&volume.requested_spec());
     volume.check_transition(&new)?;
-    // These two can need space or a flatten, so they keep their values until their own steps below.
+    // These can need space or a flatten, so they keep their values until their own steps below.
     volume.spec = new.clone().with_placement(old.placement());
+    volume.spec.is_thin = old.is_thin;
     volume.spec.has_thick_snapshots = old.has_thick_snapshots;
 
     if new.write_cache != old.write_cache && volume.primary.is_some() {
@@ -61,8 +62,8 @@ fn change_spec(state: &mut State, id: VolumeId, patch: &SpecPatch) -> Result<(),
         failover::clear_request(state, id);
     }
     snapshots::set_placement(state, id, new.placement())?;
-    if new.has_thick_snapshots != old.has_thick_snapshots {
-        snapshots::set_thick(state, id, new.has_thick_snapshots)?;
+    if new.is_thin != old.is_thin || new.has_thick_snapshots != old.has_thick_snapshots {
+        snapshots::set_provisioning(state, id, &new)?;
     }
     Ok(())
 }

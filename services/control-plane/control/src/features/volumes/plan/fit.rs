@@ -1,24 +1,31 @@
 //! Finds out how much of a request would fit, after it was refused for lack of capacity.
 //!
 //! Smaller variants of the request are planned and applied to a copy of the state. The answer therefore respects every
-//! rule that the request itself is subject to, such as failure domains, pool classes and the pools of a clone's source.
+//! rule that the request itself is subject to, such as failure domains, pool classes, the pools of a clone's source and
+//! the quota of its project.
 
 use std::fmt;
 
 use crate::apply::execute;
 use crate::ids::IdGenerator;
+use crate::nodes::{Device, Pool};
 use crate::operator::{Request, plan};
 use crate::size::Size;
 use crate::state::{EXTENT_BYTES, State};
 use crate::volumes::{Source, VolumePatch};
-use crate::{ClusterView, snapshots};
+use crate::{ClusterView, Command, projects, snapshots};
 
 /// Seeds the IDs of trial plans, which are never committed. Tests use small seeds, whose IDs may be taken.
 const TRIAL_SEED: u64 = u64::MAX;
 
+/// More than any volume needs, and little enough for sums not to overflow.
+const AMPLE_BYTES: u64 = 1 << 54;
+
 /// The variants of a refused request that would succeed. It is displayed as the start of an error message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fit {
+    /// Whether larger pools would let the request succeed. Otherwise its class, zones or pin are the cause.
+    lacks_capacity: bool,
     /// `None` if the request has no size.
     size: Option<SizeFit>,
     /// The largest lower replica count with which the requested size fits.
@@ -39,6 +46,7 @@ enum SizeFit {
 
 impl fmt::Display for Fit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.lacks_capacity { "not enough capacity; " } else { "too few eligible pools; " })?;
         match self.size {
             Some(SizeFit::AtMost(bytes)) => write!(f, "a size of at most {} would fit", Size(bytes))?,
             Some(SizeFit::NoVolume) => f.write_str("no volume with these settings would fit")?,
@@ -65,12 +73,35 @@ pub fn what_fits(view: ClusterView<'_>, request: &Request) -> Option<Fit> {
     let size = largest_size(view, request);
     let mut lower_counts = (1..replica_count(view.state, request).unwrap_or(0)).rev();
     let replica_count = lower_counts.find(|count| succeeds(view, &with_replica_count(request, *count)));
-    (size.is_some() || replica_count.is_some()).then_some(Fit { size, replica_count })
+    (size.is_some() || replica_count.is_some()).then(|| Fit {
+        lacks_capacity: lacks_capacity(view, request),
+        size,
+        replica_count,
+    })
+}
+
+/// Returns a request's command and the state after it, without regard to quotas.
+fn try_request(view: ClusterView<'_>, request: &Request) -> Option<(Command, State)> {
+    let command = plan(view, request, &mut IdGenerator::new(TRIAL_SEED)).ok()?;
+    let mut after = view.state.clone();
+    execute(&mut after, &command).ok()?;
+    Some((command, after))
 }
 
 fn succeeds(view: ClusterView<'_>, request: &Request) -> bool {
-    let planned = plan(view, request, &mut IdGenerator::new(TRIAL_SEED));
-    planned.is_ok_and(|command| execute(&mut view.state.clone(), &command).is_ok())
+    try_request(view, request)
+        .is_some_and(|(command, mut after)| projects::check_limits(view.state, &mut after, &command).is_ok())
+}
+
+fn lacks_capacity(view: ClusterView<'_>, request: &Request) -> bool {
+    let mut roomy = view.state.clone();
+    for (id, pool) in view.state.pools.iter().filter(|(_, pool)| pool.capacity_bytes > 0) {
+        roomy.pools.insert(*id, Pool { capacity_bytes: AMPLE_BYTES, ..pool.clone() });
+    }
+    for (id, device) in &view.state.devices {
+        roomy.devices.insert(*id, Device { capacity_bytes: AMPLE_BYTES, ..device.clone() });
+    }
+    try_request(ClusterView { state: &roomy, ..view }, request).is_some()
 }
 
 /// Searches in whole extents, by bisection. That takes at most 24 plans for the largest volume.
@@ -151,6 +182,7 @@ mod tests {
     use super::*;
     use crate::fixture::{SEGMENT_BYTES, cluster, id, new_volume, nodes, view};
     use crate::ids::{PoolId, VolumeId};
+    use crate::projects::{DEFAULT_PROJECT, Project};
     use crate::volumes::{NewVolume, SpecPatch};
 
     /// Explains a refusal in a cluster whose three pools have `free_mib`. Volume 1 has 64 MiB in the first two.
@@ -163,7 +195,29 @@ mod tests {
         let live_nodes = nodes([1, 2, 3]);
         let view = view(&state, &live_nodes);
         assert!(!succeeds(view, request));
-        what_fits(view, request).map(|fit| fit.to_string()).unwrap_or_default()
+        let text = what_fits(view, request).map(|fit| fit.to_string()).unwrap_or_default();
+        text.trim_start_matches("not enough capacity; ").to_owned()
+    }
+
+    #[test]
+    fn capacity_is_not_blamed_for_a_class_that_no_pool_has() {
+        let spec = SpecPatch { class: Some(Some("tape".to_owned())), ..SpecPatch::default() };
+        let new = NewVolume { spec, ..new_volume(2, SEGMENT_BYTES) };
+        let create = Request::CreateVolume { volume: VolumeId(id(2)), new };
+        assert_eq!(
+            explain([100; 3], &create),
+            "too few eligible pools; no volume with these settings would fit"
+        );
+    }
+
+    #[test]
+    fn size_that_would_fit_respects_the_quota() {
+        let mut state = cluster(0);
+        state.projects.insert(DEFAULT_PROJECT.to_owned(), Project { quota_bytes: Some(40 << 20) });
+        let create =
+            Request::CreateVolume { volume: VolumeId(id(1)), new: new_volume(1, 999 * SEGMENT_BYTES) };
+        let fit = what_fits(view(&state, &nodes([1, 2, 3])), &create).expect("a size fits");
+        assert_eq!(fit.to_string(), "not enough capacity; a size of at most 20 MiB would fit");
     }
 
     fn update(patch: VolumePatch) -> Request {
@@ -184,7 +238,8 @@ mod tests {
         );
         assert_eq!(
             explain([200, 0, 0], &create),
-            "no volume with these settings would fit, but the requested size would with 1 replica"
+            "too few eligible pools; no volume with these settings would fit, but the requested size would with 1 \
+             replica"
         );
     }
 

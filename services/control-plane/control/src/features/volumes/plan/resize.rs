@@ -54,7 +54,7 @@ pub(super) fn place_growth(
         }
         pool.provisioned_bytes += growth;
     }
-    let segments = sizes.map(|bytes| volume.space_for(bytes, None)).collect();
+    let segments = sizes.map(|bytes| volume.space_for(bytes, None).max(bytes)).collect();
     let request = PlacementRequest {
         group_counts: group_counts(state, &volume.name, &volume.spec.labels, volume.spec.replica_count),
         offline_pools: nodes::offline_pools(&reserved, volume),

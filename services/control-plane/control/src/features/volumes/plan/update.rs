@@ -6,7 +6,7 @@ use crate::ids::{IdGenerator, VolumeId};
 use crate::operator::PlanError;
 use crate::rebuild::{Classifier, parents_first};
 use crate::volumes::{UpdateVolume, VolumeCommand, VolumePatch};
-use crate::{ClusterView, Command, State, snapshots};
+use crate::{ClusterView, Command, Rejection, State, snapshots};
 
 /// Tries the patch on a copy of the state, and places the segments that it adds.
 pub(crate) fn plan_update(
@@ -21,6 +21,9 @@ pub(crate) fn plan_update(
     // New segments are placed by the new settings, so the size changes last.
     let mut after = view.state.clone();
     execute(&mut after, &Command::update_volume(id, VolumePatch { bytes: None, ..patch.clone() }))?;
+    if patch.spec.is_thin.is_some() || patch.spec.has_thick_snapshots.is_some() {
+        snapshots::check_growth(view, &after, id).map_err(Rejection::from)?;
+    }
     let mut new_segments = Vec::new();
     if let Some(bytes) = patch.bytes
         && let Some(volume) = after.volumes.get(&id)

@@ -43,8 +43,10 @@ pub struct VolumeSpec {
     pub block_size: BlockSize,
     #[serde(skip_serializing_if = "is_default")]
     pub write_cache: WriteCache,
-    /// Whether the volume's size is provisioned in addition to what its snapshots hold, so that it stays fully
-    /// writable. Otherwise only what it has allocated is, but at least its size, and writes can fail (CONTROL C33).
+    /// Whether the volume has no reservation, and is charged only for what it has written (CONTROL C33).
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_thin: bool,
+    /// Whether the reservation also covers the overwrites after a snapshot. Never set for a thin volume.
     #[serde(skip_serializing_if = "is_default")]
     pub has_thick_snapshots: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -80,6 +82,7 @@ impl Default for VolumeSpec {
             locality: Locality::default(),
             block_size: BlockSize::default(),
             write_cache: WriteCache::default(),
+            is_thin: false,
             has_thick_snapshots: false,
             io_limits: IoLimits::default(),
             resync_limit: None,
@@ -111,6 +114,8 @@ pub struct SpecPatch {
     pub block_size: Option<BlockSize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_cache: Option<WriteCache>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_thin: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_thick_snapshots: Option<bool>,
     #[serde(skip_serializing_if = "is_default")]
@@ -154,6 +159,7 @@ impl SpecPatch {
             locality: patch.locality.unwrap_or(base.locality),
             block_size: patch.block_size.unwrap_or(base.block_size),
             write_cache: patch.write_cache.unwrap_or(base.write_cache),
+            is_thin: patch.is_thin.unwrap_or(base.is_thin),
             has_thick_snapshots: patch.has_thick_snapshots.unwrap_or(base.has_thick_snapshots),
             io_limits: patch.io_limits.applied_to(base.io_limits),
             resync_limit: patch.resync_limit.unwrap_or(base.resync_limit),
@@ -184,10 +190,12 @@ impl VolumeSpec {
     /// Returns the settings that a copy of this volume has, unless its request gives others (CONTROL C70).
     pub fn inherit(&self, kind: CopyKind) -> Self {
         let source = self.clone();
-        // The data has a block size, and a copy is no less protected than its source.
+        // The data has a block size, and a copy is no less protected than its source. A thin source may be far larger
+        // than any pool could reserve.
         let common = Self {
             replica_count: source.replica_count,
             block_size: source.block_size,
+            is_thin: source.is_thin,
             required_security: source.required_security.clone(),
             ..Self::default()
         };
@@ -206,6 +214,13 @@ impl VolumeSpec {
             return Err(Rejection::Invalid(format!(
                 "invalid replica count {count}: must be between 1 and {REPLICAS_MAX}"
             )));
+        }
+        if self.is_thin && self.has_thick_snapshots {
+            return Err(Rejection::Invalid(
+                "a thin volume cannot have thick snapshots; use `--provisioning reserved` or \
+                 `--snapshot-provisioning thin`"
+                    .to_owned(),
+            ));
         }
         Ok(())
     }
@@ -247,6 +262,7 @@ impl Volume {
         }
         // An operator may still have to repair, move or throttle what a hidden volume holds, but no more than that.
         let concerns_head = new.write_cache != old.write_cache
+            || new.is_thin != old.is_thin
             || new.has_thick_snapshots != old.has_thick_snapshots
             || new.is_protected != old.is_protected;
         if self.is_hidden() && concerns_head {
