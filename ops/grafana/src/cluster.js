@@ -114,14 +114,14 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
     }),
     statPanel({
       title: 'Nearly full pools',
-      description: 'Pools with less than 10% of free space, including full ones.',
+      description: 'Pools whose free or unreserved space is low, including full ones.',
       unit: 'short',
       queries: { count: conditions('PoolNearFull', 'PoolFull') },
       colors: WARNING,
     }),
     statPanel({
       title: 'Full pools',
-      description: 'Pools with less than 3% of free space, which their volumes can exhaust.',
+      description: 'Pools in which writes to thin volumes and overwrites after a snapshot are about to fail.',
       unit: 'short',
       queries: { count: conditions('PoolFull') },
       colors: CRITICAL,
@@ -262,6 +262,13 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
   ],
   Capacity: [
     graphPanel({
+      title: 'Available capacity',
+      description: 'Total size of the volumes with two replicas that still fit, as in "ashlar status".',
+      unit: 'bytes',
+      queries: { available: clusterView('ashlar_cluster_available_bytes') },
+      span: 24,
+    }),
+    graphPanel({
       title: 'Used capacity',
       description: 'Share of total device space that holds data. Not shown while a node cannot be scraped.',
       unit: 'percentunit',
@@ -271,7 +278,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
     graphPanel({
       title: 'Provisioned capacity',
       description:
-        'Share of pool capacity that is provisioned. Only overcommitted pools can exceed 100%.' +
+        'Share of pool capacity that is reserved, or held by thin volumes, snapshots and the trash.' +
         ' Not shown while a node cannot be scraped.',
       unit: 'percentunit',
       queries: {

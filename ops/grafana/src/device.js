@@ -102,7 +102,7 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
     }),
     graphPanel({
       title: 'Trash by pool',
-      description: 'Capacity that is provisioned to deleted volumes. They are purged when it is needed.',
+      description: 'Space that deleted volumes hold. After an hour, they are purged if it is needed.',
       unit: 'bytes',
       queries: {
         '{{node_name}} {{name}}':

@@ -79,6 +79,7 @@ function scrape(node, { down = [], found = {} }) {
   if (found.VolumeUnavailable) add('health_condition', 1, 'kind="VolumeUnavailable",object="volume db"');
   for (const state of ['used', 'free']) add('device_space_bytes', 1, `state="${state}"`);
   for (const state of ['provisioned', 'capacity', 'trash']) add('pool_space_bytes', 1, `state="${state}"`);
+  if (!found.NoLeader) add('cluster_available_bytes', 1);
   add('node_info', 1, `name="${node}"`);
   add('control_leader', node === 'b');
   add('control_leader_known', !found.NoLeader);

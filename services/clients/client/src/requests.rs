@@ -11,9 +11,10 @@ use ashlar_proto::v1::project_service_client::ProjectServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    EndMaintenanceRequest, GetHealthRequest, GetHostKeysRequest, GetVolumeRequest, Health, HostKeys,
-    ListNodesRequest, ListNodesResponse, ListProjectsRequest, ListProjectsResponse, ListSnapshotsRequest,
-    ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest, UpdateVolumeRequest, Volume,
+    EndMaintenanceRequest, GetCapacityRequest, GetHealthRequest, GetHostKeysRequest, GetVolumeRequest,
+    Health, HostKeys, ListNodesRequest, ListNodesResponse, ListProjectsRequest, ListProjectsResponse,
+    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest,
+    UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tonic::Status;
@@ -128,4 +129,13 @@ pub async fn all_snapshots(
 pub async fn fetch_keys(channel: Channel, nqn: &str) -> Result<HostKeys, Status> {
     let request = GetHostKeysRequest { host_nqn: nqn.to_owned() };
     Ok(HostServiceClient::new(channel).get_host_keys(request).await?.into_inner().keys.unwrap_or_default())
+}
+
+/// Returns the total size in bytes of the volumes with the default settings that still fit.
+///
+/// # Errors
+/// Fails without a quorum.
+pub async fn fetch_available_bytes(channel: Channel) -> Result<u64, Status> {
+    let response = VolumeServiceClient::new(channel).get_capacity(GetCapacityRequest::default()).await?;
+    Ok(response.into_inner().available_bytes)
 }

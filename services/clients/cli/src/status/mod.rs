@@ -14,7 +14,7 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
-use ashlar_client::requests::{all_volumes, fetch_nodes, fetch_projects};
+use ashlar_client::requests::{all_volumes, fetch_available_bytes, fetch_nodes, fetch_projects};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -44,6 +44,8 @@ struct Responses {
     health: Fetched<Health>,
     cluster: Fetched<Cluster>,
     nodes: Fetched<Vec<Node>>,
+    /// The total size of the volumes that still fit.
+    available_bytes: Fetched<u64>,
     volumes: Fetched<Vec<Volume>>,
     statistics: Fetched<GetIoStatisticsResponse>,
     operations: Fetched<Vec<Operation>>,
@@ -119,13 +121,14 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
         // Only the leader lists nodes and operations, and the requests would wait for an election.
         if matches!(cluster, Ok(Cluster { leader_id: 0, .. })) {
             let error = Status::unavailable("the control plane has no quorum");
-            return (cluster, Err(error.clone()), Err(error));
+            return (cluster, Err(error.clone()), Err(error.clone()), Err(error));
         }
-        let (nodes, operations) = tokio::join!(
+        let (nodes, operations, available_bytes) = tokio::join!(
             within(timeout, fetch_nodes(channel.clone())),
-            within(timeout, all_operations(channel.clone()))
+            within(timeout, all_operations(channel.clone())),
+            within(timeout, fetch_available_bytes(channel.clone()))
         );
-        (cluster, nodes.map(|response| response.nodes), operations)
+        (cluster, nodes.map(|response| response.nodes), operations, available_bytes)
     };
     let volumes = within(timeout, all_volumes(channel.clone()));
     let statistics = within(timeout, fetch_statistics(channel.clone()));
@@ -137,10 +140,10 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
             .volumes)
     });
     let projects = within(timeout, fetch_projects(channel.clone()));
-    let (health, (cluster, nodes, operations), volumes, statistics, trash, projects) =
+    let (health, (cluster, nodes, operations, available_bytes), volumes, statistics, trash, projects) =
         tokio::join!(health, control_plane, volumes, statistics, trash, projects);
     let own_project = projects
         .ok()
         .and_then(|all| all.projects.into_iter().find(|project| project.display_name == all.caller_project));
-    Responses { health, cluster, nodes, volumes, statistics, operations, trash, own_project }
+    Responses { health, cluster, nodes, available_bytes, volumes, statistics, operations, trash, own_project }
 }

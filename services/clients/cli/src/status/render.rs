@@ -140,9 +140,8 @@ fn capacity(capacity: &Capacity) -> String {
         0 => format!("{used} of {total} used ({})", percent(capacity.used_bytes, capacity.total_bytes)),
         count => format!("at least {used} of {total} used (unknown for {})", counted(count, "pool")),
     };
-    let provisioned = format_bytes(capacity.provisioned_bytes);
-    let available = format_bytes(capacity.available_bytes);
-    format!("{usage}\n{provisioned} provisioned, {available} available, counting every replica")
+    let available = capacity.available_bytes.map_or_else(|| "unknown".to_owned(), format_bytes);
+    format!("{available} available for new volumes with 2 replicas\n{usage}, counting every replica")
 }
 
 fn volumes(volumes: &Volumes) -> String {
@@ -158,8 +157,8 @@ fn trash(trash: &Trash) -> String {
     if trash.volumes == 0 {
         return "empty".to_owned();
     }
-    let provisioned = format_bytes(trash.provisioned_bytes);
-    format!("{}, {provisioned} provisioned; see `ashlar trash list`", counted(trash.volumes, "volume"))
+    let held = format_bytes(trash.provisioned_bytes);
+    format!("{}, {held} held; see `ashlar trash list`", counted(trash.volumes, "volume"))
 }
 
 fn io(figures: &Io) -> String {

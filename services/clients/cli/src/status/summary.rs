@@ -98,8 +98,17 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(responses: Responses) -> Self {
-        let Responses { health, cluster, nodes, volumes, statistics, operations, trash, own_project } =
-            responses;
+        let Responses {
+            health,
+            cluster,
+            nodes,
+            available_bytes,
+            volumes,
+            statistics,
+            operations,
+            trash,
+            own_project,
+        } = responses;
         Self {
             health: Section::new(&health, Health::clone),
             control_plane: Section::new(&cluster, summarize_control_plane),
@@ -107,7 +116,10 @@ impl Summary {
                 Ok(nodes) => Section::Known(summarize_nodes(nodes)),
                 Err(_) => Section::new(&cluster, summarize_members),
             },
-            capacity: Section::new(&nodes, |nodes| Capacity::of(nodes)),
+            capacity: Section::new(&nodes, |nodes| Capacity {
+                available_bytes: available_bytes.as_ref().ok().copied(),
+                ..Capacity::of(nodes)
+            }),
             volumes: Section::new(&volumes, |volumes| summarize_volumes(volumes)),
             trash: Section::new(&trash, |volumes| summarize_trash(volumes)),
             io: summarize_io(statistics),

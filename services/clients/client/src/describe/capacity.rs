@@ -3,14 +3,14 @@
 use ashlar_proto::v1::Node;
 use serde::Serialize;
 
-/// Sums over all pools, so each replica counts.
+/// Sums over all pools, in which each replica counts.
 #[derive(Debug, Default, Serialize)]
 pub struct Capacity {
     pub pools: usize,
     pub total_bytes: u64,
     pub provisioned_bytes: u64,
-    /// What can still be provisioned on reachable nodes.
-    pub available_bytes: u64,
+    /// The total size of the volumes with the default settings that still fit, if that is known. Not a sum over pools.
+    pub available_bytes: Option<u64>,
     /// Without the `unmeasured_pools`.
     pub used_bytes: u64,
     pub unmeasured_pools: usize,
@@ -24,9 +24,6 @@ impl Capacity {
                 sum.pools += 1;
                 sum.total_bytes = sum.total_bytes.saturating_add(pool.capacity_bytes);
                 sum.provisioned_bytes = sum.provisioned_bytes.saturating_add(pool.provisioned_bytes);
-                if !node.unreachable {
-                    sum.available_bytes = sum.available_bytes.saturating_add(pool.available_bytes);
-                }
                 match pool.used_bytes {
                     Some(bytes) => sum.used_bytes = sum.used_bytes.saturating_add(bytes),
                     None => sum.unmeasured_pools += 1,

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use ashlar_client::requests::{all_volumes_with_usage, fetch_projects};
+use ashlar_client::requests::{all_volumes_with_usage, fetch_available_bytes, fetch_projects};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
@@ -344,6 +344,20 @@ impl Query for Trash {
         let request = v1::ListTrashRequest {};
         let response = TrashServiceClient::new(channel).list_trash(request).await?.into_inner();
         Ok(Basis::LocalState.of(response))
+    }
+}
+
+/// The total size in bytes of the volumes with the default settings that still fit.
+#[derive(Debug, Clone)]
+pub(crate) struct AvailableBytes;
+
+impl Query for AvailableBytes {
+    type Output = u64;
+
+    const PACE: Pace = SETTLED;
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        Ok(Basis::Quorum.of(fetch_available_bytes(channel).await?))
     }
 }
 

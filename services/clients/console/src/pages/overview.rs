@@ -25,7 +25,7 @@ const EVENTS_MAX: usize = 6;
 
 /// What the user may see besides volumes.
 enum Scope {
-    Cluster { cluster: Reading<Cluster>, nodes: Reading<Vec<Node>> },
+    Cluster { cluster: Reading<Cluster>, nodes: Reading<Vec<Node>>, available_bytes: Reading<u64> },
     Project { name: String, projects: Reading<ListProjectsResponse> },
 }
 
@@ -34,8 +34,9 @@ impl Scope {
         if let Some(name) = cx.user.project.clone() {
             return Self::Project { name, projects: cx.read(query::Projects).await };
         }
-        let (cluster, nodes) = tokio::join!(cx.read(query::Cluster), cx.read(query::Nodes));
-        Self::Cluster { cluster, nodes }
+        let (cluster, nodes, available_bytes) =
+            tokio::join!(cx.read(query::Cluster), cx.read(query::Nodes), cx.read(query::AvailableBytes));
+        Self::Cluster { cluster, nodes, available_bytes }
     }
 }
 
@@ -151,12 +152,12 @@ fn health_summary(health: &Reading<Health>) -> Markup {
 fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
     let volume_tile = tile("Volumes", volumes, |volumes, freshness| volume_figure(volumes, freshness));
     match scope {
-        Scope::Cluster { cluster, nodes } => html! {
+        Scope::Cluster { cluster, nodes, available_bytes } => html! {
             div.grid-4 {
                 (volume_tile)
                 (tile("Nodes reachable", cluster, node_figure))
                 (tile("Used", nodes, |nodes, _| used_figure(&Capacity::of(nodes))))
-                (tile("Provisioned", nodes, |nodes, _| provisioned_figure(&Capacity::of(nodes))))
+                (tile("Available", available_bytes, |bytes, _| available_figure(*bytes)))
             }
         },
         Scope::Project { name, projects } => html! {
@@ -241,11 +242,8 @@ fn used_figure(capacity: &Capacity) -> Figure {
     }
 }
 
-fn provisioned_figure(capacity: &Capacity) -> Figure {
-    Figure {
-        value: format_bytes(capacity.provisioned_bytes),
-        detail: html! { (format_bytes(capacity.available_bytes)) " available" br; "Counting every replica" },
-    }
+fn available_figure(bytes: u64) -> Figure {
+    Figure { value: format_bytes(bytes), detail: html! { "For new volumes with 2 replicas" } }
 }
 
 fn quota_figure(projects: &ListProjectsResponse, name: &str) -> Figure {

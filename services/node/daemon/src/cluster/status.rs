@@ -8,7 +8,7 @@ use ashlar_control::nodes::{self, Pool, SchedulingState};
 use ashlar_control::rebalance::{Localities, LocalityStatus};
 use ashlar_control::snapshots::{AbortCause, SnapshotState};
 use ashlar_control::state::{EventKind, PrimaryChangeCause, SnapshotEvent, State};
-use ashlar_control::volumes::VolumeHealth;
+use ashlar_control::volumes::{self, VolumeHealth};
 use ashlar_control::{projects, trash};
 use ashlar_proto::{VolumeClaim, volume_claim};
 use uuid::Uuid;
@@ -42,6 +42,8 @@ pub struct ClusterStatus {
     pub pools: BTreeMap<PoolId, Pool>,
     /// The bytes that the trash keeps provisioned in each pool that has any.
     pub trash_bytes: BTreeMap<PoolId, u64>,
+    /// The total size of the volumes with the default settings that still fit, unless there is no leader.
+    pub available_bytes: Option<u64>,
     /// Expiry of each API credential by name, as a Unix timestamp in seconds.
     pub credentials: BTreeMap<String, u64>,
     /// All projects by name.
@@ -152,6 +154,9 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         snapshot_aborts: aborts.count() as u64,
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
         trash_bytes: trash_bytes(state),
+        available_bytes: observation
+            .has_leader()
+            .then(|| volumes::available_for_defaults(observation.view())),
         credentials: credentials.collect(),
         projects: projects(state),
     }

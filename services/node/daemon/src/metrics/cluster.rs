@@ -14,6 +14,8 @@ const VOLUMES: Descriptor =
     Descriptor::count("cluster_volumes", "Number of cluster volumes, by availability.");
 const DEGRADED: Descriptor =
     Descriptor::count("cluster_degraded_volumes", "Available volumes that are degraded or resyncing.");
+const AVAILABLE: Descriptor =
+    Descriptor::bytes("cluster_available", "Total size of the volumes with two replicas that still fit.");
 const LOCALITY: Descriptor = Descriptor::count(
     "cluster_volume_locality",
     "Volumes with connected hosts, by whether their I/O is local.",
@@ -71,6 +73,9 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     )?;
     let healthy = status.volumes.values().filter(|health| **health == VolumeHealth::Healthy).count() as u64;
     gauge(encoder, &DEGRADED, available - healthy)?;
+    if let Some(bytes) = status.available_bytes {
+        gauge(encoder, &AVAILABLE, bytes)?;
+    }
     if let Some(LocalityCount { local, pending, blocked, remote }) = status.locality {
         let volumes = [("local", local), ("pending", pending), ("blocked", blocked), ("remote", remote)];
         gauges(encoder, &LOCALITY, volumes.map(by_state))?;

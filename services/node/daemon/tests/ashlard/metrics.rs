@@ -96,6 +96,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_cluster_nodes", vec![("state", "unreachable")], 1.0),
         ("ashlar_cluster_volumes", vec![("state", "unavailable")], 1.0),
         ("ashlar_cluster_degraded_volumes", vec![], 1.0),
+        ("ashlar_cluster_available_bytes", vec![], 30.0),
         ("ashlar_cluster_volume_locality", vec![("state", "local")], 4.0),
         ("ashlar_cluster_failovers_total", vec![], 3.0),
         ("ashlar_cluster_snapshot_aborts_total", vec![], 2.0),

@@ -194,6 +194,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         failovers: 3,
         snapshot_aborts: 2,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
+        available_bytes: Some(30),
         trash_bytes: BTreeMap::from([(PoolId(POOL), 20)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
         projects: [("shop".to_owned(), ProjectSummary { provisioned_bytes: 40, quota_bytes: Some(50) })]

@@ -23,7 +23,7 @@ pub(crate) use health::check_health;
 pub use health::{VolumeHealth, adoption_condition};
 pub use plan::clone::layout_copy;
 pub(crate) use plan::create::plan_create;
-pub use plan::create::{NewVolume, Source, capacity};
+pub use plan::create::{NewVolume, Source, available_for_defaults, capacity};
 pub use plan::fit::{Fit, what_fits};
 pub(crate) use plan::update::plan_update;
 pub use state::contents::{Contents, Revert};

@@ -13,7 +13,7 @@ use crate::volumes::{
     CopyKind, CreateVolume, FailureDomain, IndependentSource, InitialContents, Placement, SEGMENTS_MAX,
     SpecPatch, Volume, VolumeCommand, VolumeSource, VolumeSpec, WriteCache,
 };
-use crate::{ClusterView, Command, Rejection};
+use crate::{ClusterView, Command, Rejection, trash};
 
 /// A request for a new volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -210,4 +210,13 @@ pub fn capacity(view: ClusterView<'_>, volume: &NewVolume) -> Result<(Capacity, 
     let largest_bytes = SEGMENTS_MAX.saturating_mul(volume.segment_bytes);
     let request = placement_request(view.state, volume, &spec, largest_bytes)?;
     Ok((placement::capacity(view, &request), spec.domain))
+}
+
+/// Returns the total size in bytes of the volumes with the default settings that still fit. It is what [`capacity`]
+/// returns for them, with the trash that may be purged counted as free.
+pub fn available_for_defaults(view: ClusterView<'_>) -> u64 {
+    let state = trash::without_purgeable(view);
+    let domain = if state.is_single_node() { FailureDomain::Device } else { FailureDomain::Node };
+    let request = PlacementRequest::new(&VolumeSpec { domain, ..VolumeSpec::default() }, Vec::new());
+    placement::capacity(ClusterView { state: &state, ..view }, &request).total_bytes
 }
