@@ -286,8 +286,10 @@ fn busiest_device<'a>(measurement: &'a Measurement, pool: &'a Pool, kind: IoKind
     &busiest.expect("a pool has time in its lanes only with requests").device
 }
 
-/// Names the busiest device of the worst pool, and that of each pool that is about as slow. Replacing only one of them
-/// would not help.
+/// Names the busiest device of the worst pool, and that of each pool that is about as slow.
+///
+/// Some device always has the largest part in the latency, which does not make it faulty. Only health compares a device
+/// with the others of its class, so only its verdict leads to the advice to replace one.
 fn device(measurement: &Measurement, worst: &Worst<'_>) -> Finding {
     let Pool { node, devices, .. } = worst.pool;
     let device = busiest_device(measurement, worst.pool, worst.kind);
@@ -297,21 +299,30 @@ fn device(measurement: &Measurement, worst: &Worst<'_>) -> Finding {
 
     let lane_ns = |pool: &Pool| Some(RoundTrip::of(measurement, pool, worst.kind)?.parts?.in_lane());
     let slow_ns = lane_ns(worst.pool).unwrap_or(0.0) / 2.0;
-    let mut subject = "it";
+    let is_faulty = |device: &String| measurement.slow_devices.contains(device);
+    let mut faulty = is_faulty(device).then(|| format!("{node}:{path}"));
     for pool in measurement.pools.iter().filter(|pool| !std::ptr::eq(*pool, worst.pool)) {
         if lane_ns(pool).is_some_and(|ns| ns > slow_ns) {
-            let path = &pool.devices[busiest_device(measurement, pool, worst.kind)];
+            let device = busiest_device(measurement, pool, worst.kind);
+            let path = &pool.devices[device];
             resource += &format!(" and device {path} on node {}", pool.node);
-            subject = "each, for example";
+            if faulty.is_none() && is_faulty(device) {
+                faulty = Some(format!("{}:{path}", pool.node));
+            }
             if !nodes.contains(&pool.node) {
                 nodes.push(pool.node.clone());
             }
         }
     }
-    let remedy = format!(
-        "Check {subject} with `ashlar device show {node}:{path}`, and look for background work in \
-         `ashlar operation list`. Replace the device if it is faulty, or add devices if it is overloaded."
-    );
+    let remedy = match faulty {
+        Some(faulty) => format!(
+            "Health reports {faulty} as much slower than the others of its class. Check it with `ashlar device show \
+             {faulty}`, and replace it."
+        ),
+        None => "Health has found no such device to be slower than the others of its class. Look for background work in \
+             `ashlar operation list`. For a lower latency, reduce the load, add devices or use a faster class."
+            .to_owned(),
+    };
     let neighbor = neighbor::on_device(measurement, node, device);
     Finding { kind: BottleneckKind::Device, resource, remedy, nodes, path: path.clone(), neighbor }
 }

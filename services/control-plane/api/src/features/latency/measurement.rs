@@ -1,6 +1,6 @@
 //! The measurements of all nodes of a volume, and where its replicas are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
@@ -35,6 +35,8 @@ pub(super) struct Measurement {
     pub(super) interval: Duration,
     /// Sorted by name.
     pub(super) pools: Vec<Pool>,
+    /// The UUIDs of the devices that health reports as slow (CONTROL C19).
+    pub(super) slow_devices: BTreeSet<String>,
     /// The nodes that have responded, by name.
     pub(super) nodes: BTreeMap<String, Interval>,
     /// The names of the volumes that those nodes mention and the caller may see, by UUID.
@@ -65,6 +67,7 @@ impl Measurement {
         }
         let mut pools = Vec::from_iter(pools.into_values());
         pools.sort_by(|a, b| a.name.cmp(&b.name));
+        let slow_devices = state.devices.iter().filter(|(_, device)| device.is_slow);
         Self {
             uid: id.to_string(),
             name: volume.display_name(id),
@@ -72,6 +75,7 @@ impl Measurement {
             primary_node: volume.primary.map(|primary| state.node_name(primary.node)).unwrap_or_default(),
             interval,
             pools,
+            slow_devices: slow_devices.map(|(id, _)| id.to_string()).collect(),
             nodes: BTreeMap::new(),
             volume_names: BTreeMap::new(),
         }

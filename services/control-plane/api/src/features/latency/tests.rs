@@ -39,6 +39,7 @@ fn idle() -> Measurement {
         primary_node: "a".to_owned(),
         interval: Duration::from_secs(1),
         pools: NODES.map(pool).into(),
+        slow_devices: [].into(),
         nodes: NODES.map(|node| (node.to_owned(), response(node))).into(),
         volume_names: [("batch-uid".to_owned(), "batch".to_owned())].into(),
     }
@@ -150,6 +151,16 @@ fn equally_slow_devices_are_all_named() {
         "{bottleneck:?}"
     );
     assert_eq!(bottleneck.nodes, ["c", "b"]);
+}
+
+#[test]
+fn replacement_is_advised_only_for_a_device_that_health_finds_slow() {
+    let mut measurement = writing(1_600, [0, 200, 200], [100, 1_200, 1_300]);
+    let remedy = diagnose(&measurement, BottleneckKind::Device).remedy;
+    assert!(!remedy.to_lowercase().contains("replace"), "{remedy}");
+    measurement.slow_devices.insert("device-b".to_owned());
+    let remedy = diagnose(&measurement, BottleneckKind::Device).remedy;
+    assert!(remedy.contains("`ashlar device show b:/dev/sdb`, and replace it"), "{remedy}");
 }
 
 #[test]
