@@ -121,7 +121,7 @@ impl<P: Platform> Engine<P> {
             prober: Prober::new(platform.clone(), devices.clone()),
             shared_space: SharedSpace::new(platform.clone(), placement.clone()),
             replicas: Replicas::new(platform.clone(), metadata.clone(), devices.clone(), placement.clone()),
-            scrubber: Rc::new(Scrubber::new(platform.clone(), metadata.clone(), settings.scrub.bytes_per_s)),
+            scrubber: Rc::new(Scrubber::new(platform.clone(), metadata.clone(), settings.scrub)),
             gates: Gates::new(platform.clone()),
             transfers: Transfers::new(platform.clone()),
             device_admin: DeviceAdmin::new(
@@ -172,6 +172,7 @@ impl<P: Platform> Engine<P> {
         engine.attacher.attach_devices(discovery.discover().await?).await?;
         if let Some(interval) = settings.scrub.interval {
             engine.spawn(engine.scrubber.clone().run(interval));
+            engine.spawn(engine.scrubber.clone().count_delays(interval));
         }
         engine.spawn(engine.backups.clone().run());
         engine.spawn(positions.run());

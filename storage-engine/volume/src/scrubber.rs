@@ -3,6 +3,7 @@
 //! Periodic passes run one at a time, and an interrupted one resumes after a restart. Passes that an operator requests
 //! take precedence: the periodic pass stops at its next extent, and resumes when none of them is left (CONTROL C43).
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,10 +12,12 @@ use ashlar_io::{CoreId, SegmentIndex, VolumeId};
 use ashlar_replication::scrub::{Position, ScrubOutcome};
 use ashlar_store::ExtentIndex;
 use ashlar_store::qos::TokenBucket;
+use imbl::OrdMap;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::error::EngineError;
 use crate::platform::{CoreStopped, Platform};
+use crate::settings::ScrubSettings;
 use crate::state::{MetadataStore, ScrubState, StateError};
 use crate::task::until;
 
@@ -23,6 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval for persisting the scrub position. Work since the last checkpoint is repeated after a restart.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The unit of [`ScrubState::delay_h`].
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// Maximum number of requested passes that run concurrently, so that a large volume does not hold up a small one. More
 /// would only slow each other down.
@@ -50,7 +56,7 @@ pub enum PassEnd {
 
 /// Returns the state of a volume that is new on this node. It counts as just scrubbed.
 fn initial_state(now_s: u64) -> ScrubState {
-    ScrubState { started_s: Some(now_s), ended_s: None, position: None }
+    ScrubState { started_s: Some(now_s), ..ScrubState::default() }
 }
 
 /// Returns the position to start or resume from, if a pass is due.
@@ -63,10 +69,27 @@ fn due(scrub: &ScrubState, now_s: u64, interval: Duration) -> Option<Position> {
     age_s.is_none_or(|age_s| age_s >= interval.as_secs()).then_some(START)
 }
 
+/// Adds an hour to the delay of each open volume whose pass is due or running.
+fn add_hour(
+    scrubs: &mut OrdMap<VolumeId, ScrubState>,
+    open: &BTreeMap<VolumeId, ()>,
+    now_s: u64,
+    interval: Duration,
+) {
+    for id in open.keys() {
+        if let Some(scrub) = scrubs.get_mut(id)
+            && due(scrub, now_s, interval).is_some()
+        {
+            scrub.delay_h = scrub.delay_h.saturating_add(1);
+        }
+    }
+}
+
 /// Runs the periodic and the requested passes of a node.
 pub struct Scrubber<P: Platform> {
     platform: P,
     metadata: MetadataStore,
+    settings: ScrubSettings,
     limit: TokenBucket,
     /// A requested pass takes one permit, and a periodic pass takes all.
     permits: Semaphore,
@@ -75,9 +98,20 @@ pub struct Scrubber<P: Platform> {
 }
 
 impl<P: Platform> Scrubber<P> {
-    pub(crate) fn new(platform: P, metadata: MetadataStore, bytes_per_s: u64) -> Self {
+    pub(crate) fn new(platform: P, metadata: MetadataStore, settings: ScrubSettings) -> Self {
         let permits = Semaphore::new(REQUESTED_PASSES_MAX as usize);
-        Self { platform, metadata, limit: bytes_per_s.into(), permits, waiters: Rc::default() }
+        Self {
+            platform,
+            metadata,
+            settings,
+            limit: settings.bytes_per_s.into(),
+            permits,
+            waiters: Rc::default(),
+        }
+    }
+
+    pub fn settings(&self) -> ScrubSettings {
+        self.settings
     }
 
     /// Starts a pass over each open volume once per `interval`.
@@ -89,10 +123,29 @@ impl<P: Platform> Scrubber<P> {
         }
     }
 
+    /// Counts the hours for which the pass over each open volume has been due. Unlike the age of the last pass, that
+    /// grows neither while the node is down or another one is the primary, nor when the clock is set.
+    pub(crate) async fn count_delays(self: Rc<Self>, interval: Duration) {
+        loop {
+            self.platform.sleep(HOUR).await;
+            // Fails only at shutdown or if the metadata store cannot write, which it logs.
+            let _ = self.count_hour(interval).await;
+        }
+    }
+
+    async fn count_hour(&self, interval: Duration) -> Result<(), EngineError> {
+        let open = self.open_volumes().await?;
+        let now_s = self.platform.unix_time_s();
+        Ok(self.metadata.update(move |state| add_hour(&mut state.scrubs, &open, now_s, interval)).await?)
+    }
+
+    async fn open_volumes(&self) -> Result<BTreeMap<VolumeId, ()>, CoreStopped> {
+        self.platform.run_on(CoreId::FIRST, |core| async move { core.map_volumes(|_| ()).await }).await
+    }
+
     /// Scrubs the least recently scrubbed open volume, if a pass is due.
     async fn scrub_next(&self, interval: Duration) -> Result<(), EngineError> {
-        let open =
-            self.platform.run_on(CoreId::FIRST, |core| async move { core.map_volumes(|_| ()).await }).await?;
+        let open = self.open_volumes().await?;
         let state = self.metadata.state()?;
         let now_s = self.platform.unix_time_s();
         // Include volumes with another primary, so that a failover to this node does not restart the interval.
@@ -217,6 +270,7 @@ impl<P: Platform> Scrubber<P> {
         let end = move |scrub: &mut ScrubState| {
             scrub.position = None;
             scrub.ended_s = now_s;
+            scrub.delay_h = 0;
         };
         // The metadata store logs write errors, which only cause work to be repeated.
         let _ = self.update_scrub(id, end).await;
@@ -242,11 +296,19 @@ impl<P: Platform> Scrubber<P> {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    #[test]
+    fn delay_grows_only_while_the_volume_is_open_and_due() {
+        let [late, new, elsewhere] = [1, 2, 3].map(|number| VolumeId(uuid::Uuid::from_u128(number)));
+        let now_s = 1000 * HOUR.as_secs();
+        let states = [(late, initial_state(0)), (new, initial_state(now_s)), (elsewhere, initial_state(0))];
+        let mut scrubs = OrdMap::from_iter(states);
+        add_hour(&mut scrubs, &[(late, ()), (new, ())].into(), now_s, HOUR);
+        assert_eq!([late, new, elsewhere].map(|id| scrubs[&id].delay_h), [1, 0, 0]);
+    }
 
     #[test]
     fn pass_is_due_one_interval_after_last_start() {
-        let scrub = |started_s| ScrubState { started_s, ended_s: None, position: None };
+        let scrub = |started_s| ScrubState { started_s, ..ScrubState::default() };
         assert_eq!(due(&scrub(Some(1000)), 4599, HOUR), None);
         assert_eq!(due(&scrub(Some(1000)), 4600, HOUR), Some(START));
         assert_eq!(due(&scrub(None), 0, HOUR), Some(START), "never scrubbed");
@@ -260,6 +322,7 @@ mod tests {
             started_s: Some(1000),
             ended_s: Some(900),
             position: Some((SegmentIndex(2), ExtentIndex(7))),
+            delay_h: 0,
         };
         assert_eq!(
             due(&scrub, 1001, HOUR),

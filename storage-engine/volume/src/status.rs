@@ -420,7 +420,7 @@ impl DesiredVolume {
 /// Combines the scrub progress of all cores.
 fn scrub(volume: &DesiredVolume, saved: ScrubState, statuses: &[&CoreStatus]) -> ScrubProgress {
     let sum = |count: fn(&ScrubStatus) -> u64| statuses.iter().map(|core| count(&core.scrub)).sum();
-    let ScrubState { started_s, ended_s, position } = saved;
+    let ScrubState { started_s, ended_s, position, .. } = saved;
     let running = statuses.iter().filter_map(|core| core.scrub.position).min();
     let saved = position.map(|(segment, extent)| Position { segment, extent });
     let (stage, position) = match (running, saved) {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
-use ashlar_control::raft::{Storage, StorageFailure};
+use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents, Write};
+use ashlar_control::raft::{Storage, StorageFailure, write_batch};
 use ashlar_control::state::{Changes, Row};
 use ashlar_io::World;
+use ashlar_io::sync::Notify;
 use ashlar_sim::{Random, SimWorld};
 use ashlar_volume::state::{KeyValueStore, StateError};
 
@@ -17,11 +18,16 @@ use crate::rpc::wait_until;
 type Log = BTreeMap<u64, Vec<u8>>;
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// The duration of a sync on a [`StateDisk::Slow`], which is longer than every election timeout.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(2);
+
 /// The condition of a machine's state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum StateDisk {
     #[default]
     Healthy,
+    /// Every sync takes [`SLOW_SYNC`].
+    Slow,
     /// Metadata writes wait, as on a stalled file system.
     Stalled,
     /// Only the space of the ballast file is left.
@@ -54,6 +60,9 @@ impl KeyValueStore for MetadataDatabase {
     async fn write(&self, batch: Vec<(Vec<u8>, Option<Vec<u8>>)>) -> Result<(), StateError> {
         // A crash can strike before or after the batch becomes durable.
         self.delay().await;
+        if self.disk.get() == StateDisk::Slow {
+            self.world.sleep(SLOW_SYNC).await;
+        }
         wait_until(&self.world, || self.disk.get() != StateDisk::Stalled).await;
         if self.disk.get() >= StateDisk::Full {
             return Err(StateError::Storage("no space left".to_owned()));
@@ -83,6 +92,19 @@ struct RaftContents {
     /// With `Bug::LogIsNotSynced`, the header and log that a power loss leaves.
     synced: Option<(Option<Vec<u8>>, Log)>,
     disk: Rc<Cell<StateDisk>>,
+    /// Added to the duration of each sync.
+    extra_sync_time: Duration,
+    /// `None` unless [`RaftDatabase::write_in_background`] has been called.
+    queue: Option<WriteQueue>,
+}
+
+/// The submitted writes of one run of a member.
+#[derive(Default)]
+struct WriteQueue {
+    writes: Vec<Write>,
+    pending_log_writes: usize,
+    failure: Option<StorageFailure>,
+    submitted: Rc<Notify>,
 }
 
 /// A scheduled power failure.
@@ -96,6 +118,56 @@ impl RaftDatabase {
     /// Makes log writes depend on the free space of `disk`.
     pub(crate) fn mount(&self, disk: &Rc<Cell<StateDisk>>) {
         self.0.borrow_mut().disk = Rc::clone(disk);
+    }
+
+    pub(crate) fn set_extra_sync_time(&self, time: Duration) {
+        self.0.borrow_mut().extra_sync_time = time;
+    }
+
+    /// Loses the log, the vote and the state.
+    pub(crate) fn wipe(&self) {
+        self.0.take();
+    }
+
+    /// Makes submitted writes wait in a queue, and returns the task that performs them, like the writer thread of
+    /// `ashlard`. The task calls `on_progress` after each batch, and never ends.
+    pub(crate) fn write_in_background(
+        &self,
+        world: &SimWorld,
+        on_progress: impl Fn(),
+    ) -> impl Future<Output = ()> {
+        let submitted = Rc::<Notify>::default();
+        self.0.borrow_mut().queue =
+            Some(WriteQueue { submitted: Rc::clone(&submitted), ..Default::default() });
+        async move {
+            loop {
+                submitted.notified().await;
+                let batch = self.with_queue(|queue| std::mem::take(&mut queue.writes));
+                let log_writes = batch.iter().filter(|write| matches!(write, Write::Log(_))).count();
+                if log_writes > 0 {
+                    world.sleep(self.sync_time(world)).await;
+                }
+                let result = write_batch(&mut self.clone(), batch);
+                on_progress();
+                if let Err(failure) = result {
+                    self.with_queue(|queue| queue.failure = Some(failure));
+                    return std::future::pending().await;
+                }
+                self.with_queue(|queue| queue.pending_log_writes -= log_writes);
+            }
+        }
+    }
+
+    fn with_queue<T>(&self, access: impl FnOnce(&mut WriteQueue) -> T) -> T {
+        access(self.0.borrow_mut().queue.as_mut().expect("writes are queued"))
+    }
+
+    fn sync_time(&self, world: &SimWorld) -> Duration {
+        let contents = self.0.borrow();
+        match contents.disk.get() {
+            StateDisk::Slow => SLOW_SYNC,
+            _ => contents.extra_sync_time + Duration::from_micros(world.random() % 500),
+        }
     }
 
     /// Fails all writes after the next `writes`, until [`Self::lose_power`].
@@ -147,7 +219,7 @@ impl RaftDatabase {
 }
 
 fn failure(cause: &str) -> StorageFailure {
-    StorageFailure { operation: "write".to_owned(), source: cause.into() }
+    StorageFailure { operation: "write".to_owned(), source: cause.into(), is_damage: false }
 }
 
 impl RaftContents {
@@ -205,5 +277,23 @@ impl Storage for RaftDatabase {
             unsynced.clear();
             *rows = new.iter().map(|row| (row.key.clone(), row.value.clone())).collect();
         })
+    }
+
+    fn submit(&mut self, write: Write) -> Result<(), StorageFailure> {
+        if self.0.borrow().queue.is_none() {
+            return write_batch(self, vec![write]);
+        }
+        self.with_queue(|queue| {
+            queue.pending_log_writes += usize::from(matches!(write, Write::Log(_)));
+            queue.writes.push(write);
+            queue.submitted.notify_one();
+        });
+        Ok(())
+    }
+
+    fn pending_log_writes(&mut self) -> Result<usize, StorageFailure> {
+        let mut contents = self.0.borrow_mut();
+        let Some(queue) = &mut contents.queue else { return Ok(0) };
+        queue.failure.take().map_or(Ok(queue.pending_log_writes), Err)
     }
 }

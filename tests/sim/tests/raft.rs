@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use ashlar_cluster_sim::RaftDatabase;
-use ashlar_control::cluster::ControlMember;
-use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
+use ashlar_control::cluster::{ClusterCommand, ControlMember};
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{
-    Completion, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket, bootstrap,
+    Completion, CopyError, Envelope, Identity, Member, MemberChange, MessageError, Role, Settings, Ticket,
+    VerifiedCopy, bootstrap,
 };
 use ashlar_control::{Command, Entry};
 use ashlar_sim::Random;
@@ -274,6 +275,49 @@ fn member_with_wiped_disk_is_rejected() {
         }
     }
     assert!(detected);
+}
+
+/// CONTROL C84. Member 3 loses an entry that only it and the leader have.
+#[test]
+fn repaired_member_does_not_help_to_overwrite_an_entry_that_it_had_acknowledged() {
+    let mut fixture = Fixture::new();
+    fixture.elect(1, &[1, 2, 3]);
+    let propose = |fixture: &mut Fixture, command| {
+        let entry = Entry { now_ms: 0, request: None, command: Command::Cluster(command) };
+        fixture.member(1).propose(&entry).expect("member is the leader");
+    };
+    propose(&mut fixture, ClusterCommand::AddToken { hash: "acknowledged".to_owned(), expires_at_ms: 1 });
+    fixture.exchange(&[1, 3]);
+    let lost = identity(3, 3);
+    let token = StartToken(Uuid::from_u128(7));
+    let copy_from = |fixture: &mut Fixture, id| {
+        let rows = fixture.member(id).copy_state().chunks().expect("serialize state").concat();
+        VerifiedCopy::new(lost, token, rows)
+    };
+    let set_address = ClusterCommand::SetAddress {
+        member: lost.id,
+        disk: lost.disk,
+        address: "m3:1".to_owned(),
+        fallback_addresses: Vec::new(),
+        previous: None,
+        token,
+    };
+    propose(&mut fixture, set_address);
+    fixture.exchange(&[1]);
+    for id in [1, 2] {
+        assert!(matches!(copy_from(&mut fixture, id), Err(CopyError::Outdated)), "member {id}");
+    }
+
+    for _ in 0..4 {
+        fixture.tick(&[1]);
+        fixture.exchange(&[1, 2]);
+    }
+    let mut disk = RaftDatabase::default();
+    copy_from(&mut fixture, 2).expect("the token is committed").write(&mut disk).expect("write copy");
+    fixture.disks.insert(lost.id, disk);
+    fixture.start(3);
+    fixture.elect(3, &[2, 3]);
+    assert!(fixture.member(3).state().tokens.contains_key("acknowledged"));
 }
 
 #[test]

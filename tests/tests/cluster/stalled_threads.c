@@ -68,6 +68,6 @@ int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout_ms)
 }
 
 int fdatasync(int fd) {
-    stall(is_thread("control") ? "raft-sync" : "agent-sync");
+    stall(is_thread("control-disk") ? "raft-sync" : "agent-sync");
     return syscall(SYS_fdatasync, fd);
 }

@@ -5,19 +5,22 @@
 //! address finds an original that is running, and the start token finds one that has started since the copy was made.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ashlar_control::cluster::ClusterCommand;
-use ashlar_control::ids::StartToken;
+use ashlar_control::ids::{MemberId, StartToken};
 use ashlar_control::raft::Identity;
 use ashlar_control::{Command, Entry, Outcome, Rejection};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{ProbeRequest, ProposeRequest};
+use ashlar_proto::reason::Reason;
 use uuid::Uuid;
 
 use crate::clock::now_ms;
-use crate::member_record::{MemberRecord, StartTokens};
+use crate::error::ControlPlaneError;
+use crate::leader::{LEADER_WAIT_MAX, peer_request};
+use crate::member_record::MemberRecord;
 use crate::plane::ControlPlane;
 use crate::raft_driver::RaftHandle;
 use crate::timers;
@@ -35,13 +38,28 @@ const LEADERLESS_POLLS_MAX: u32 = 5;
 /// Number of times to probe the previous address.
 const PROBE_ATTEMPTS: u32 = 3;
 
-/// Timeout for one call to a peer.
+/// Timeout for one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a rejected start token shows.
+pub(crate) const STALE_TOKEN_EVIDENCE: &str = "the cluster has seen a newer copy of this control directory";
+
+/// The reason that a member's addresses and start token are not known to be committed.
+#[derive(Debug)]
+pub(crate) enum RegisterError {
+    Record(ControlPlaneError),
+    /// No leader has confirmed the outcome.
+    NoLeader,
+    /// A peer reports that this member was removed.
+    Removed,
+    Rejected(Rejection),
+}
 
 /// Keeps this member's registration up to date until the member stops.
 pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, identity: Identity) {
     let mut is_registered = false;
     let mut leaderless_polls = 0;
+    let mut recorded_members = None;
     loop {
         timers::tick(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
@@ -50,17 +68,21 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
         let Ok((members, has_leader)) = observed.await else { continue };
         // A new member has no entry until it has applied its own addition.
         let Some(local) = members.get(&identity.id) else { continue };
+        if recorded_members.as_ref() != Some(&members) {
+            let addresses = members.iter().map(|(id, member)| (*id, member.addresses().cloned().collect()));
+            if record_addresses(&plane, identity, addresses.collect()).await {
+                recorded_members = Some(members.clone());
+            }
+        }
         let registered = local.address.as_str();
         let fallbacks = plane.fallback_addresses();
         leaderless_polls = if has_leader { 0 } else { leaderless_polls + 1 };
         let current = plane.address();
         let has_moved = registered != current;
+        if let Some(evidence) = find_duplicate(&plane, identity, registered).await {
+            return plane.stop_duplicate(&evidence).await;
+        }
         if has_moved {
-            if has_duplicate(&plane, identity, registered).await {
-                let evidence = format!("the node at {registered} has a copy of the same control directory");
-                plane.stop_duplicate(&evidence).await;
-                return;
-            }
             tracing::info!(previous = registered, current, "member address has changed");
         }
         let is_outdated = has_moved || fallbacks != local.fallback_addresses;
@@ -73,13 +95,15 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
                 Vec::from_iter(addresses.keys().filter_map(|id| raft.address_book.lock().hint(*id)));
             addresses.retain(|_, address| !peers.contains(address));
             peers.extend(addresses.into_values());
-            match register(&plane, &raft, identity, fallbacks, peers).await {
-                Some(Err(Rejection::StaleInstance)) => {
-                    plane.stop_duplicate("the cluster has seen a newer copy of this control directory").await;
-                    return;
+            match register(&plane, identity, &peers).await {
+                // If the member has failed meanwhile, its repair may have replaced the token.
+                _ if !plane.raft().is_ok_and(|running| Arc::ptr_eq(&running, &raft)) => return,
+                Err(RegisterError::Rejected(Rejection::StaleInstance)) => {
+                    return plane.stop_duplicate(STALE_TOKEN_EVIDENCE).await;
                 }
-                Some(_) => is_registered = true,
-                None => {}
+                Ok(_) | Err(RegisterError::Rejected(_)) => is_registered = true,
+                Err(RegisterError::Record(error)) => tracing::warn!(%error, "failed to save start token"),
+                Err(RegisterError::NoLeader | RegisterError::Removed) => {}
             }
         }
         // Advertise even without a quorum, which may be unable to form until peers know this address.
@@ -87,16 +111,39 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
     }
 }
 
-/// Returns whether another process with this identity runs at the previous address, which means that the control
-/// directory was copied. Probes repeatedly in case that process is slow or still starting.
-async fn has_duplicate(plane: &ControlPlane, identity: Identity, previous_address: &str) -> bool {
-    for _ in 1..PROBE_ATTEMPTS {
-        if probe_duplicate(plane, identity, previous_address).await {
-            return true;
+/// Saves the members' addresses in the record, where a repair finds them. Returns whether that has succeeded.
+async fn record_addresses(
+    plane: &ControlPlane,
+    identity: Identity,
+    addresses: BTreeMap<MemberId, Vec<String>>,
+) -> bool {
+    let update = |record: &mut MemberRecord| {
+        if let Some(membership) = &mut record.membership {
+            membership.addresses = addresses;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    update_record(plane, identity, update).await.is_ok()
+}
+
+/// Returns the evidence if this member is not at its `registered` address, and another process with its identity is.
+/// The control directory was then copied. Probes repeatedly in case that process is slow or still starting.
+pub(crate) async fn find_duplicate(
+    plane: &ControlPlane,
+    identity: Identity,
+    registered: &str,
+) -> Option<String> {
+    if registered == plane.address() {
+        return None;
     }
-    probe_duplicate(plane, identity, previous_address).await
+    for attempt in 0..PROBE_ATTEMPTS {
+        if attempt > 0 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if probe_duplicate(plane, identity, registered).await {
+            return Some(format!("the node at {registered} has a copy of the same control directory"));
+        }
+    }
+    None
 }
 
 async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_address: &str) -> bool {
@@ -104,7 +151,7 @@ async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_addr
     let mut client = MemberServiceClient::new(channel);
     let result = tokio::time::timeout(
         PROBE_TIMEOUT,
-        client.probe(plane.peer_request(ProbeRequest { omit_keys: true })),
+        client.probe(peer_request(Some(identity), ProbeRequest { omit_keys: true })),
     )
     .await;
     let Ok(Ok(response)) = result else { return false };
@@ -112,89 +159,88 @@ async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_addr
     response.disk == identity.disk.0.as_bytes() && response.process != plane.process.as_bytes()
 }
 
-/// Commits this member's addresses with a new start token. Returns `None` if the outcome is unknown.
-async fn register(
+/// Commits this member's addresses with a start token, and returns the token. It is a new one, unless an earlier one
+/// was in doubt. The member need not be running.
+pub(crate) async fn register(
     plane: &ControlPlane,
-    raft: &RaftHandle,
     identity: Identity,
-    fallback_addresses: Vec<String>,
-    peers: Vec<String>,
-) -> Option<Result<Outcome, Rejection>> {
+    peers: &[String],
+) -> Result<StartToken, RegisterError> {
     // Persist the token first, and reuse one that is in doubt, so that a crash cannot make this member look stale.
-    let tokens = update_tokens(plane, identity, |tokens| {
-        if tokens.proposed == tokens.committed {
-            tokens.proposed = Some(StartToken(Uuid::new_v4()));
-        }
-    })
-    .await?;
+    let propose = |record: &mut MemberRecord| {
+        let tokens = &mut record.start_tokens;
+        let in_doubt = tokens.proposed.filter(|proposed| Some(*proposed) != tokens.committed);
+        let token = in_doubt.unwrap_or_else(|| StartToken(Uuid::new_v4()));
+        tokens.proposed = Some(token);
+        (tokens.committed, token)
+    };
+    let (previous, token) = update_record(plane, identity, propose).await.map_err(RegisterError::Record)?;
     let command = Command::Cluster(ClusterCommand::SetAddress {
         member: identity.id,
         disk: identity.disk,
         address: plane.address(),
-        fallback_addresses,
-        previous: tokens.committed,
-        token: tokens.proposed?,
+        fallback_addresses: plane.fallback_addresses(),
+        previous,
+        token,
     });
-    let result =
-        propose_anywhere(plane, raft, Entry { now_ms: now_ms(), request: None, command }, peers).await?;
-    if result.is_ok() {
-        update_tokens(plane, identity, move |stored| {
-            if *stored == tokens {
-                stored.committed = stored.proposed;
-            }
-        })
-        .await?;
-    }
-    Some(result)
+    let entry = Entry { now_ms: now_ms(), request: None, command };
+    propose_anywhere(plane, identity, entry, peers).await?.map_err(RegisterError::Rejected)?;
+    let commit = move |record: &mut MemberRecord| {
+        if record.start_tokens.proposed == Some(token) {
+            record.start_tokens.committed = Some(token);
+        }
+    };
+    update_record(plane, identity, commit).await.map_err(RegisterError::Record)?;
+    Ok(token)
 }
 
-/// Durably updates the start tokens. Returns `None` on an I/O error or if the node has left the cluster.
-async fn update_tokens(
+/// Durably changes the member record. Fails on an I/O error or if the node has left the cluster.
+async fn update_record<T: Send + 'static>(
     plane: &ControlPlane,
     identity: Identity,
-    update: impl FnOnce(&mut StartTokens) + Send + 'static,
-) -> Option<StartTokens> {
+    update: impl FnOnce(&mut MemberRecord) -> T + Send + 'static,
+) -> Result<T, ControlPlaneError> {
     let _guard = plane.membership_lock.lock().await;
     let directory = plane.settings.directory.clone();
     let updated = tokio::task::spawn_blocking(move || {
         let Some(mut record) = MemberRecord::load(&directory)?.filter(|record| record.disk == identity.disk)
         else {
-            return Ok(None);
+            return Err(ControlPlaneError::NoMember(directory));
         };
-        let before = record.start_tokens;
-        update(&mut record.start_tokens);
-        if record.start_tokens == before {
-            return Ok(Some(before));
-        }
-        record.save(&directory).map(|()| Some(record.start_tokens))
+        let result = update(&mut record);
+        record.save(&directory)?;
+        Ok(result)
     });
-    match updated.await.ok()? {
-        Ok(tokens) => tokens,
-        Err(error) => {
-            tracing::warn!(%error, "failed to save start token");
-            None
-        }
-    }
+    updated.await.map_err(std::io::Error::other)?
 }
 
 /// Offers an entry to this member and then to each peer, until it reaches the leader.
 async fn propose_anywhere(
     plane: &ControlPlane,
-    raft: &RaftHandle,
+    identity: Identity,
     entry: Entry,
-    peers: Vec<String>,
-) -> Option<Result<Outcome, Rejection>> {
-    if let Ok(result) = raft.propose(entry.clone()).await {
-        return Some(result);
+    peers: &[String],
+) -> Result<Result<Outcome, Rejection>, RegisterError> {
+    if let Ok(raft) = plane.raft()
+        && let Ok(result) = raft.propose(entry.clone()).await
+    {
+        return Ok(result);
     }
-    let entry = entry.encode().ok()?;
-    for address in peers {
-        let Some(channel) = plane.channel(&address) else { continue };
+    let entry = entry.encode().map_err(|_| RegisterError::NoLeader)?;
+    for channel in peers.iter().filter_map(|address| plane.channel(address)) {
         let mut client = MemberServiceClient::new(channel);
-        let call = client.propose(plane.peer_request(ProposeRequest { entry: entry.clone() }));
-        if let Ok(Ok(response)) = tokio::time::timeout(PROBE_TIMEOUT, call).await {
-            return serde_json::from_slice(&response.get_ref().result).ok();
+        let call = client.propose(peer_request(Some(identity), ProposeRequest { entry: entry.clone() }));
+        // A dead peer fails sooner. A commit may take this long if the disks are slow.
+        match tokio::time::timeout(LEADER_WAIT_MAX, call).await {
+            Ok(Ok(response)) => {
+                return serde_json::from_slice(&response.get_ref().result)
+                    .map_err(|_| RegisterError::NoLeader);
+            }
+            Ok(Err(status)) if Reason::from_status(&status) == Some(Reason::MemberRemoved) => {
+                return Err(RegisterError::Removed);
+            }
+            Ok(Err(_)) | Err(_) => {}
         }
     }
-    None
+    Err(RegisterError::NoLeader)
 }

@@ -78,3 +78,25 @@ pub enum ControlPlaneError {
     #[error("invalid join response from the node at {0}; check that both nodes run compatible versions")]
     InvalidResponse(String),
 }
+
+impl ControlPlaneError {
+    /// Returns whether the member's databases are damaged, so that only a repair can start it (CONTROL C84).
+    pub(crate) fn is_damage(&self) -> bool {
+        match self {
+            Self::Storage(failure) | Self::Member(FatalError::Storage(failure)) => failure.is_damage,
+            Self::Member(FatalError::DataLoss(_)) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the disk or its contents are the cause, so that another start or a repair may succeed.
+    pub(crate) fn is_from_disk(&self) -> bool {
+        matches!(
+            self,
+            Self::Record(_)
+                | Self::Pki(PkiError::File { .. })
+                | Self::Storage(_)
+                | Self::Member(FatalError::Storage(_) | FatalError::DataLoss(_))
+        )
+    }
+}

@@ -9,12 +9,14 @@
 //! | `membership`, `lifecycle` | creating, joining and leaving a cluster; starting and stopping the member |
 //! | `join_check` | the connection checks before a join |
 //! | `error` | the errors of those operations |
-//! | `storage`, `control_directory` | the type-erased databases; archiving and replacing their directory |
+//! | `storage`, `control_directory` | the databases and their writer thread; archiving and replacing their directory |
 //! | `raft_driver` | the thread that owns the Raft member and runs the reconcilers |
 //! | `loop_progress` | whether that thread has stopped |
 //! | [`runtimes`] | the separation of failover from management work |
 //! | `leader` | proposals, reads and forwarding to the leader |
-//! | `member_record` | the member identity file |
+//! | `member_record`, `identity_files` | the member identity file; the two copies of it and of the keyring |
+//! | `repair` | replacing damaged databases with a copy from another member |
+//! | `state_disk` | how long a sync in the state directory takes |
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
 //! | `clock`, `clock_sampler`, [`timers`] | cluster time; timers that expire together |
@@ -60,6 +62,7 @@ mod clock_sampler;
 mod control_directory;
 mod error;
 mod health;
+mod identity_files;
 mod join_check;
 mod lifecycle;
 mod loop_progress;
@@ -71,8 +74,10 @@ mod peer_discovery;
 mod peers;
 mod probe;
 mod raft_counters;
+mod repair;
 mod rollback_guard;
 mod shard_moves;
+mod state_disk;
 mod storage;
 #[cfg(test)]
 mod tests;

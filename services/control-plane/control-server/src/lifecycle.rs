@@ -1,4 +1,4 @@
-//! Starts and stops a node's member, and restarts it after a storage failure.
+//! Starts and stops a node's member, and restarts or repairs it after a storage failure.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,15 +10,16 @@ use uuid::Uuid;
 
 use crate::control_directory::check_not_interrupted;
 use crate::error::ControlPlaneError;
-use crate::member_record::MemberRecord;
+use crate::member_record::{ClusterMembership, MemberRecord};
 use crate::pki::{self, Pki};
-use crate::plane::{ControlPlane, FailureKind, Lifecycle, Settings, failure};
+use crate::plane::{ControlPlane, DUPLICATE_REMEDY, Lifecycle, Settings, failure};
 use crate::raft_counters::RaftCounters;
 use crate::raft_driver::{DriverSetup, ExitReason, LocalMember, RaftHandle, rollback_error};
-use crate::rollback_guard::RollbackGuard;
+use crate::repair::RepairError;
+use crate::rollback_guard::{RollbackGuard, mark_rolled_back};
 use crate::runtimes::run_on;
-use crate::storage::{DynStorage, TimedStorage};
-use crate::{address, clock_sampler, peer_discovery};
+use crate::storage::{BackgroundStorage, DynStorage};
+use crate::{address, clock_sampler, peer_discovery, state_disk};
 
 /// Initial and maximum delay before restarting a member whose storage failed. The delay doubles with each attempt.
 const RESTART_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -41,6 +42,14 @@ const INVARIANT_REMEDY: &str = "this is a bug in Ashlar; volume I/O continues, s
 const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on another node and `ashlar cluster \
     join TOKEN --leave-current` here";
 
+/// The remedy for a member whose disk has failed.
+const DISK_REMEDY: &str = "check that the disk is healthy and has free space; the member restarts by itself, and fetches \
+    the state from the other nodes if its own is damaged";
+
+/// The remedy for any other failure.
+const RESTART_REMEDY: &str =
+    "restart ashlard; if that does not help, follow docs/runbooks/AshlarMemberFailed.md";
+
 impl ControlPlane {
     /// Starts the node's member if the node belongs to a cluster. A failure is logged but not fatal, because I/O does
     /// not depend on the control plane (design D6). The current runtime must not run management work (CONTROL C78).
@@ -56,11 +65,7 @@ impl ControlPlane {
             tracing::error!(%error, "failed to start control plane member");
             *plane.lifecycle() = Lifecycle::Failed(error.to_string().into());
         } else if let Err(error) = outcome {
-            let kind = match error {
-                ControlPlaneError::Member(FatalError::DataLoss(_)) => FailureKind::Permanent,
-                _ => FailureKind::Transient,
-            };
-            plane.fail(&error.to_string(), kind);
+            plane.fail(&error);
         }
         plane
     }
@@ -110,8 +115,7 @@ impl ControlPlane {
             ..self.settings.clone()
         };
         let counters = Arc::clone(&self.counters);
-        let seed_peers =
-            record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
+        let seed_peers = record.membership.iter().flat_map(ClusterMembership::seed_peers).collect();
         let pki = Arc::clone(&self.pki);
         let opened =
             tokio::task::spawn_blocking(move || open_member(&settings, &pki, counters, record)).await;
@@ -120,14 +124,10 @@ impl ControlPlane {
         self.channels.clear();
         let identity = member.identity();
         let Identity { cluster, id, disk, .. } = identity;
-        let rollback_guard = RollbackGuard::new(&self.settings.directory, disk);
-        if rollback_guard.recorded_index().is_some_and(|index| index > member.last_index()) {
-            return Err(rollback_error().into());
-        }
         let plane = Arc::downgrade(self);
         let on_exit = move |exit: ExitReason| {
             if let Some(plane) = plane.upgrade() {
-                plane.handle_exit(&exit);
+                plane.handle_exit(exit);
             }
         };
         // Hold the lock until the member is registered, so that an immediate failure is not overwritten.
@@ -143,7 +143,6 @@ impl ControlPlane {
             dialer: self.dialer.clone(),
             routes: Arc::clone(&self.routes),
             seed_peers,
-            rollback_guard,
             counters: Arc::clone(&self.counters),
         };
         let raft = Arc::new(RaftHandle::start(setup, on_exit)?);
@@ -152,6 +151,8 @@ impl ControlPlane {
         tokio::spawn(Arc::clone(self).probe_removals_if_due());
         tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
         tokio::spawn(peer_discovery::run(Arc::downgrade(self), running.clone()));
+        let guard = RollbackGuard::new(&self.settings.directory, disk);
+        tokio::spawn(state_disk::run(running.clone(), guard, Arc::clone(&self.counters)));
         pki::maintenance::spawn(&Arc::downgrade(self), &running, identity);
         tokio::spawn(clock_sampler::run(Arc::downgrade(self), running, identity));
         tracing::info!(%cluster, member = %id, "control plane member started");
@@ -159,58 +160,109 @@ impl ControlPlane {
     }
 
     /// Records why the driver thread has exited, and schedules a restart if that can help.
-    fn handle_exit(self: &Arc<Self>, exit: &ExitReason) {
+    fn handle_exit(self: &Arc<Self>, exit: ExitReason) {
         let reason = exit.to_string();
         match exit {
             ExitReason::Removed => *self.lifecycle() = failure(&reason, REMOVED_REMEDY),
             ExitReason::Failed(FatalError::Invariant { .. }) => {
                 *self.lifecycle() = failure(&reason, INVARIANT_REMEDY)
             }
-            ExitReason::Failed(FatalError::DataLoss(_)) => self.fail(&reason, FailureKind::Permanent),
-            ExitReason::Failed(FatalError::Storage(_)) => {
-                self.fail(&reason, FailureKind::Transient);
-                self.schedule_restart();
+            // The databases look intact, so only the marker keeps a restarted member from voting with them.
+            ExitReason::Failed(error @ FatalError::DataLoss(_)) => {
+                match mark_rolled_back(&self.settings.directory) {
+                    Ok(()) => self.fail(&error.into()),
+                    Err(cause) => {
+                        let reason = format!("{reason}, and recording that has failed: {cause}");
+                        *self.lifecycle() = failure(&reason, RESTART_REMEDY);
+                    }
+                }
             }
-            ExitReason::Failed(_) => self.fail(&reason, FailureKind::Transient),
+            ExitReason::Failed(error) => self.fail(&error.into()),
         }
     }
 
-    /// Restarts the failed member in the background. This recovers from a full disk without operator action, which
-    /// matters most on a single node, where writes wait for the member after a device fails.
-    fn schedule_restart(self: &Arc<Self>) {
-        if let Lifecycle::Failed(failure) = &*self.lifecycle() {
+    /// Records why the member is stopped. If the disk is the cause, restarts it in the background. That recovers from a
+    /// full disk without operator action, which matters most on a single node, where writes wait for the member after a
+    /// device fails.
+    fn fail(self: &Arc<Self>, error: &ControlPlaneError) {
+        let remedy = if error.is_from_disk() { DISK_REMEDY } else { RESTART_REMEDY };
+        let mut lifecycle = self.lifecycle();
+        *lifecycle = failure(&error.to_string(), remedy);
+        if let Lifecycle::Failed(failure) = &*lifecycle
+            && error.is_from_disk()
+        {
             self.runtime.handle().spawn(restart_member(Arc::downgrade(self), Arc::clone(failure)));
         }
     }
+
+    /// Starts the member from its directory, unless `failure` has ceased to be the reason that it is stopped.
+    async fn restart_after(self: &Arc<Self>, failure: &Arc<str>) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        if !self.has_failure(failure) {
+            return Ok(());
+        }
+        match self.load_record().await? {
+            Some(record) if record.membership.is_some() => self.start_member(record).await,
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) async fn load_record(&self) -> Result<Option<MemberRecord>, ControlPlaneError> {
+        let directory = self.settings.directory.clone();
+        let loaded = tokio::task::spawn_blocking(move || MemberRecord::load(&directory)).await;
+        Ok(loaded.map_err(std::io::Error::other)??)
+    }
+
+    /// Replaces `previous` with the reason that `damage` is not repaired. Returns the new failure, or `None` if there
+    /// is no point in another attempt.
+    fn explain_unrepaired(
+        &self,
+        previous: &Arc<str>,
+        damage: &ControlPlaneError,
+        obstacle: &RepairError,
+    ) -> Option<Arc<str>> {
+        let mut lifecycle = self.lifecycle();
+        if !lifecycle.is_failure(previous) {
+            return None;
+        }
+        let reason = format!("{damage}; {obstacle}");
+        match obstacle {
+            RepairError::Removed => *lifecycle = failure(&reason, REMOVED_REMEDY),
+            RepairError::Duplicate(_) => *lifecycle = failure(&reason, DUPLICATE_REMEDY),
+            RepairError::OnlyMember | RepairError::NoQuorum | RepairError::Fetch | RepairError::Store(_) => {
+                if **previous != reason {
+                    tracing::error!(reason, "failed to repair control plane member");
+                }
+                let failure = Arc::from(reason);
+                *lifecycle = Lifecycle::Failed(Arc::clone(&failure));
+                return Some(failure);
+            }
+        }
+        None
+    }
 }
 
-/// Retries starting the member for as long as `failure` is the reason that it is stopped.
-async fn restart_member(plane: Weak<ControlPlane>, failure: Arc<str>) {
+/// Retries starting the member for as long as `failure` is the reason that it is stopped. Every attempt first tries the
+/// existing databases, so an operator can still put a missing file back.
+async fn restart_member(plane: Weak<ControlPlane>, mut failure: Arc<str>) {
     let mut delay = RESTART_DELAY_MIN;
     loop {
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(RESTART_DELAY_MAX);
         let Some(plane) = plane.upgrade() else { return };
-        let _guard = plane.membership_lock.lock().await;
-        if !matches!(&*plane.lifecycle(), Lifecycle::Failed(current) if Arc::ptr_eq(current, &failure)) {
-            return;
-        }
-        let directory = plane.settings.directory.clone();
-        let Ok(loaded) = tokio::task::spawn_blocking(move || MemberRecord::load(&directory)).await else {
-            return;
-        };
-        let outcome = match loaded {
-            Ok(Some(record)) => plane.start_member(record).await,
-            Ok(None) => return,
-            Err(error) => Err(error.into()),
-        };
-        match outcome {
-            Ok(()) => return,
-            Err(error @ ControlPlaneError::Member(FatalError::DataLoss(_))) => {
-                return plane.fail(&error.to_string(), FailureKind::Permanent);
+        let mut outcome = plane.restart_after(&failure).await;
+        if let Err(damage) = &outcome
+            && damage.is_damage()
+        {
+            if let Err(obstacle) = plane.repair(&failure).await {
+                let Some(next) = plane.explain_unrepaired(&failure, damage, &obstacle) else { return };
+                failure = next;
+                continue;
             }
-            Err(error) => tracing::warn!(%error, ?delay, "failed to restart control plane member"),
+            outcome = plane.restart_after(&failure).await;
         }
+        let Err(error) = outcome else { return };
+        tracing::warn!(%error, ?delay, "failed to restart control plane member");
     }
 }
 
@@ -225,8 +277,7 @@ fn open_member(
     let identity = membership.identity;
     let address = settings.address.clone();
     pki.open(identity)?;
-    let mut disk: DynStorage =
-        Box::new(TimedStorage { disk: (settings.open)(&settings.directory)?, counters });
+    let mut disk = (settings.open)(&settings.directory)?;
     if membership.is_initialized {
         if disk.load()?.header.is_none() {
             return Err(FatalError::DataLoss("the databases are empty").into());
@@ -242,7 +293,12 @@ fn open_member(
         request_timeout_ticks: REQUEST_TIMEOUT_TICKS,
         ..Default::default()
     };
-    let member = Member::start(identity, disk, raft_settings)?;
+    let storage: DynStorage = Box::new(BackgroundStorage::start(disk, counters)?);
+    let member = Member::start(identity, storage, raft_settings)?;
+    let recorded = RollbackGuard::new(&settings.directory, identity.disk).recorded_index();
+    if recorded.is_some_and(|index| index > member.last_index()) {
+        return Err(rollback_error().into());
+    }
     if !membership.is_initialized {
         // Record this before the member votes or acknowledges any entry.
         membership.is_initialized = true;

@@ -1,4 +1,4 @@
-//! Tells a Raft thread that has stopped from one that is waiting for its disk (CONTROL C79).
+//! Tells a Raft thread that has stopped from one that is closing its databases, which waits for the disk (CONTROL C79).
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,8 @@
 //! The member record, `member.json`: the node's identity and whether its databases were initialized. A member that
-//! finds initialized databases empty has lost its votes and log, and must not start (CONTROL C7).
+//! finds initialized databases empty has lost its votes and log, and must be repaired (CONTROL C84).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use ashlar_control::ids::{DiskId, MemberId, StartToken};
@@ -11,13 +10,15 @@ use ashlar_control::raft::Identity;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::identity_files;
+
 const FILE: &str = "member.json";
 
 /// Temporary file for atomic replacement.
 const NEW_FILE: &str = "member.json.new";
 
 /// Format version of the record.
-const VERSION: u64 = 3;
+const VERSION: u64 = 4;
 
 /// Contents of the file.
 #[derive(Serialize, Deserialize)]
@@ -54,8 +55,23 @@ pub(crate) struct ClusterMembership {
     pub(crate) is_first_member: bool,
     /// The databases have been initialized.
     pub(crate) is_initialized: bool,
-    /// Peer addresses at join time, needed to reply before the first snapshot arrives.
-    pub(crate) seed_peers: BTreeMap<MemberId, String>,
+    /// The last known addresses of each member in order of preference, for when this one has no state: before its first
+    /// snapshot, and during a repair.
+    pub(crate) addresses: BTreeMap<MemberId, Vec<String>>,
+}
+
+impl ClusterMembership {
+    /// Returns all addresses of the other members.
+    pub(crate) fn peer_addresses(&self) -> Vec<String> {
+        let others = self.addresses.iter().filter(|(id, _)| **id != self.identity.id);
+        others.flat_map(|(_, addresses)| addresses.clone()).collect()
+    }
+
+    /// Returns the preferred address of each other member.
+    pub(crate) fn seed_peers(&self) -> BTreeMap<MemberId, String> {
+        let others = self.addresses.iter().filter(|(id, _)| **id != self.identity.id);
+        others.filter_map(|(id, addresses)| Some((*id, addresses.first()?.clone()))).collect()
+    }
 }
 
 /// The record could not be read or written.
@@ -92,12 +108,8 @@ impl MemberRecord {
 
     /// Loads the record, or returns `None` if the file does not exist.
     pub(crate) fn load(directory: &Path) -> Result<Option<Self>, RecordError> {
-        let path = directory.join(FILE);
-        match fs::read(&path) {
-            Ok(bytes) => Self::decode(&bytes).map(Some).map_err(failed("read", &path)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed("read", &path)(error)),
-        }
+        identity_files::read(directory, FILE, Self::decode, |record| record.disk)
+            .map_err(failed("read", &directory.join(FILE)))
     }
 
     /// Returns whether `directory` contains anything but a record, or the remains of an interrupted [`Self::save`].
@@ -120,24 +132,17 @@ impl MemberRecord {
 
     /// Writes the record atomically and durably.
     pub(crate) fn save(&self, directory: &Path) -> Result<(), RecordError> {
-        let new = directory.join(NEW_FILE);
         let path = directory.join(FILE);
         let bytes = serde_json::to_vec_pretty(&Versioned { version: VERSION, member: self })
             .map_err(|error| failed("write", &path)(error.into()))?;
-        fs::create_dir_all(directory).map_err(failed("create", directory))?;
-        let write = || {
-            let mut file = File::create(&new)?;
-            file.write_all(&bytes)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(directory)?.sync_all()
-        };
-        write().map_err(failed("write", &path))
+        identity_files::write(directory, FILE, &bytes).map_err(failed("write", &path))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -151,7 +156,7 @@ mod tests {
 
     #[test]
     fn other_format_versions_are_rejected_by_name() {
-        let error = MemberRecord::decode(br#"{"version": 4, "member": 1}"#).expect_err("unsupported version");
-        assert!(error.to_string().contains("format version 4"), "{error}");
+        let error = MemberRecord::decode(br#"{"version": 5, "member": 1}"#).expect_err("unsupported version");
+        assert!(error.to_string().contains("format version 5"), "{error}");
     }
 }

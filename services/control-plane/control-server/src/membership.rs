@@ -21,11 +21,11 @@ use uuid::Uuid;
 use crate::control_directory::{archive_path, check_not_interrupted, rename_durably, staging_path};
 use crate::dialer::connect_to_join;
 use crate::error::ControlPlaneError;
-use crate::join_check;
 use crate::member_record::{ClusterMembership, MemberRecord};
 use crate::pki::{self, Keyring, PublicKey};
 use crate::plane::ControlPlane;
 use crate::split_brain::first_reachable;
+use crate::{identity_files, join_check};
 
 /// How a node joins a cluster.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ impl ControlPlane {
             identity,
             is_first_member: true,
             is_initialized: false,
-            seed_peers: BTreeMap::new(),
+            addresses: BTreeMap::new(),
         });
         record.save(&self.settings.directory)?;
         self.start_member(record).await
@@ -127,7 +127,7 @@ impl ControlPlane {
         let response = response?.into_inner();
         let mut membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
-        prefer_reachable(&mut membership.seed_peers, &response.members).await;
+        prefer_reachable(&mut membership.addresses, &response.members).await;
         let Identity { id, cluster, disk, .. } = membership.identity;
         let mut keyring = Keyring::new(cluster, disk, node_key);
         keyring.enroll(
@@ -170,6 +170,7 @@ impl ControlPlane {
         self.stop_for_leave().await;
         self.pki.close();
         let directory = &self.settings.directory;
+        identity_files::remove_copies(directory)?;
         // After an interrupted recovery, only the staging directory exists.
         let previous =
             [directory.clone(), staging_path(directory)].into_iter().find(|previous| previous.exists());
@@ -224,7 +225,7 @@ async fn connect_to_any<'a>(
 }
 
 /// Gives a new member an address that works for each peer. It selects routes only once it has received the state.
-async fn prefer_reachable(peers: &mut BTreeMap<MemberId, String>, members: &[Member]) {
+async fn prefer_reachable(peers: &mut BTreeMap<MemberId, Vec<String>>, members: &[Member]) {
     let mut checks = JoinSet::new();
     for member in members.iter().filter(|member| !member.fallback_addresses.is_empty()) {
         let id = MemberId(member.id);
@@ -234,7 +235,7 @@ async fn prefer_reachable(peers: &mut BTreeMap<MemberId, String>, members: &[Mem
     }
     for (id, address) in checks.join_all().await.into_iter().flatten() {
         if let Some(known) = peers.get_mut(&id) {
-            *known = address;
+            *known = vec![address];
         }
     }
 }
@@ -273,7 +274,7 @@ fn parse_membership(disk: DiskId, response: &AddMemberResponse) -> Option<Cluste
         id: MemberId(*member_id),
         disk,
     };
-    let others = members.iter().map(|member| (MemberId(member.id), member.address.clone()));
+    let others = members.iter().map(|member| (MemberId(member.id), vec![member.address.clone()]));
     let others = others.filter(|(id, _)| *id != identity.id).collect();
-    Some(ClusterMembership { identity, is_first_member: false, is_initialized: false, seed_peers: others })
+    Some(ClusterMembership { identity, is_first_member: false, is_initialized: false, addresses: others })
 }

@@ -189,7 +189,7 @@ impl Peers {
     }
 }
 
-/// Sends keepalives while the driver waits for its disk, so that a slow sync causes no failover (CONTROL C1).
+/// Sends keepalives while the driver is busy, as with a large snapshot, so that this causes no failover (CONTROL C1).
 pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
     let mut delay = KEEPALIVE_STALLS.start;
     loop {

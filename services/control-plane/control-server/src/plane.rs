@@ -21,6 +21,11 @@ use crate::route_table::RouteTable;
 use crate::runtimes::FailoverRuntime;
 use crate::storage::OpenStorage;
 
+/// The remedy for a member whose identity another copy of its state directory has.
+pub(crate) const DUPLICATE_REMEDY: &str = "if the state directory was copied from another node, delete it here and \
+    format the copied devices; otherwise run `ashlar cluster token` on another node and `ashlar cluster join TOKEN \
+    --leave-current` here";
+
 /// Configuration of a node's control plane member.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -49,11 +54,11 @@ pub(crate) enum Lifecycle {
     Stopping,
 }
 
-/// Whether restarting the member can fix a failure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FailureKind {
-    Transient,
-    Permanent,
+impl Lifecycle {
+    /// Returns whether this is that very failure, and not a later one with the same text.
+    pub(crate) fn is_failure(&self, failure: &Arc<str>) -> bool {
+        matches!(self, Self::Failed(current) if Arc::ptr_eq(current, failure))
+    }
 }
 
 /// The reason a node has no running member.
@@ -120,8 +125,7 @@ impl ControlPlane {
 
     /// Stops the member because another copy of its directory has its identity.
     pub(crate) async fn stop_duplicate(&self, evidence: &str) {
-        self.stop_member(self.log_failure(&format!("duplicate node: {evidence}"), FailureKind::Permanent))
-            .await;
+        self.stop_member(failure(&format!("duplicate node: {evidence}"), DUPLICATE_REMEDY)).await;
     }
 
     /// Stops the member because the node is leaving its cluster.
@@ -146,29 +150,9 @@ impl ControlPlane {
         self.lifecycle.lock()
     }
 
-    pub(crate) fn fail(&self, reason: &str, kind: FailureKind) {
-        *self.lifecycle() = self.log_failure(reason, kind);
-    }
-
-    fn log_failure(&self, reason: &str, kind: FailureKind) -> Lifecycle {
-        let directory = self.settings.directory.display();
-        let rejoin = format!(
-            "run `ashlar cluster remove` for this node on another one, delete {directory} here, \
-             restart ashlard and rejoin"
-        );
-        let remedy = match kind {
-            FailureKind::Permanent => {
-                format!(
-                    "if {directory} was copied from another node, delete the state directory here and format the \
-                     copied devices; otherwise {rejoin}"
-                )
-            }
-            FailureKind::Transient => format!(
-                "check that the disk is healthy and has free space, then restart ashlard; if that does \
-                 not help, {rejoin}"
-            ),
-        };
-        failure(reason, &remedy)
+    /// Returns whether `failure` is still the reason that the member is stopped.
+    pub(crate) fn has_failure(&self, failure: &Arc<str>) -> bool {
+        self.lifecycle().is_failure(failure)
     }
 
     /// Returns the Raft handle if the member is running.

@@ -7,6 +7,7 @@ use ashlar_io::latency::Histogram;
 use parking_lot::Mutex;
 
 use crate::loop_progress::LoopProgress;
+use crate::state_disk::SyncTimes;
 
 /// A thread-safe latency histogram.
 #[derive(Debug, Default)]
@@ -30,4 +31,5 @@ pub(crate) struct RaftCounters {
     /// Number of Raft terms started.
     pub(crate) elections: AtomicU64,
     pub(crate) progress: LoopProgress,
+    pub(crate) sync_times: Mutex<SyncTimes>,
 }

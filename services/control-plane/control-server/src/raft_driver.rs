@@ -24,7 +24,6 @@ use crate::clock::{now_ms, skew_ms};
 use crate::dialer::Dialer;
 use crate::peers::{self, PeerEvent, Peers};
 use crate::raft_counters::RaftCounters;
-use crate::rollback_guard::RollbackGuard;
 use crate::route_table::RouteTable;
 use crate::runtimes::{FailoverRuntime, LagProbe, WorkClass};
 use crate::storage::DynStorage;
@@ -129,6 +128,7 @@ pub struct RaftHandle {
     /// The free part of [`INBOX_BYTES`].
     inbox: Arc<Semaphore>,
     runtime: FailoverRuntime,
+    counters: Arc<RaftCounters>,
     /// The free part of [`MANAGEMENT_REQUESTS_MAX`].
     management_requests: Arc<Semaphore>,
     /// The free part of [`MANAGEMENT_ENTRY_BYTES`].
@@ -180,7 +180,6 @@ struct RaftDriver {
     /// The member is not at its registered address, and may be a copy of one that still is. Its reports would outrank
     /// those of the original, so it sends nothing until it has been cleared to advertise its address.
     is_muted: bool,
-    rollback_guard: RollbackGuard,
     counters: Arc<RaftCounters>,
     proposals: BTreeMap<Ticket, PendingProposal>,
     reads: BTreeMap<Ticket, ReadCallback>,
@@ -203,7 +202,6 @@ pub(crate) struct DriverSetup<'a> {
     pub(crate) routes: Arc<RouteTable>,
     /// Peer addresses at join time, used until the state arrives.
     pub(crate) seed_peers: BTreeMap<MemberId, String>,
-    pub(crate) rollback_guard: RollbackGuard,
     pub(crate) counters: Arc<RaftCounters>,
 }
 
@@ -214,17 +212,8 @@ impl RaftHandle {
         setup: DriverSetup<'_>,
         on_exit: impl FnOnce(ExitReason) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let DriverSetup {
-            member,
-            reconcilers,
-            address,
-            runtime,
-            dialer,
-            routes,
-            seed_peers,
-            rollback_guard,
-            counters,
-        } = setup;
+        let DriverSetup { member, reconcilers, address, runtime, dialer, routes, seed_peers, counters } =
+            setup;
         let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let (raft_status, status_receiver) = watch::channel(member.status());
         let (leaderless_since, leaderless_receiver) =
@@ -250,8 +239,7 @@ impl RaftHandle {
             peers,
             transport: LagProbe::new(runtime.handle()),
             seed_peers,
-            rollback_guard,
-            counters,
+            counters: Arc::clone(&counters),
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             raft_status,
@@ -273,6 +261,7 @@ impl RaftHandle {
             driver: thread.thread().clone(),
             inbox: Arc::new(Semaphore::new(INBOX_BYTES)),
             runtime,
+            counters,
             management_requests: Arc::new(Semaphore::new(MANAGEMENT_REQUESTS_MAX)),
             management_entries: Arc::new(Semaphore::new(MANAGEMENT_ENTRY_BYTES)),
             raft_status: status_receiver,
@@ -333,6 +322,8 @@ impl RaftHandle {
     /// Replaces the local node's report. Best effort: the caller repeats it.
     pub fn submit_report(&self, node: NodeId, mut report: NodeReport) {
         report.summary.clock_offset_ms = skew_ms();
+        let sync_time = self.counters.sync_times.lock().typical(Instant::now());
+        report.summary.state_disk_sync_ms = sync_time.map(|time| time.as_millis() as u64);
         let _ = self.submit(DriverRequest::Report(node, Box::new(report)));
     }
 
@@ -465,9 +456,11 @@ fn read_callback<T: Send + 'static>(
     })
 }
 
-/// Returns the error for a control directory that was replaced by an older copy.
+/// Returns the error for a log that lacks entries which the member once had.
 pub(crate) fn rollback_error() -> FatalError {
-    FatalError::DataLoss("the control directory was rolled back to an older copy")
+    FatalError::DataLoss(
+        "the control directory was rolled back to an older copy, or has lost its latest writes",
+    )
 }
 
 impl RaftDriver {
@@ -495,8 +488,6 @@ impl RaftDriver {
             if self.member.is_removed() {
                 return Err(ExitReason::Removed);
             }
-            let applied = self.member.applied().index;
-            self.counters.progress.wait_for_disk(|| self.rollback_guard.record(applied));
             self.dispatch(output);
         }
         Ok(())

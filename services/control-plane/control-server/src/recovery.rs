@@ -28,8 +28,8 @@ use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
 use crate::pki::{Keyring, Pki, PkiError, anonymous_config};
 use crate::plane::ControlPlane;
 use crate::runtimes::FailoverRuntime;
-use crate::split_brain;
 use crate::storage::OpenStorage;
+use crate::{identity_files, split_brain};
 
 /// What a new incarnation of a cluster starts from.
 struct Predecessor<'a> {
@@ -68,7 +68,7 @@ fn bootstrap_incarnation(
             identity,
             is_first_member: true,
             is_initialized: true,
-            seed_peers: BTreeMap::new(),
+            addresses: BTreeMap::new(),
         }),
     };
     record.save(directory)?;
@@ -111,6 +111,7 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
     let member = ControlMember::new(MemberRecord::new().disk, address.to_owned());
     let predecessor = Predecessor { state, incarnation: identity.incarnation, directory: Some(directory) };
     bootstrap_incarnation(&new, open, predecessor, member, ClusterChange::Recovered)?;
+    identity_files::remove_copies(directory)?;
     rename_durably(directory, &old)?;
     rename_durably(&new, directory)?;
     Ok(old)
@@ -158,7 +159,7 @@ impl ControlPlane {
         };
         let from_record = || {
             let membership = MemberRecord::load(&self.settings.directory).ok()??.membership?;
-            Some((membership.identity, membership.seed_peers.into_values().collect()))
+            Some((membership.identity, membership.peer_addresses()))
         };
         let Some((local, others)) = known.or_else(from_record) else { return Ok(()) };
         match split_brain::find_active_member(&self.dialer, local, others).await {

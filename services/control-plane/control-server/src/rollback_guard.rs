@@ -1,23 +1,20 @@
 //! Detects a control directory that was replaced by an older copy (CONTROL C7).
 //!
-//! The applied index is recorded in a file next to the directory, about once per second and without syncing. A power
-//! loss can revert the file, which only weakens the check.
+//! The applied index is recorded in a file next to the directory, about once per second and mostly without a sync. A
+//! power loss can revert the file, which only weakens the check.
 
-use std::io::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use ashlar_control::ids::DiskId;
 use uuid::Uuid;
 
+use crate::identity_files::sync_parent;
 use crate::member_record::MemberRecord;
 
-/// Minimum interval between writes.
-const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Prevents the member in `directory` from starting, because the node's state is known to be rolled back. Call this
-/// before restoring newer state from elsewhere, after which the rollback is undetectable.
+/// Prevents the member in `directory` from starting until it is repaired, because its state is known to be rolled
+/// back. Call this before restoring newer state from elsewhere, after which the rollback is undetectable.
 ///
 /// # Errors
 /// Fails if the member record cannot be read or the marker cannot be written.
@@ -29,17 +26,15 @@ pub fn mark_rolled_back(directory: &Path) -> io::Result<()> {
 }
 
 /// The marker file that records a member's applied index.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RollbackGuard {
     path: PathBuf,
     disk: DiskId,
-    last: u64,
-    written: Option<Instant>,
 }
 
 impl RollbackGuard {
     pub(crate) fn new(directory: &Path, disk: DiskId) -> Self {
-        Self { path: directory.with_extension("mark"), disk, last: 0, written: None }
+        Self { path: directory.with_extension("mark"), disk }
     }
 
     /// Returns `None` if there is no valid marker for this disk.
@@ -54,22 +49,25 @@ impl RollbackGuard {
 
     /// Durably records an index that no log can reach.
     fn invalidate(&self) -> io::Result<()> {
-        let mut file = fs::File::create(&self.path)?;
-        file.write_all(format!("{} {}\n", self.disk, u64::MAX).as_bytes())?;
-        file.sync_all()?;
-        let directory = self.path.parent().unwrap_or(Path::new("."));
-        fs::File::open(directory)?.sync_all()
+        self.record(u64::MAX)?.sync_all()?;
+        sync_parent(&self.path)
     }
 
-    /// Records the applied index. The last log index would be unsafe, since uncommitted entries can be truncated.
-    pub(crate) fn record(&mut self, last: u64) {
-        if last == self.last || self.written.is_some_and(|written| written.elapsed() < WRITE_INTERVAL) {
-            return;
+    /// Records the applied index unless a higher one is on record, and returns the file, which is not synced. The last
+    /// log index would be unsafe, since uncommitted entries can be truncated.
+    pub(crate) fn record(&self, applied: u64) -> io::Result<File> {
+        let index = applied.max(self.recorded_index().unwrap_or(0));
+        let mut file = File::create(&self.path)?;
+        file.write_all(format!("{} {index}\n", self.disk).as_bytes())?;
+        Ok(file)
+    }
+
+    /// Durably removes the marker, once the member has a current log again.
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        if self.path.exists() {
+            fs::remove_file(&self.path)?;
         }
-        // Best effort: a disk problem will also surface in the databases.
-        let _ = fs::write(&self.path, format!("{} {last}\n", self.disk));
-        self.last = last;
-        self.written = Some(Instant::now());
+        sync_parent(&self.path)
     }
 }
 
@@ -81,10 +79,12 @@ mod tests {
     fn marker_applies_only_to_its_disk() {
         let temp = tempfile::tempdir().expect("create temp directory");
         let directory = temp.path().join("control");
-        let mut local = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(1)));
+        let local = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(1)));
         let other = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(2)));
         assert_eq!(local.recorded_index(), None);
-        local.record(7);
+        for applied in [7, 5] {
+            local.record(applied).expect("write marker file");
+        }
         assert_eq!(local.recorded_index(), Some(7));
         assert_eq!(other.recorded_index(), None);
         fs::write(&local.path, "x").expect("corrupt marker file");

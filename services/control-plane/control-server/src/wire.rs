@@ -6,6 +6,17 @@ use ashlar_control::state::Row;
 use ashlar_proto::control::v1 as wire;
 use uuid::Uuid;
 
+/// Maximum size of a message between members, which must fit the largest command or chunk of the state.
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+pub(crate) fn encode_rows(rows: Vec<Row>) -> Vec<wire::Row> {
+    rows.into_iter().map(|Row { key, value }| wire::Row { key, value }).collect()
+}
+
+pub(crate) fn decode_rows(rows: Vec<wire::Row>) -> Vec<Row> {
+    rows.into_iter().map(|wire::Row { key, value }| Row { key, value }).collect()
+}
+
 fn encode_position(position: Position) -> Option<wire::Position> {
     Some(wire::Position { index: position.index, term: position.term })
 }
@@ -19,6 +30,7 @@ pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
     let Envelope { cluster, incarnation, from, disk, to, body } = envelope;
     let body = match body {
         Body::Report(bytes) => wire::deliver_request::Body::Report(bytes),
+        Body::VotePending { term } => wire::deliver_request::Body::VotePending(term),
         Body::Raft(bytes) => wire::deliver_request::Body::Raft(bytes),
         Body::ChunkRequest { position, chunk } => {
             wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest {
@@ -27,7 +39,7 @@ pub(crate) fn encode(envelope: Envelope) -> wire::DeliverRequest {
             })
         }
         Body::Chunk { position, chunk, rows } => {
-            let rows = rows.into_iter().map(|Row { key, value }| wire::Row { key, value }).collect();
+            let rows = encode_rows(rows);
             wire::deliver_request::Body::Chunk(wire::Chunk {
                 position: encode_position(position),
                 chunk,
@@ -54,11 +66,12 @@ pub fn decode(request: wire::DeliverRequest) -> Option<Envelope> {
     let body = match request.body? {
         wire::deliver_request::Body::Raft(bytes) => Body::Raft(bytes),
         wire::deliver_request::Body::Report(bytes) => Body::Report(bytes),
+        wire::deliver_request::Body::VotePending(term) => Body::VotePending { term },
         wire::deliver_request::Body::ChunkRequest(wire::ChunkRequest { position, chunk }) => {
             Body::ChunkRequest { position: decode_position(position?), chunk }
         }
         wire::deliver_request::Body::Chunk(wire::Chunk { position, chunk, rows }) => {
-            let rows = rows.into_iter().map(|wire::Row { key, value }| Row { key, value }).collect();
+            let rows = decode_rows(rows);
             Body::Chunk { position: decode_position(position?), chunk, rows }
         }
         wire::deliver_request::Body::Digest(wire::Digest { position, checksum }) => {
@@ -88,6 +101,7 @@ mod tests {
             Body::Chunk { position, chunk: 1, rows },
             Body::Raft(vec![5; 9]),
             Body::Report(vec![6]),
+            Body::VotePending { term: 8 },
             Body::Digest { position, checksum: u64::MAX },
         ] {
             let envelope = Envelope {

@@ -6,7 +6,7 @@ use ashlar_control::raft::StorageFailure;
 use ashlar_control::state::Row;
 use rocksdb::{DB, IteratorMode, Options, WriteBatch};
 
-use crate::storage::{failure, options, sync_with_parent, synced};
+use crate::storage::{CURRENT_FILE, failure, options, sync_with_parent, synced};
 
 /// Memtable size. RocksDB preallocates about this much for its write-ahead log.
 const BUFFER_BYTES: usize = 2 << 20;
@@ -67,7 +67,7 @@ impl RocksKeyValue {
         let operation = || format!("{verb} database {}", self.path.display());
         let database = self.database.take();
         // If the directory was deleted, writes to its open files would succeed, and reopening would start empty.
-        std::fs::metadata(self.path.join("CURRENT")).map_err(|error| failure(operation(), error))?;
+        std::fs::metadata(self.path.join(CURRENT_FILE)).map_err(|error| failure(operation(), error))?;
         let database = match database {
             Some(database) => database,
             None => DB::open(&self.options, &self.path).map_err(|error| failure(operation(), error))?,

@@ -1,13 +1,15 @@
 //! The log and state databases of a member.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use ashlar_control::raft::storage::{LogEntry, LogWrite, StorageContents};
 use ashlar_control::raft::{Storage, StorageFailure};
 use ashlar_control::state::{Changes, Row};
 use rocksdb::{
-    DB, DBCompressionType, DBRecoveryMode, IteratorMode, LogLevel, Options, WriteBatch, WriteOptions,
+    DB, DBCompressionType, DBRecoveryMode, ErrorKind, IteratorMode, LogLevel, Options, WriteBatch,
+    WriteOptions,
 };
 
 /// Member storage backed by RocksDB. RocksDB's lock file keeps other processes from opening it.
@@ -31,6 +33,13 @@ const BUFFER_BYTES: usize = 16 << 20;
 
 /// Maximum size of a RocksDB info log file.
 const INFO_LOG_BYTES: usize = 1 << 20;
+
+/// The file that makes a directory a RocksDB database.
+pub(crate) const CURRENT_FILE: &str = "CURRENT";
+
+/// The system errors that mean a missing or unreadable file. RocksDB passes on only their text.
+const DAMAGE_MESSAGES: [&str; 3] =
+    ["No such file or directory", "Input/output error", "Structure needs cleaning"];
 
 fn entry_key(index: u64) -> [u8; 9] {
     let mut key = [ENTRY_PREFIX; 9];
@@ -61,17 +70,15 @@ impl RocksStorage {
     /// Opens the databases in `directory`, creating them if necessary.
     ///
     /// # Errors
-    /// Fails if the directory cannot be created or read, or another process has it open.
+    /// Fails if the directory cannot be created or read, another process has it open, or a file is missing or corrupt.
     pub fn open(directory: &Path) -> Result<Self, StorageFailure> {
-        let io_error = |source: std::io::Error| StorageFailure {
-            operation: format!("create directory {}", directory.display()),
-            source: source.into(),
-        };
-        std::fs::create_dir_all(directory).map_err(io_error)?;
+        let io_error = |error: io::Error| failure(format!("create directory {}", directory.display()), error);
+        fs::create_dir_all(directory).map_err(io_error)?;
         let open = |name: &str| {
             let path = directory.join(name);
-            DB::open(&options(), &path)
-                .map_err(|error| failure(format!("open database {}", path.display()), error))
+            let operation = || format!("open database {}", path.display());
+            check_complete(&path).map_err(|error| missing_file(operation(), error))?;
+            DB::open(&options(), &path).map_err(|error| database_failure(operation(), error))
         };
         let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open("state")? };
         sync_with_parent(directory).map_err(io_error)?;
@@ -80,12 +87,50 @@ impl RocksStorage {
 
     fn error_context(&self, operation: &str) -> impl FnOnce(rocksdb::Error) -> StorageFailure {
         let operation = format!("{operation} in {}", self.directory.display());
-        move |error| failure(operation, error)
+        move |error| database_failure(operation, error)
+    }
+
+    /// Checks that the databases have not been deleted. Writes to their open files would succeed, and be lost.
+    fn check_present(&self) -> Result<(), StorageFailure> {
+        for database in [&self.log, &self.state] {
+            let path = database.path().join(CURRENT_FILE);
+            fs::metadata(&path).map_err(|error| missing_file(format!("find {}", path.display()), error))?;
+        }
+        Ok(())
     }
 }
 
+/// Checks for the files whose loss RocksDB does not report. Without `CURRENT` it would start empty and delete the
+/// tables, and without the write-ahead log it would silently return to the last flush.
+fn check_complete(database: &Path) -> io::Result<()> {
+    if !database.exists() {
+        return Ok(());
+    }
+    let files = fs::read_dir(database)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    let has_any = |extension: &str| files.iter().any(|file| file.extension() == Some(extension.as_ref()));
+    // An interrupted creation leaves no tables.
+    if has_any("sst") && !(has_any("log") && database.join(CURRENT_FILE).exists()) {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "CURRENT or the write-ahead log is missing"));
+    }
+    Ok(())
+}
+
+fn missing_file(operation: String, error: io::Error) -> StorageFailure {
+    let is_damage = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
+    StorageFailure { is_damage, ..failure(operation, error) }
+}
+
+fn database_failure(operation: String, error: rocksdb::Error) -> StorageFailure {
+    let is_damage = match error.kind() {
+        ErrorKind::Corruption | ErrorKind::NotFound => true,
+        ErrorKind::IOError => DAMAGE_MESSAGES.iter().any(|message| error.as_ref().contains(message)),
+        _ => false,
+    };
+    StorageFailure { is_damage, ..failure(operation, error) }
+}
+
 /// Syncs a directory and its parent. RocksDB syncs the contents of its directories, but not their own entries.
-pub(crate) fn sync_with_parent(directory: &Path) -> std::io::Result<()> {
+pub(crate) fn sync_with_parent(directory: &Path) -> io::Result<()> {
     for directory in directory.ancestors().take(2) {
         let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
         File::open(directory)?.sync_all()?;
@@ -97,7 +142,7 @@ pub(crate) fn failure(
     operation: String,
     source: impl std::error::Error + Send + Sync + 'static,
 ) -> StorageFailure {
-    StorageFailure { operation, source: source.into() }
+    StorageFailure { operation, source: source.into(), is_damage: false }
 }
 
 impl Storage for RocksStorage {
@@ -121,6 +166,7 @@ impl Storage for RocksStorage {
     }
 
     fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
+        self.check_present()?;
         let mut batch = WriteBatch::default();
         if let Some(before) = write.drop_before {
             batch.delete_range(entry_key(0), entry_key(before));

@@ -24,6 +24,13 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The age at which a report is no longer used. Tolerates a few lost messages.
 pub const STALE_AFTER: Duration = Duration::from_secs(5);
 
+/// The time from which a sync in the state directory is slow. A failover waits for about five, so they double its
+/// duration, and even a busy hard disk is faster.
+pub const SLOW_SYNC_MS: u64 = 400;
+
+/// The shortest delay of a periodic scrub that is reported. A day includes the quiet hours in which scrubs catch up.
+pub const SCRUB_DELAY_H_MIN: u32 = 24;
+
 /// Everything that one node observes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeReport {
@@ -45,6 +52,9 @@ pub struct NodeSummary {
     pub version: String,
     /// How far the system clock is ahead of the cluster time, or 0 if the difference is negligible.
     pub clock_offset_ms: i64,
+    /// How long a sync in the state directory has typically taken lately, or `None` if that is not known yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state_disk_sync_ms: Option<u64>,
     /// The members that are unreachable, lagging or diverged, if this node is the leader.
     pub followers: BTreeMap<MemberId, FollowerStatus>,
     /// The future rebuilds, if this node is the leader.
@@ -59,6 +69,9 @@ pub struct NodeSummary {
     pub index_percent: u64,
     /// The resyncs and rebuilds of the degraded volumes whose primary is this node.
     pub resyncs: ResyncReport,
+    /// The settings of periodic scrubs, unless they are disabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub_schedule: Option<ScrubSchedule>,
     /// The master keys.
     pub keyring: KeyringReport,
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
@@ -89,6 +102,15 @@ pub struct LeaderGap {
     pub seconds: u64,
     /// Whether it began with the start of the process.
     pub is_since_start: bool,
+}
+
+/// How often and how fast a node scrubs the volumes that it serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubSchedule {
+    /// Hours between the starts of two passes over a volume. With 0, the node scrubs continuously.
+    pub interval_h: u64,
+    /// The limit for all volumes together.
+    pub bytes_per_s: u64,
 }
 
 /// The network addresses that a node cannot use (CONTROL C52).
@@ -249,6 +271,9 @@ pub struct VolumeReport {
     /// The hosts whose path to this node drops data (NVME N18), by NQN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub black_holes: BTreeMap<String, BlackHole>,
+    /// Hours for which the periodic scrub has been due on this node, from [`SCRUB_DELAY_H_MIN`] on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub_delay_h: Option<u32>,
     /// This node's pools in which the volume has damaged shards (PROTOCOL S22).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged_pools: BTreeSet<PoolId>,

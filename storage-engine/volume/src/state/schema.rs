@@ -167,6 +167,9 @@ pub struct ScrubState {
     pub ended_s: Option<u64>,
     /// Segment and extent at which an unfinished pass resumes.
     pub position: Option<(SegmentIndex, ExtentIndex)>,
+    /// Hours for which this node has served the volume while the unfinished pass was due.
+    #[serde(default)]
+    pub delay_h: u32,
 }
 
 /// A replica of a segment.

@@ -145,13 +145,14 @@ impl Cluster {
                 world.sleep(RETRY_DELAY).await;
                 continue;
             }
-            machine.raft.borrow().mount(&machine.state_disk);
+            let database = machine.raft.borrow().clone();
+            database.mount(&machine.state_disk);
             let mut settings = self.settings.raft.clone();
             let halting_bug = self.settings.halting_bug.get();
             if let Some(bug) = halting_bug {
                 settings.bugs = settings.bugs.with(bug);
             }
-            let member = Member::start(identity, machine.raft.borrow().clone(), settings);
+            let member = Member::start(identity, database.clone(), settings);
             let member = member.expect("start member");
             let reconcilers = Reconcilers::new(self.settings.rebuild_after, world.random())
                 .with_settle_time(self.settings.settle_time);
@@ -159,7 +160,7 @@ impl Cluster {
             let ended = process
                 .environment
                 .raft
-                .run(world, member, reconcilers, send, |member| self.observe(member))
+                .run(world, member, &database, reconcilers, send, |member| self.observe(member))
                 .await;
             match ended {
                 Ok(()) => {}

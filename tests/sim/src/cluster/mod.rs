@@ -90,6 +90,10 @@ impl Machine {
         state.nodes.iter().find(|(_, node)| node.name == self.name).map(|(id, _)| *id)
     }
 
+    pub(crate) fn set_extra_raft_sync_time(&self, time: Duration) {
+        self.raft.borrow().set_extra_sync_time(time);
+    }
+
     /// Returns a path that no drive has had.
     pub(crate) fn next_drive_name(&self) -> String {
         format!("{}/d{}", self.name, self.inserted_drives.replace(self.inserted_drives.get() + 1))

@@ -12,6 +12,7 @@ use ashlar_control::report::NodeReport;
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::SimWorld;
+use ashlar_volume::task::until;
 use tokio::sync::oneshot;
 
 use crate::database::RaftDatabase;
@@ -117,9 +118,23 @@ impl RaftDriver {
         self.revision.take();
     }
 
-    /// Runs `member` until it is stopped or removed from the cluster, or its storage fails. Calls `observe` after each
-    /// step.
+    /// Runs `member`, whose storage is `database`, until it is stopped or removed from the cluster, or its storage
+    /// fails. Calls `observe` after each step.
     pub(crate) async fn run(
+        &self,
+        world: &SimWorld,
+        member: SimMember,
+        database: &RaftDatabase,
+        reconcilers: Reconcilers,
+        send: impl Fn(Envelope),
+        observe: impl Fn(&SimMember),
+    ) -> Result<(), FatalError> {
+        let writer = database.write_in_background(world, || self.wakeup.notify_one());
+        let ended = until(writer, self.drive(world, member, reconcilers, send, observe)).await;
+        ended.expect("the writer never ends")
+    }
+
+    async fn drive(
         &self,
         world: &SimWorld,
         member: SimMember,

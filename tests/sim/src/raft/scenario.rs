@@ -1,19 +1,19 @@
-//! A Raft group under crashes, power failures during writes, partitions, and lost, late, duplicated and corrupt
-//! messages, while a client proposes and reads (CONTROL C4, C7–C9).
+//! A Raft group under crashes, power failures during writes, slow and lost databases, partitions, and lost, late,
+//! duplicated and corrupt messages, while a client proposes and reads (CONTROL C4, C7–C9, C84).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::cluster::{ControlMember, RemovalStep, next_removal_step};
+use ashlar_control::cluster::{ClusterCommand, ControlMember, RemovalStep, next_removal_step};
 use ashlar_control::credentials::{Credential, CredentialCommand, CredentialRole};
-use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId};
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::raft::{
-    Body, Completion, Envelope, FatalError, Identity, Member, MemberChange, Role, Settings, TICK, bootstrap,
-    salvage,
+    Body, Completion, Envelope, FatalError, Identity, Member, MemberChange, Role, Settings, TICK,
+    VerifiedCopy, bootstrap, salvage,
 };
 use ashlar_control::{Command, Entry, Outcome};
 use ashlar_io::{Bug, World};
@@ -35,6 +35,9 @@ const FAULT_TICKS: u32 = 200;
 /// Time without faults in which the group must complete its membership changes, and then converge.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
+/// Durations of a sync in milliseconds: from none to longer than a member waits for its disk.
+const SYNC_TIMES_MS: [u64; 8] = [0, 0, 0, 20, 20, 300, 2_000, 11_000];
+
 pub(crate) struct RaftScenario;
 
 impl Scenario for RaftScenario {
@@ -43,7 +46,7 @@ impl Scenario for RaftScenario {
     }
 
     fn description(&self) -> &'static str {
-        "a Raft group with crashes, partitions, corrupt messages and membership changes: C4, C7-C9, C13"
+        "a Raft group with crashes, slow and lost disks, partitions and membership changes: C4, C7-C9, C13, C84"
     }
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
@@ -68,6 +71,8 @@ impl Scenario for RaftScenario {
 struct Machine {
     database: RaftDatabase,
     identity: Identity,
+    /// Whether the database was lost, and has not been repaired yet.
+    is_damaged: Cell<bool>,
     process: RefCell<Option<(ProcessId, Rc<RaftDriver>)>>,
 }
 
@@ -103,6 +108,10 @@ impl Group {
             for _ in 0..FAULT_TICKS {
                 world.sleep(TICK).await;
                 self.inject_fault(random);
+                // While the group grows from one member, a single one can be needed for the quorum.
+                if size > 1 && random.one_in(25) {
+                    self.lose_database(random);
+                }
             }
             if self.corrupt_one_in.is_some() || loses_quorum {
                 return;
@@ -112,6 +121,7 @@ impl Group {
             // Cancel the power failures that are still scheduled.
             for machine in self.machines() {
                 machine.database.fail_power_after(usize::MAX, true);
+                machine.database.set_extra_sync_time(Duration::ZERO);
             }
             world.sleep(RECOVERY_TIMEOUT).await;
         };
@@ -141,8 +151,12 @@ impl Group {
     fn add_machine(&self, id: MemberId, number: u64) -> Rc<Machine> {
         let identity =
             Identity { cluster: Uuid::from_u128(1), incarnation: 1, id, disk: control_member(number).disk };
-        let machine =
-            Rc::new(Machine { database: RaftDatabase::default(), identity, process: RefCell::default() });
+        let machine = Rc::new(Machine {
+            database: RaftDatabase::default(),
+            identity,
+            is_damaged: Cell::new(false),
+            process: RefCell::default(),
+        });
         self.members.borrow_mut().insert(id, Rc::clone(&machine));
         machine
     }
@@ -188,6 +202,10 @@ impl Group {
         let settings =
             Settings { seed: 7, log_bytes_max: 5_000, chunk_bytes: 8_000, bugs, ..Settings::default() };
         world.clone().spawn(async move {
+            while machine.is_damaged.get() {
+                world.sleep(TICK).await;
+                group.repair(&machine).await;
+            }
             let member = match Member::start(machine.identity, machine.database.clone(), settings) {
                 Ok(member) => member,
                 Err(FatalError::Storage(_)) => return driver.has_failed.set(true),
@@ -198,9 +216,8 @@ impl Group {
                 machine.database.stop_syncing_log();
             }
             let check = |member: &SimMember| group.require(group.invariants.borrow_mut().check(member));
-            group.require(
-                driver.run(&world, member, reconcilers, |envelope| group.send(envelope), check).await,
-            );
+            let send = |envelope| group.send(envelope);
+            group.require(driver.run(&world, member, &machine.database, reconcilers, send, check).await);
         });
     }
 
@@ -211,6 +228,45 @@ impl Group {
             driver.stop();
         }
         machine.database.lose_power(random);
+    }
+
+    /// Destroys the database of a member, unless that would leave the intact ones without a majority.
+    fn lose_database(&self, random: &mut Random) {
+        let machines = self.machines();
+        let damaged = machines.iter().filter(|machine| machine.is_damaged.get()).count();
+        if 2 * (damaged + 1) < machines.len() {
+            let machine = random.pick(&machines);
+            self.cut_power(machine, random);
+            machine.database.wipe();
+            machine.is_damaged.set(true);
+        }
+    }
+
+    /// Makes one attempt to repair a member. It asks any members, including stale leaders and lagging followers.
+    async fn repair(&self, machine: &Machine) -> Option<()> {
+        let mut random = self.simulation.random();
+        let Identity { id, disk, .. } = machine.identity;
+        let proposer = self.driver(random.pick(&self.machines()).identity.id)?;
+        let token = StartToken(Uuid::from_u128(self.simulation.world().random().into()));
+        let command = Command::Cluster(ClusterCommand::SetAddress {
+            member: id,
+            disk,
+            address: control_member(id.0).address,
+            fallback_addresses: Vec::new(),
+            previous: proposer.member()?.state().start_tokens.get(&id).copied(),
+            token,
+        });
+        let entry = Entry { now_ms: now_ms(&self.simulation.world()), request: None, command };
+        // The outcome is ignored, so that safety depends on the verification alone.
+        proposer.submit(|member| member.propose(&entry).ok()).await;
+        let source = self.driver(random.pick(&self.machines()).identity.id)?;
+        let rows = source.member()?.copy_state().chunks().expect("serialize state").concat();
+        let copy = VerifiedCopy::new(machine.identity, token, rows).ok()?;
+        machine.database.wipe();
+        copy.write(&mut machine.database.clone()).expect("write to a blank database");
+        machine.is_damaged.set(false);
+        self.simulation.cover("repaired members");
+        Some(())
     }
 
     fn inject_fault(&self, random: &mut Random) {
@@ -227,6 +283,9 @@ impl Group {
                 blocked.insert((id, random.pick(&machines).identity.id));
             }
             14..20 => blocked.clear(),
+            20..24 => {
+                machine.database.set_extra_sync_time(Duration::from_millis(*random.pick(&SYNC_TIMES_MS)))
+            }
             _ => {}
         }
     }

@@ -35,6 +35,7 @@ mod resync;
 mod reverts;
 mod rollback;
 mod setup;
+mod slow_syncs;
 mod snapshot_space;
 mod snapshot_steps;
 mod snapshots;
@@ -138,6 +139,9 @@ scripts! {
     gray::replica_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::refusal_needs_no_link_check: Setup { replicas: 3, ..DURABLE_PAIR },
     gray::full_state_disk: BUSY_TRIPLE,
+    slow_syncs::slow_state_disks_move_nothing: Setup { replicas: 3, ..DURABLE_PAIR },
+    slow_syncs::failover_with_slow_state_disks: Setup { replicas: 3, ..DURABLE_PAIR },
+    slow_syncs::leader_with_hung_disk_is_replaced: Setup { replicas: 3, ..DURABLE_PAIR },
     two_networks::first_network_fails: Setup { replicas: 3, ..DURABLE_PAIR },
     two_networks::write_arrives_on_abandoned_network: DURABLE_PAIR,
     two_networks::slow_reconnect_causes_no_failover: DURABLE_PAIR,
@@ -179,7 +183,8 @@ scripts! {
     devices::media_faults: Setup { scrub: Some(devices::SCRUB), ..BUSY_TRIPLE },
     capacity::rebalance_onto_new_node: SIX_SEGMENTS.eager(),
     capacity::crashes_during_rebalance: SIX_SEGMENTS.eager(),
-    capacity::reservation_outlasts_a_thin_neighbor: Setup { nodes: &[ONE_DRIVE; 2], extents: 4, shard_extents: 2, ..PAIR },
+    capacity::reservation_outlasts_a_thin_neighbor:
+        Setup { nodes: &[ONE_DRIVE; 2], extents: 4, shard_extents: 2, ..PAIR },
     capacity::thin_volume_fills_a_pool: Setup { nodes: &[ONE_DRIVE, TWO_DRIVES], shards: 32, lanes: Some(1), ..PAIR },
     capacity::deletions_in_full_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     moves::move_crashes_and_loses_source: Setup { is_busy: true, ..ONE_SHARD },

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
 use ashlar_control::rebuild::RebuildStart;
-use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL};
+use ashlar_control::report::{
+    DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL, SCRUB_DELAY_H_MIN, ScrubSchedule,
+};
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
-use ashlar_volume::Platform;
 use ashlar_volume::status::DeviceStatus;
+use ashlar_volume::{Platform, ScrubSettings};
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -76,6 +78,9 @@ impl<E: Environment> Reporter<E> {
         let mut report = NodeReport::default();
         report.summary.instance = Some(node.instance());
         report.summary.version = env!("CARGO_PKG_VERSION").to_owned();
+        let ScrubSettings { interval, bytes_per_s } = node.engine().scrubber().settings();
+        report.summary.scrub_schedule =
+            interval.map(|interval| ScrubSchedule { interval_h: interval.as_secs() / 3600, bytes_per_s });
         Self {
             node: Rc::clone(node),
             report: RefCell::new(report),
@@ -157,6 +162,8 @@ impl<E: Environment> Reporter<E> {
                 missing.entry(segment.volume).or_default().insert(replica);
             }
         }
+        let delayed = local.scrubs.iter().filter(|(_, scrub)| scrub.delay_h >= SCRUB_DELAY_H_MIN);
+        let scrub_delays = delayed.map(|(id, scrub)| (*id, Some(scrub.delay_h))).collect();
         let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();
         let index_percent =
             index_bytes.saturating_mul(100) / self.node.engine().lanes().index_limit_bytes().max(1);
@@ -178,6 +185,11 @@ impl<E: Environment> Reporter<E> {
                 black_holes,
                 |volume| &volume.black_holes,
                 |volume, new| volume.black_holes = new,
+            );
+            report.replace_field(
+                scrub_delays,
+                |volume| &volume.scrub_delay_h,
+                |volume, new| volume.scrub_delay_h = new,
             );
             report.replace_field(
                 damaged,

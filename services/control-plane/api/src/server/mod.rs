@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control_server::auth::TlsConnection;
+use ashlar_control_server::wire;
 use ashlar_proto::control::v1::layer_service_server::LayerServiceServer;
 use ashlar_proto::control::v1::member_service_server::MemberServiceServer;
 use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
@@ -58,9 +59,6 @@ use crate::authorization::{with_client_auth, with_member_auth};
 use crate::context::{Api, RequestOrigin};
 use crate::scoping::admission::SLOT_BYTES;
 use crate::scoping::{Scoped, with_scope};
-
-/// Maximum size of a message between members, which must fit the largest command or snapshot chunk.
-const MEMBER_MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// HTTP/2 keepalive interval and timeout, which free the connections of dead members and remote clients.
 const KEEPALIVE: Duration = Duration::from_secs(20);
@@ -164,7 +162,7 @@ fn member_routes(api: &Api) -> Routes {
     let routes = forwardable_routes(&api)
         .add_service(LayerServiceServer::new(api.clone()))
         .add_service(ReplicaServiceServer::new(api.clone()))
-        .add_service(MemberServiceServer::new(api).max_decoding_message_size(MEMBER_MESSAGE_BYTES_MAX));
+        .add_service(MemberServiceServer::new(api).max_decoding_message_size(wire::MESSAGE_BYTES_MAX));
     with_member_auth(with_scope(routes, Arc::clone(&plane)), plane)
 }
 

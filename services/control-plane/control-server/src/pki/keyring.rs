@@ -1,8 +1,6 @@
-//! The keyring, `keyring.json` in the control directory: the only place where a member stores private keys.
+//! The keyring, `keyring.json` and its copy: the only place where a member stores private keys.
 
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -18,6 +16,7 @@ use uuid::Uuid;
 use super::authority::{CaKey, EARLIER_CAS_MAX, generate_key};
 use super::error::PkiError;
 use super::trust::Trust;
+use crate::identity_files;
 
 const FILE: &str = "keyring.json";
 
@@ -53,42 +52,26 @@ pub(crate) struct Keyring {
     pub(super) candidate: Option<CaKey>,
 }
 
-/// Reads a JSON file, or returns `None` if it does not exist.
-fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PkiError> {
-    let contents = match fs::read(path) {
-        // The parser's message could quote a key.
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|_| io::Error::from(ErrorKind::InvalidData)),
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => Err(error),
-    };
-    contents.map_err(|source| PkiError::File { operation: "read", path: path.to_owned(), source })
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    // The parser's message could quote a key.
+    serde_json::from_slice(bytes).map_err(|_| ErrorKind::InvalidData.into())
 }
 
-/// Replaces a JSON file atomically and durably. Only the owner can read it.
-fn write(path: &Path, contents: &impl Serialize) -> Result<(), PkiError> {
-    let write = || -> io::Result<()> {
-        let new = path.with_added_extension("new");
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(&serde_json::to_vec(contents)?)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        if let Some(directory) = path.parent() {
-            File::open(directory)?.sync_all()?;
-        }
-        Ok(())
-    };
-    write().map_err(|source| PkiError::File { operation: "write", path: path.to_owned(), source })
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PkiError {
+    let path = path.to_owned();
+    move |source| PkiError::File { operation, path, source }
 }
 
 /// Returns the key with which a node joins as `disk`. It is kept in `path`, so that a retry presents the same one.
 pub(crate) fn join_key(path: &Path, disk: DiskId) -> Result<Secret, PkiError> {
-    if let Ok(Some((owner, key))) = read::<(DiskId, Secret)>(path)
+    if let Ok(Some((owner, key))) = identity_files::read_file(path, decode::<(DiskId, Secret)>)
         && owner == disk
     {
         return Ok(key);
     }
     let key = generate_key()?;
-    write(path, &(disk, &key))?;
+    let write = || identity_files::write_file(path, &serde_json::to_vec(&(disk, &key))?);
+    write().map_err(failed("write", path))?;
     Ok(key)
 }
 
@@ -114,22 +97,21 @@ impl Keyring {
 
     /// Reads the keyring in a control directory, if there is one.
     pub(crate) fn load(directory: &Path) -> Result<Option<Self>, PkiError> {
-        read(&directory.join(FILE))
+        identity_files::read(directory, FILE, decode, |keyring: &Self| keyring.disk)
+            .map_err(failed("read", &directory.join(FILE)))
     }
 
     pub(crate) fn save(&self, directory: &Path) -> Result<(), PkiError> {
-        write(&directory.join(FILE), self)
+        let write = || identity_files::write(directory, FILE, &serde_json::to_vec(self)?);
+        write().map_err(failed("write", &directory.join(FILE)))
     }
 
-    /// Reads a member's keyring. Creates it for a cluster's first member.
+    /// Reads a member's keyring, and restores a damaged copy of it. Creates it for a cluster's first member.
     pub(super) fn open(directory: &Path, cluster: Uuid, disk: DiskId) -> Result<Self, PkiError> {
-        if let Some(keyring) = Self::load(directory)?
-            && keyring.cluster == cluster
-            && keyring.disk == disk
-        {
-            return Ok(keyring);
-        }
-        let keyring = Self::generate(cluster, disk)?;
+        let keyring = match Self::load(directory)? {
+            Some(keyring) if keyring.cluster == cluster && keyring.disk == disk => keyring,
+            _ => Self::generate(cluster, disk)?,
+        };
         keyring.save(directory)?;
         Ok(keyring)
     }

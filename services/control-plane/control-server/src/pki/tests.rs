@@ -189,7 +189,7 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
     let [mut local, staying, removed] = [1, 2, 3].map(|number| node(number, &cas[0], &[]));
     let mut state = state(&cas[0], &[&local, &staying, &removed]);
     local.follow(&state);
-    let local = Arc::new(Pki { directory: "/nonexistent".into(), ..pki(&local) });
+    let local = Arc::new(Pki { directory: "/dev/null/control".into(), ..pki(&local) });
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
     let connect = async |peer| {
         let remote = TcpStream::connect(listener.local_addr().expect("get address")).await.expect("connect");
@@ -202,7 +202,10 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
     let before = state.clone();
     state.members.remove(&MemberId(3));
     state.revision.advance();
-    local.update(disk(1), move |keyring| keyring.follow(&state)).await.expect_err("the directory is missing");
+    local
+        .update(disk(1), move |keyring| keyring.follow(&state))
+        .await
+        .expect_err("no directory can be created");
     assert_eq!(closed_remote.read(&mut [0]).await.expect("read from closed connection"), 0);
     kept_socket.writable().await.expect("wait for the socket");
     kept_socket.try_write(b"x").expect("the other connection is open");

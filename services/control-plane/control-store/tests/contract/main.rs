@@ -3,10 +3,12 @@
 // Shared with the simulated disk.
 mod contract;
 
+use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use ashlar_control::raft::{Member, StorageFailure};
+use ashlar_control::raft::storage::LogWrite;
+use ashlar_control::raft::{Member, Storage as _, StorageFailure};
 use ashlar_control_store::RocksStorage;
 
 /// A unique temporary directory path that is removed on drop.
@@ -27,7 +29,7 @@ impl Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         // Best effort: `cargo clean` removes anything left behind.
-        let _ = std::fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.0);
     }
 }
 
@@ -51,4 +53,32 @@ fn open_directory_is_locked() {
     let _first = directory.open().expect("open storage");
     let second = directory.open().err().expect("second open fails");
     assert!(second.to_string().contains(&directory.0.display().to_string()), "{second}");
+    assert!(!second.is_damage, "{second}");
+}
+
+#[test]
+fn loss_of_any_file_that_has_data_is_reported_as_damage() {
+    let write = LogWrite { header: vec![1], ..LogWrite::default() };
+    for part in [".sst", ".log", "CURRENT", "MANIFEST"] {
+        let directory = Directory::new();
+        // The second start moves the first write into a table.
+        for _ in 0..2 {
+            directory.open().and_then(|mut storage| storage.write_log(&write)).expect("write log");
+        }
+        for file in fs::read_dir(directory.0.join("log")).expect("list directory").flatten() {
+            if file.file_name().to_string_lossy().contains(part) {
+                fs::remove_file(file.path()).expect("remove file");
+            }
+        }
+        let failure = directory.open().and_then(|mut storage| storage.load()).expect_err(part);
+        assert!(failure.is_damage, "{part}: {failure}");
+    }
+}
+
+#[test]
+fn write_to_a_deleted_directory_fails() {
+    let directory = Directory::new();
+    let mut storage = directory.open().expect("open storage");
+    fs::remove_dir_all(&directory.0).expect("remove directory");
+    assert!(storage.write_log(&LogWrite::default()).is_err_and(|failure| failure.is_damage));
 }

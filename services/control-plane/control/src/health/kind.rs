@@ -136,6 +136,9 @@ kinds! {
     /// A device has lost both copies of some metadata, or has returned with older contents. The affected blocks are
     /// being repaired from other replicas, or are lost if there are none.
     DeviceMetadataLost: Warning,
+    /// On a node, the periodic scrub of a volume has been due for longer than the scrub interval, or a day if that is
+    /// shorter, plus the time to read the volume. Corruption may go unnoticed.
+    ScrubOverdue: Warning,
     /// A device is much slower than the others of its class. Its replicas are avoided, and later replaced.
     DeviceSlow: Warning,
     /// A node is starved of CPU time. It is avoided as primary and as replica.
@@ -150,8 +153,9 @@ kinds! {
     AddressMissing: Warning,
     /// In a cluster of several machines, a node has only loopback addresses for other nodes, or for hosts.
     AddressUnusable: Warning,
-    /// A node's state directory is full or cannot be written. The node is avoided as primary.
-    StateDiskFull: Warning,
+    /// A node's state directory is full or cannot be written, and the node is avoided as primary. Or syncs in it take
+    /// 400 ms or more, which delays changes and failovers.
+    StateDiskDegraded: Warning,
     /// In the last 10 s, `ashlard` has lacked file descriptors, memory or threads. Its devices stay attached, but new
     /// connections may fail and I/O may wait. Or, in the last minute, the node has refused an NVMe or API connection
     /// because all are in use, or because a project, host or credential has used up its share.
@@ -241,13 +245,14 @@ impl Kind {
             | Self::DeviceFailing
             | Self::DeviceAtRisk
             | Self::DeviceMetadataLost
+            | Self::ScrubOverdue
             | Self::DeviceSlow
             | Self::NodeSlow
             | Self::NetworkSlow
             | Self::NetworkPathDown
             | Self::AddressMissing
             | Self::AddressUnusable
-            | Self::StateDiskFull
+            | Self::StateDiskDegraded
             | Self::NodeResourcesLow
             | Self::PoolNearFull
             | Self::PoolFull

@@ -50,6 +50,7 @@ const RULES: &[Rule] = &[
     backups::check_health,
     encryption::check_health,
     gray_failure::check_health,
+    crate::integrity::check_scrubs,
     policies::check_health,
     projects::check_health,
     rebuild::check_health,

@@ -1,6 +1,8 @@
 //! Tests of the rules on three nodes and a volume with replicas on the first two.
 
 mod incidents;
+mod scrubs;
+mod state_disks;
 mod stop_check;
 mod volumes;
 

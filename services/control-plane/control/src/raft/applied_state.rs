@@ -17,6 +17,9 @@ pub(super) struct AppliedState {
     pub(super) voters_outgoing: Vec<u64>,
     pub(super) learners_next: Vec<u64>,
     pub(super) auto_leave: bool,
+    /// Whether the position is that of a Raft snapshot. Only then can the state be ahead of an intact log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_snapshot: bool,
 }
 
 /// Row key of the [`AppliedState`].

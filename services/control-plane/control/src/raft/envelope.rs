@@ -57,6 +57,8 @@ pub enum Body {
     },
     /// A JSON-encoded update of the sender's node report, or a request for a full one (CONTROL C16).
     Report(Vec<u8>),
+    /// The sender has granted a vote in `term`, which waits for its disk. Another election would not end sooner.
+    VotePending { term: u64 },
 }
 
 /// Message priority. Each peer has one queue per priority to avoid head-of-line blocking.

@@ -27,11 +27,9 @@ pub enum FatalError {
     /// The disk belongs to another member.
     #[error("storage belongs to a different member (member {} of cluster {})", .0.id, .0.cluster)]
     IdentityMismatch(Identity),
-    /// The log and state are inconsistent or incomplete. Votes or acknowledged entries may be missing, so the node must
-    /// rejoin as a new member (CONTROL C7).
-    #[error(
-        "member storage has lost data: {0}; remove the member and rejoin with an empty control directory"
-    )]
+    /// The log and state are inconsistent or incomplete. Votes or acknowledged entries may be missing, so the member
+    /// must not run until it has been repaired (CONTROL C84).
+    #[error("member storage has lost data: {0}")]
     DataLoss(&'static str),
     /// Applying a committed entry would corrupt the state. All members with the same bug halt at the same entry, and do
     /// so again after a restart.

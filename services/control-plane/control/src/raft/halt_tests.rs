@@ -103,9 +103,13 @@ fn member_halts_before_an_invalid_state_is_stored_or_visible() {
 fn restarted_member_halts_again_until_the_bug_is_fixed() {
     let mut storage = SharedStorage::default();
     resizing_member(&mut storage).process().expect_err("the resize violates an invariant");
-    assert!(matches!(start(&storage, BUGGY).process(), Err(FatalError::Invariant { .. })));
+    // The commit index was not stored, so the entry is applied only after an election.
+    let mut buggy = start(&storage, BUGGY);
+    buggy.tick();
+    assert!(matches!(buggy.process(), Err(FatalError::Invariant { .. })));
 
     let mut fixed = start(&storage, Bugs::NONE);
+    fixed.tick();
     fixed.process().expect("apply the resize");
     assert_eq!(volume_bytes(fixed.state()), 2 * SEGMENT_BYTES);
     assert_eq!(fixed.state().check_invariants(), Ok(()));

@@ -15,6 +15,7 @@ use super::report_exchange::ReportExchange;
 use super::settings::{COMMAND_BYTES_MAX, Identity, Settings};
 use super::snapshot_transfers::{SnapshotCounts, SnapshotTransfers};
 use super::storage::Storage;
+use super::unsynced::{UnsyncedWrites, Vote};
 use super::validation::{self, MessageError};
 use crate::command::Entry;
 use crate::ids::MemberId;
@@ -103,6 +104,7 @@ pub struct Member<S: Storage> {
     /// Number of times this member has started.
     pub(super) starts: u64,
     pub(super) storage: S,
+    pub(super) unsynced: UnsyncedWrites,
     pub(super) state: State,
     pub(super) applied: AppliedState,
     pub(super) pending: PendingRequests,
@@ -142,11 +144,12 @@ impl<S: Storage> Member<S> {
         let previous_ticks = match envelope.body {
             // Reports are unsolicited, so they do not show that the sender can receive.
             Body::Report(_) => None,
+            _ if self.is_disk_stalled() => return Err(MessageError::DiskStalled),
             _ => self.ticks_since_contact.insert(from, 0),
         };
         match envelope.body {
             Body::Raft(bytes) => {
-                let message = validation::decode_message(&bytes, from, &self.node)?;
+                let message = validation::decode_message(&bytes, from, &self.node, &self.unsynced)?;
                 self.discount_vote_request(&message, previous_ticks);
                 self.receive_raft(message);
                 Ok(())
@@ -158,7 +161,22 @@ impl<S: Storage> Member<S> {
                 self.compare_digest(from, position, checksum);
                 Ok(())
             }
+            Body::VotePending { term } => {
+                if term == self.node.raft.term && self.raft_leader().is_none() {
+                    self.node.raft.election_elapsed = 0;
+                }
+                Ok(())
+            }
         }
+    }
+
+    /// Returns whether the member has withdrawn because its disk has stopped. Nobody could replace a sole voter.
+    pub(super) fn is_disk_stalled(&self) -> bool {
+        self.unsynced.is_stalled() && !self.applied.is_sole_voter(self.identity.id)
+    }
+
+    pub(super) fn vote(&self) -> Vote {
+        (self.node.raft.term, self.node.raft.vote)
     }
 
     /// Proposes a command. Callers that may retry must set the entry's request key (CONTROL C9).

@@ -2,7 +2,7 @@
 //!
 //! A single driver owns each [`Member`]. It feeds in ticks ([`Member::tick`]), peer messages ([`Member::receive`]) and
 //! requests ([`Member::propose`], [`Member::read`], [`Member::change_members`]). It then calls [`Member::process`],
-//! which persists state and returns outgoing messages and completed requests.
+//! which submits writes and returns outgoing messages and completed requests.
 //!
 //! | module | contents |
 //! |---|---|
@@ -11,6 +11,7 @@
 //! | [`envelope`] | messages between members |
 //! | `member` | the member and its public interface |
 //! | `ready` | the Ready loop: persist, send, apply |
+//! | `unsynced`, `writes` | what waits for the disk; writes that share a sync |
 //! | `log` | the in-memory Raft log |
 //! | `startup` | cluster bootstrap and member restart |
 //! | `validation` | checks on incoming messages |
@@ -23,6 +24,7 @@
 //! | `silent_peers` | the nodes whose reports do not arrive |
 //! | `address_book` | addresses of members that have moved |
 //! | `digest` | state divergence detection |
+//! | `repair` | replacing lost storage with a copy of another member's state |
 //! | `salvage` | offline state extraction after quorum loss |
 
 pub mod envelope;
@@ -43,6 +45,7 @@ mod member;
 mod membership;
 mod pending;
 mod ready;
+mod repair;
 mod report_exchange;
 mod reports;
 mod salvage;
@@ -51,7 +54,9 @@ mod snapshot;
 mod snapshot_transfers;
 mod startup;
 mod transfer;
+mod unsynced;
 mod validation;
+mod writes;
 
 pub use crate::report::FollowerStatus;
 pub use address_book::{AddressBook, EXCHANGE_INTERVAL};
@@ -62,12 +67,14 @@ pub use member::{LogSize, Member, ProposeError, RaftStatus, Role, encode_proposa
 pub use membership::{MemberChange, MemberChangeError};
 pub use pending::{Completion, Ticket};
 pub use ready::Output;
+pub use repair::{CopyError, StateCopy, VerifiedCopy};
 pub use salvage::{SalvagedState, salvage};
 pub use settings::{Identity, Settings, TICK};
 pub use snapshot_transfers::SnapshotCounts;
 pub use startup::{bootstrap, bootstrap_from_state};
 pub use storage::{Storage, StorageFailure};
 pub use validation::MessageError;
+pub use writes::write_batch;
 
 #[cfg(test)]
 mod halt_tests;

@@ -3,15 +3,18 @@
 use ashlar_io::Bug;
 use raft::eraftpb::{self, EntryType, Snapshot};
 
+use super::applied_state::AppliedState;
 use super::digest::Digest;
-use super::envelope::Outgoing;
+use super::envelope::{Body, Outgoing, Priority};
 use super::error::FatalError;
 use super::log::{self, LogHeader, Position};
 use super::member::{Member, RaftStatus, Role};
 use super::pending::{Completion, Ticket};
-use super::storage::{LogWrite, Storage};
+use super::storage::{LogWrite, Storage, Write};
+use super::unsynced::{StoredSnapshot, UnsyncedWrite};
 use crate::apply::apply_checked;
 use crate::command::Entry;
+use crate::ids::MemberId;
 use crate::invariants::{self, Violation, ensure};
 
 /// The result of [`Member::process`], for the driver to act on.
@@ -26,7 +29,7 @@ pub struct Output {
 }
 
 impl<S: Storage> Member<S> {
-    /// Processes all pending Raft work. Call it after each tick or message, or after a batch of them.
+    /// Processes all pending Raft work. Call it after each tick, message or completed write, or after a batch of them.
     ///
     /// # Errors
     /// Any error halts the member. Buffered messages are withheld because the state they depend on may not be durable.
@@ -38,8 +41,7 @@ impl<S: Storage> Member<S> {
         self.is_halted = true;
         self.drain_ready()?;
         if std::mem::take(&mut self.is_tick_due) {
-            // Tick only after persisting: raft-rs assumes that a candidate's log is stable.
-            self.campaign_if_sole_voter()?;
+            self.tick_raft()?;
             self.handle_tick();
             self.drain_ready()?;
         }
@@ -62,16 +64,46 @@ impl<S: Storage> Member<S> {
         })
     }
 
-    /// A sole voter has no leader to wait for, so it skips the election timeout.
-    fn campaign_if_sole_voter(&mut self) -> Result<(), raft::Error> {
-        if self.node.raft.leader_id == raft::INVALID_ID && self.applied.is_sole_voter(self.identity.id) {
-            self.node.campaign()?;
+    /// Advances the heartbeat and election timers. Call it only while there is no Ready.
+    fn tick_raft(&mut self) -> Result<(), raft::Error> {
+        self.unsynced.tick();
+        let is_leader = self.check_leader().is_ok();
+        if self.is_disk_stalled() {
+            if is_leader {
+                self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
+            }
+        } else if is_leader || self.unsynced.is_empty() {
+            // A sole voter has no leader to wait for, so it skips the election timeout.
+            if self.raft_leader().is_none() && self.applied.is_sole_voter(self.identity.id) {
+                self.node.campaign()?;
+            }
+            self.node.tick();
+        } else if self.raft_leader().is_some() {
+            // A tick could start an election, and raft-rs assumes that a candidate's log is durable.
+            self.node.raft.election_elapsed += 1;
+        } else {
+            self.announce_pending_vote();
         }
         Ok(())
     }
 
+    /// Asks the voters to wait for a vote that is being synced. With syncs that outlast the election timeout, every
+    /// election would otherwise be abandoned before its votes arrive.
+    fn announce_pending_vote(&mut self) {
+        let (term, candidate) = self.vote();
+        let local = self.identity.id;
+        if self.unsynced.is_durable(self.vote()) || [raft::INVALID_ID, local.0].contains(&candidate) {
+            return;
+        }
+        let mut recipients = self.voters();
+        recipients.insert(MemberId(candidate));
+        recipients.remove(&local);
+        for to in recipients {
+            self.send(to, Priority::Urgent, Body::VotePending { term });
+        }
+    }
+
     fn handle_tick(&mut self) {
-        self.node.tick();
         self.pin_timeout();
         self.leave_joint();
         self.tick_snapshots();
@@ -94,9 +126,11 @@ impl<S: Storage> Member<S> {
     }
 
     fn drain_ready(&mut self) -> Result<(), FatalError> {
+        self.complete_writes()?;
         self.send_due_reads();
         while self.node.has_ready() {
             self.handle_ready()?;
+            self.complete_writes()?;
             self.send_due_reads();
         }
         self.snapshots.received = None;
@@ -104,57 +138,92 @@ impl<S: Storage> Member<S> {
         Ok(())
     }
 
-    /// Handles one Ready: persist, queue messages, apply. No message is stepped in between.
+    /// Handles one Ready: submit its write, queue or hold back its messages, apply. No message is stepped in between.
     fn handle_ready(&mut self) -> Result<(), FatalError> {
         let mut ready = self.node.ready();
-        // A leader could send these before its own write completes. Holding them back makes a leader with a stalled
-        // disk lose leadership.
-        let mut messages = ready.take_messages();
+        let mut snapshot = None;
         if !ready.snapshot().is_empty() {
-            self.install_snapshot(ready.snapshot())?;
+            snapshot = Some(self.store_snapshot(ready.snapshot())?);
         }
-        let entries = ready.take_entries();
-        if !entries.is_empty() || ready.hs().is_some() {
-            self.write_log(entries)?;
+        // A new commit index alone is not worth a sync. After a crash, the leader repeats it.
+        if ready.must_sync() {
+            self.append_to_log(ready.take_entries(), snapshot)?;
         }
-        messages.extend(ready.take_persisted_messages());
         for read in ready.take_read_states() {
             if let Some(context) = self.parse_read_context(&read.request_ctx) {
                 self.pending.on_read_index(context, read.index);
             }
         }
-        let mut committed = ready.take_committed_entries();
-        let mut light = self.node.advance_append(ready);
-        if light.commit_index().is_some() {
-            self.write_log(Vec::new())?;
+        let mut messages = ready.take_messages();
+        messages.extend(ready.take_persisted_messages());
+        let committed = ready.take_committed_entries();
+        let number = ready.number();
+        self.node.advance_append_async(ready);
+        let vote = self.vote();
+        let held = Vec::from_iter(messages.extract_if(.., |message| self.unsynced.holds_back(message, vote)));
+        match self.unsynced.last_mut() {
+            Some(write) => {
+                write.ready = Some(number);
+                write.messages.extend(held);
+            }
+            None => {
+                self.node.on_persist_ready(number);
+                messages.extend(held);
+            }
         }
-        messages.extend(light.take_messages());
         self.send_raft(messages)?;
-        committed.extend(light.take_committed_entries());
         self.apply(&committed)?;
         self.node.advance_apply_to(self.applied.position.index);
         Ok(())
     }
 
-    fn header(&self) -> Result<Vec<u8>, serde_json::Error> {
-        let eraftpb::HardState { term, vote, commit } = self.node.raft.hard_state();
-        let begin = self.node.store().compacted();
-        let header =
-            LogHeader { identity: self.identity, starts: self.starts, term, vote, commit, compacted: begin };
-        serde_json::to_vec(&header)
+    /// Releases what has waited for the log writes that are durable by now.
+    fn complete_writes(&mut self) -> Result<(), FatalError> {
+        let pending = self.storage.pending_log_writes()?;
+        while let Some(write) = self.unsynced.pop_durable(pending) {
+            if let Some(number) = write.ready {
+                self.node.on_persist_ready(number);
+            }
+            if let Some(snapshot) = write.snapshot {
+                self.install_snapshot(snapshot);
+            }
+            self.send_raft(write.messages)?;
+        }
+        Ok(())
     }
 
-    fn write_log(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), FatalError> {
-        let last = self.node.store().last();
-        let write = LogWrite {
-            header: self.header()?,
-            drop_before: None,
-            drop_from: entries.first().map(|first| first.index).filter(|first| *first <= last),
-            entries: log::encode(&entries)?,
+    /// Submits a change that the in-memory log already has, with the current header.
+    fn submit_log(&mut self, change: LogWrite, snapshot: Option<StoredSnapshot>) -> Result<(), FatalError> {
+        let eraftpb::HardState { term, vote, commit } = self.node.raft.hard_state();
+        let header = LogHeader {
+            identity: self.identity,
+            starts: self.starts,
+            term,
+            vote,
+            commit,
+            compacted: self.node.store().compacted(),
         };
-        self.storage.write_log(&write)?;
-        self.node.mut_store().append(entries);
+        let has_entries = !change.entries.is_empty();
+        self.storage.submit(Write::Log(LogWrite { header: serde_json::to_vec(&header)?, ..change }))?;
+        self.unsynced.push(UnsyncedWrite { vote: (term, vote), has_entries, snapshot, ..Default::default() });
         Ok(())
+    }
+
+    /// Appends entries. With a snapshot, they replace the whole log.
+    fn append_to_log(
+        &mut self,
+        entries: Vec<eraftpb::Entry>,
+        snapshot: Option<StoredSnapshot>,
+    ) -> Result<(), FatalError> {
+        let last = self.node.store().last();
+        let overwritten = entries.first().map(|first| first.index).filter(|first| *first <= last);
+        let change = LogWrite {
+            drop_from: if snapshot.is_some() { Some(0) } else { overwritten },
+            entries: log::encode(&entries)?,
+            ..LogWrite::default()
+        };
+        self.node.mut_store().append(entries);
+        self.submit_log(change, snapshot)
     }
 
     fn apply(&mut self, entries: &[eraftpb::Entry]) -> Result<(), FatalError> {
@@ -164,15 +233,21 @@ impl<S: Storage> Member<S> {
         for entry in entries {
             let completion = self.apply_entry(entry)?;
             self.applied.position = Position { index: entry.index, term: entry.term };
+            self.applied.is_snapshot = false;
             self.pending.on_applied(self.applied.position, || completion, &mut self.completions);
         }
         let mut changes = self.state.take_changes()?;
         self.digest.update(&changes, self.applied.position);
         if self.state.has_bug(Bug::IndexIsWrittenSeparately) {
-            self.storage.write_state(&std::mem::take(&mut changes))?;
+            self.storage.submit(Write::State(std::mem::take(&mut changes)))?;
         }
         changes.put.push(self.applied.row()?);
-        Ok(self.storage.write_state(&changes)?)
+        self.storage.submit(Write::State(changes))?;
+        // Without the commit index, a member that has just become the only voter would restart as one of two.
+        if entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal) {
+            self.submit_log(LogWrite::default(), None)?;
+        }
+        Ok(())
     }
 
     /// Applies one entry in memory. If it violates an invariant, the state remains as it was (CONTROL C4).
@@ -205,12 +280,12 @@ impl<S: Storage> Member<S> {
         ensure!(entry.index == index + 1, "the last applied entry is {index}");
         ensure!(entry.term >= term, "its term {} is older than the applied term {term}", entry.term);
         ensure!(entry.index <= self.node.raft.raft_log.committed, "it is not committed");
-        ensure!(entry.index <= self.node.store().last(), "it is not in the stored log");
+        ensure!(entry.index <= self.node.raft.raft_log.persisted, "it is not durable");
         Ok(())
     }
 
-    /// Installs a snapshot. The state is written before the log; startup detects a crash between the two (CONTROL C4).
-    fn install_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), FatalError> {
+    /// Submits the state of a snapshot. The log is reset next; startup detects a crash in between (CONTROL C4).
+    fn store_snapshot(&mut self, snapshot: &Snapshot) -> Result<StoredSnapshot, FatalError> {
         let metadata = snapshot.get_metadata();
         let position = Position { index: metadata.index, term: metadata.term };
         let applied = self.applied.position.index;
@@ -221,20 +296,24 @@ impl<S: Storage> Member<S> {
         let received = self.snapshots.received.take().filter(|received| received.position == position);
         let received =
             received.ok_or(FatalError::DataLoss("the rows of the snapshot being installed are missing"))?;
-        self.applied.position = position;
-        self.applied.set_conf(metadata.get_conf_state().clone());
+        let mut applied = AppliedState { position, is_snapshot: true, ..AppliedState::default() };
+        applied.set_conf(metadata.get_conf_state().clone());
         let mut rows = received.rows;
-        self.digest = Digest::new(&rows, position);
-        rows.push(self.applied.row()?);
-        self.storage.replace_state(&rows)?;
-        self.state = received.state;
-        self.state.bugs = self.settings.bugs;
-        self.snapshots.counts.received += 1;
+        let digest = Digest::new(&rows, position);
+        rows.push(applied.row()?);
+        self.storage.submit(Write::ReplaceState(rows))?;
         self.node.mut_store().reset(position);
-        let write = LogWrite { header: self.header()?, drop_from: Some(0), ..LogWrite::default() };
-        self.storage.write_log(&write)?;
-        self.pending.on_snapshot(position.index, &mut self.completions);
-        Ok(())
+        Ok(StoredSnapshot { state: received.state, applied, digest })
+    }
+
+    fn install_snapshot(&mut self, snapshot: StoredSnapshot) {
+        self.state = snapshot.state;
+        self.state.bugs = self.settings.bugs;
+        self.applied = snapshot.applied;
+        self.digest = snapshot.digest;
+        self.snapshots.counts.received += 1;
+        self.pending.on_snapshot(self.applied.position.index, &mut self.completions);
+        self.node.advance_apply_to(self.applied.position.index);
     }
 
     /// Compacts the older half of an oversized log. Entries after an in-flight snapshot are retained, up to twice the
@@ -256,12 +335,10 @@ impl<S: Storage> Member<S> {
             return Ok(());
         }
         if !self.state.has_bug(Bug::StateIsNotSynced) {
-            self.storage.sync_state()?;
+            self.storage.submit(Write::SyncState)?;
         }
         self.node.mut_store().compact(cut);
-        let write =
-            LogWrite { header: self.header()?, drop_before: Some(cut.index + 1), ..LogWrite::default() };
-        Ok(self.storage.write_log(&write)?)
+        self.submit_log(LogWrite { drop_before: Some(cut.index + 1), ..LogWrite::default() }, None)
     }
 
     /// Builds a ReadIndex context that is unique across members and restarts.

@@ -26,7 +26,7 @@ fn snapshot_position(message: &Message) -> Position {
 }
 
 /// Splits rows into chunks of about `chunk_bytes`.
-fn split_into_chunks(rows: Vec<Row>, chunk_bytes: usize) -> Vec<Vec<Row>> {
+pub(super) fn split_into_chunks(rows: Vec<Row>, chunk_bytes: usize) -> Vec<Vec<Row>> {
     let mut chunks = vec![Vec::new()];
     let mut bytes = 0;
     for row in rows {

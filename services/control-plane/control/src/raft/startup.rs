@@ -15,6 +15,7 @@ use super::report_exchange::ReportExchange;
 use super::settings::{Identity, Settings};
 use super::snapshot_transfers::SnapshotTransfers;
 use super::storage::{LogWrite, Storage, StorageContents};
+use super::unsynced::UnsyncedWrites;
 use crate::cluster::ControlMember;
 use crate::ids::MemberId;
 use crate::state::State;
@@ -123,6 +124,9 @@ pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<Lo
     let mut log = Log::new(header.compacted, entries, applied.conf());
     // Detect a crash between installing a snapshot and resetting the log (CONTROL C4).
     let is_reset = log.term_of(applied.position.index) != Some(applied.position.term);
+    if is_reset && !applied.is_snapshot {
+        return Err(FatalError::DataLoss("the log is older than the state"));
+    }
     if is_reset {
         log.reset(applied.position);
         header.compacted = applied.position;
@@ -165,6 +169,7 @@ impl<S: Storage> Member<S> {
             node,
             starts: header.starts,
             storage,
+            unsynced: UnsyncedWrites::new((header.term, header.vote)),
             state,
             applied,
             pending: PendingRequests::default(),

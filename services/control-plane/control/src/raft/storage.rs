@@ -37,6 +37,23 @@ pub trait Storage {
     /// # Errors
     /// After an error, durability is unknown and the member must halt.
     fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure>;
+
+    /// Queues a write. A running member uses no other way, so storage that performs its queue in the background, with
+    /// [`write_batch`](super::write_batch), never blocks the member. By default, the write is performed at once.
+    ///
+    /// # Errors
+    /// After an error, the member must halt.
+    fn submit(&mut self, write: Write) -> Result<(), StorageFailure> {
+        write.perform(self)
+    }
+
+    /// Returns how many of the submitted [`Write::Log`] are not durable yet. They are the latest ones.
+    ///
+    /// # Errors
+    /// Fails if a submitted write has failed. The member must then halt.
+    fn pending_log_writes(&mut self) -> Result<usize, StorageFailure> {
+        Ok(0)
+    }
 }
 
 impl<S: Storage + ?Sized> Storage for Box<S> {
@@ -59,6 +76,34 @@ impl<S: Storage + ?Sized> Storage for Box<S> {
     fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
         (**self).replace_state(rows)
     }
+
+    fn submit(&mut self, write: Write) -> Result<(), StorageFailure> {
+        (**self).submit(write)
+    }
+
+    fn pending_log_writes(&mut self) -> Result<usize, StorageFailure> {
+        (**self).pending_log_writes()
+    }
+}
+
+/// A queued call of one of the methods of [`Storage`].
+#[derive(Debug)]
+pub enum Write {
+    Log(LogWrite),
+    State(Changes),
+    SyncState,
+    ReplaceState(Vec<Row>),
+}
+
+impl Write {
+    pub(super) fn perform<S: Storage + ?Sized>(&self, storage: &mut S) -> Result<(), StorageFailure> {
+        match self {
+            Self::Log(write) => storage.write_log(write),
+            Self::State(changes) => storage.write_state(changes),
+            Self::SyncState => storage.sync_state(),
+            Self::ReplaceState(rows) => storage.replace_state(rows),
+        }
+    }
 }
 
 /// A failed storage operation. It is never retried, because durability is unknown after a failed sync.
@@ -68,6 +113,8 @@ pub struct StorageFailure {
     /// The operation and its object, such as `write the log`.
     pub operation: String,
     pub source: Box<dyn Error + Send + Sync>,
+    /// Whether a file is missing or corrupt, as opposed to, for example, a full disk (CONTROL C84).
+    pub is_damage: bool,
 }
 
 /// The full contents of a member's storage.

@@ -7,6 +7,7 @@ use raft::{RawNode, StateRole};
 use super::envelope::Envelope;
 use super::log::Log;
 use super::settings::Identity;
+use super::unsynced::UnsyncedWrites;
 use crate::ids::MemberId;
 use crate::state::State;
 
@@ -35,6 +36,9 @@ pub enum MessageError {
         /// The committed index that this member had acknowledged.
         acknowledged: u64,
     },
+    /// This member ignores its peers until its disk responds again.
+    #[error("this member's disk has stalled")]
+    DiskStalled,
     /// A chunk was requested from a snapshot that has been discarded.
     #[error("requested snapshot is no longer available")]
     SnapshotUnavailable,
@@ -82,6 +86,7 @@ pub(super) fn decode_message(
     bytes: &[u8],
     from: MemberId,
     node: &RawNode<Log>,
+    unsynced: &UnsyncedWrites,
 ) -> Result<Message, MessageError> {
     let mut message = Message::default();
     message.merge_from_bytes(bytes).map_err(|_| MessageError::Invalid("malformed protobuf"))?;
@@ -103,6 +108,7 @@ pub(super) fn decode_message(
         return invalid("term is not valid for the message type");
     }
     let last = raft.raft_log.last_index();
+    let has_unstable = !raft.raft_log.unstable_entries().is_empty() || node.snap().is_some();
     match kind {
         MessageType::MsgAppend => check_entries(&message)?,
         MessageType::MsgHeartbeat if term >= raft.term && commit > last => {
@@ -122,7 +128,7 @@ pub(super) fn decode_message(
             return invalid("ReadIndex response has no context");
         }
         // raft-rs assumes that a candidate has persisted its log.
-        MessageType::MsgTimeoutNow if !raft.raft_log.unstable_entries().is_empty() => {
+        MessageType::MsgTimeoutNow if has_unstable || unsynced.has_entries() => {
             return invalid("leadership transfer while log entries are not yet persisted");
         }
         MessageType::MsgRequestVote

@@ -90,7 +90,7 @@ impl Member {
         self.join_with(token, false)
     }
 
-    fn join_with(&self, token: &str, leave_current: bool) -> Result<u64, Status> {
+    pub(crate) fn join_with(&self, token: &str, leave_current: bool) -> Result<u64, Status> {
         api(&self.dir, async |channel| {
             let request = JoinClusterRequest { token: token.to_owned(), leave_current, ..Default::default() };
             Ok(LocalClusterServiceClient::new(channel).join_cluster(request).await?.into_inner().member_id)
@@ -159,7 +159,7 @@ impl Member {
 }
 
 /// Starts a cluster of three voters.
-fn three_voters(dir: &Path) -> [Member; 3] {
+pub(crate) fn three_voters(dir: &Path) -> [Member; 3] {
     three_voters_with(dir, |_| String::new())
 }
 

@@ -93,8 +93,14 @@ fn removed_node_hosts_replicas_again_after_rejoining() {
 
     std::fs::remove_dir_all(members[other].dir.join("state/control")).expect("remove Raft state");
     members[other].restart();
+    let is_removed = |status: &Status| status.message().contains("the node was removed from the cluster");
+    eventually(
+        "the removal is noticed",
+        || members[other].status(),
+        |shown| shown.as_ref().is_err_and(is_removed),
+    );
     let token = members[primary].token().expect("create join token");
-    members[other].join(&token).expect("join cluster");
+    members[other].join_with(&token, true).expect("join cluster");
     eventually("the third node can be drained", || drain(&members[primary], third), Result::is_ok);
     eventually("the rejoined node has a replica", || volume(&members[primary]), is_at(other));
     use_volume(&members, subsystem, Overwrite::verified(2, 3));

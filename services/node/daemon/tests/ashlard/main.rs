@@ -6,6 +6,7 @@ mod cluster_devices;
 mod command_line;
 mod credentials;
 mod daemon;
+mod damaged_control;
 mod dev;
 mod devices;
 mod events;

@@ -197,6 +197,8 @@ fn connect_is_retryable_on_a_node_without_raft_state() {
     eventually("all replicas are in sync", || volume(&members[0]), is_healthy);
     let current = members[1].dir.join("state/control/log/CURRENT");
     let intact = std::fs::read(&current).expect("read file");
+    // Without this node, the damaged one cannot be repaired.
+    members[2].kill();
     for damage in ["damaged", "gone"] {
         members[1].kill();
         let control = members[1].dir.join("state/control");

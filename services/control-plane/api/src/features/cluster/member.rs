@@ -8,11 +8,12 @@ use ashlar_control_server::wire;
 use ashlar_proto::control::v1::member_service_server::MemberService;
 use ashlar_proto::control::v1::{
     CheckLeaderRequest, CheckLeaderResponse, DeliverRequest, DeliverResponse, ExchangeAddressesRequest,
-    ExchangeAddressesResponse, FetchCaKeysRequest, FetchCaKeysResponse, IssueCertificateRequest,
-    IssueCertificateResponse, ProbeRequest, ProbeResponse, ProposeRequest, ProposeResponse,
+    ExchangeAddressesResponse, FetchCaKeysRequest, FetchCaKeysResponse, FetchStateRequest,
+    FetchStateResponse, IssueCertificateRequest, IssueCertificateResponse, ProbeRequest, ProbeResponse,
+    ProposeRequest, ProposeResponse,
 };
 use ashlar_proto::reason::Reason;
-use ashlar_proto::rpc::Streaming;
+use ashlar_proto::rpc::{ResponseStream, Streaming};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
@@ -72,6 +73,15 @@ impl MemberService for Api {
     ) -> Result<Response<ExchangeAddressesResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         self.plane.exchange_addresses(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn fetch_state(
+        &self,
+        request: Request<FetchStateRequest>,
+    ) -> Result<Response<ResponseStream<FetchStateResponse>>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let chunks = self.plane.copy_state().await?;
+        Ok(Response::new(Box::pin(tokio_stream::iter(chunks.into_iter().map(Ok)))))
     }
 
     async fn issue_certificate(

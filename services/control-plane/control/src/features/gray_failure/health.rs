@@ -7,6 +7,7 @@ use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
 use crate::ids::NodeId;
 use crate::nodes::Node;
+use crate::report::{NodeSummary, SLOW_SYNC_MS};
 use crate::state::State;
 
 const NETWORK_REMEDY: &str = "check interfaces, cables and switches for errors and drops, and that their MTUs \
@@ -25,14 +26,8 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     found.extend(state.nodes.iter().filter_map(|(id, node)| unstable_condition(state, *id, node)));
     // The last report is used even if it is stale, because the error may since have halted the node's member.
     for (&id, node) in &state.nodes {
-        if let Some((report, _)) = view.reports.latest(id)
-            && let Some(error) = &report.summary.measurements.state_disk_error
-        {
-            found.push(Kind::StateDiskFull.on(
-                Object::Node(id),
-                format!("the state directory of node {} is full or not writable: {error}", node.name),
-                "free space on that file system, or repair it",
-            ));
+        if let Some((report, _)) = view.reports.latest(id) {
+            found.extend(state_disk_condition(id, node, &report.summary));
         }
     }
     for (&id, device) in state.devices.iter().filter(|(_, device)| device.is_slow && !device.is_missing) {
@@ -74,6 +69,23 @@ fn unstable_condition(state: &State, id: NodeId, node: &Node) -> Option<Conditio
     let remedy =
         format!("check {}; after a repair, run `ashlar node release {}`", checks.join(", and "), node.name);
     Some(Kind::NodeUnstable.on(Object::Node(id), cause, remedy))
+}
+
+/// A slow state disk is judged by itself, because those of all nodes often are slow together.
+fn state_disk_condition(id: NodeId, node: &Node, summary: &NodeSummary) -> Option<Condition> {
+    let name = &node.name;
+    if let Some(error) = &summary.measurements.state_disk_error {
+        let cause = format!("the state directory of node {name} is full or not writable: {error}");
+        let remedy = "free space on that file system, or repair it";
+        return Some(Kind::StateDiskDegraded.on(Object::Node(id), cause, remedy));
+    }
+    let sync_ms = summary.state_disk_sync_ms.filter(|sync_ms| *sync_ms >= SLOW_SYNC_MS)?;
+    let cause = format!(
+        "the system disk of node {name} is slow: a sync in the state directory takes {sync_ms} ms, which delays \
+         changes and failovers"
+    );
+    let remedy = "find what else uses that disk, for example with `iotop`, or move the state directory to a faster one";
+    Some(Kind::StateDiskDegraded.on(Object::Node(id), cause, remedy))
 }
 
 fn impairment_condition(state: &State, id: NodeId, node: &Node) -> Option<Condition> {
