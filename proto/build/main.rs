@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/latency.proto",
     "ashlar/v1/limits.proto",
     "ashlar/v1/node.proto",
+    "ashlar/v1/notification.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/policy.proto",
     "ashlar/v1/project.proto",
@@ -45,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.protoc_arg("--experimental_allow_proto3_optional");
     config.enable_type_names();
     config.bytes([".ashlar.v1.DataRange.data"]);
-    config.skip_debug([".ashlar.v1.HostKeys", ".ashlar.v1.BackupSecrets"]);
+    config.skip_debug([".ashlar.v1.HostKeys", ".ashlar.v1.BackupSecrets", ".ashlar.v1.ReceiverSecrets"]);
     config.service_generator(Box::new(services::Generator));
     config.compile_protos(FILES, &["."])?;
     Ok(())

@@ -25,6 +25,12 @@ pub use json::{decode_request, descriptor_pool, json};
 pub mod v1 {
     tonic::include_proto!("ashlar.v1");
 
+    impl std::fmt::Debug for ReceiverSecrets {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("ReceiverSecrets([redacted])")
+        }
+    }
+
     impl std::fmt::Debug for BackupSecrets {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             f.write_str("BackupSecrets([redacted])")

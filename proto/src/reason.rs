@@ -141,6 +141,8 @@ reasons! {
     MasterKeyMissing = "MASTER_KEY_MISSING", FailedPrecondition;
     /// An object of the backup is missing or was altered.
     BackupDamaged = "BACKUP_DAMAGED", DataLoss;
+    /// A mail server or webhook did not accept a message.
+    DeliveryFailed = "DELIVERY_FAILED", FailedPrecondition;
     /// Events after the requested revision are no longer retained.
     RevisionGone = "REVISION_GONE", OutOfRange;
     /// A revoked host may still have commands in flight.

@@ -18,6 +18,8 @@ pub enum Purpose {
     DataKey(u32),
     /// The credentials and key of a backup target.
     BackupTarget,
+    /// The password or URL of a receiver of notifications.
+    Receiver,
 }
 
 impl Purpose {
@@ -25,6 +27,7 @@ impl Purpose {
         match self {
             Self::DataKey(block_size) => format!("ashlar data key 1 aes-256-xts {block_size}"),
             Self::BackupTarget => "ashlar backup target 1".to_owned(),
+            Self::Receiver => "ashlar receiver 1".to_owned(),
         }
     }
 }

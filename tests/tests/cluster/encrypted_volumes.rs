@@ -26,6 +26,7 @@ use tempfile::TempDir;
 use xts_mode::{Xts128, get_tweak_default};
 
 use super::images::{MIB, command_in, expect_error};
+use super::notifications::Server;
 
 /// What hosts write to encrypted volumes, and to others. Both are long enough to survive compression.
 const SECRET: &[u8; 32] = b"q8Wz-secret-marker-Xv3Lk9PfT2mRd";
@@ -262,6 +263,25 @@ fn first_master_key_wraps_the_secrets_of_existing_backup_targets() {
         let listed: Value = serde_json::from_str(&site.run("key list -o json")).expect("parse JSON");
         listed["keys"][0]["target_count"] == 1
     });
+}
+
+#[test]
+fn secrets_of_receivers_follow_the_master_key() {
+    let site = Site::start(1);
+    let webhook = Server::webhook();
+    site.run(&format!("notification add before --webhook http://{}/before", webhook.address));
+    site.rotate();
+    site.run(&format!("notification add after --webhook http://{}/after", webhook.address));
+    site.rotate();
+    wait_until("the new key wraps both secrets", || {
+        let listed: Value = serde_json::from_str(&site.run("key list -o json")).expect("parse JSON");
+        listed["keys"][0]["target_count"] == 2
+    });
+    // This is an incident, and leaves the node only the current key, in its memory.
+    fs::remove_file(site.cluster.nodes[0].directory().join("keyring")).expect("remove keyring");
+    for path in ["POST /before ", "POST /after "] {
+        webhook.wait_for(&[path, "MasterKeyMissing"]);
+    }
 }
 
 #[test]

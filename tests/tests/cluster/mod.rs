@@ -28,6 +28,7 @@ mod linux_write_loss;
 mod maintenance;
 mod metrics;
 mod multipath;
+mod notifications;
 mod overload;
 mod projects;
 mod quorum_loss;

@@ -219,7 +219,7 @@ fn describe_need(key: &v1::MasterKey) -> Option<String> {
             missing_nodes.join(", ")
         )),
         MasterKeyState::InUse => Some(format!(
-            "key {id} is still in use (volumes: {volume_count}, backup targets: {target_count})"
+            "key {id} is still in use (volumes: {volume_count}, backup targets and receivers: {target_count})"
         )),
         MasterKeyState::Pending => {
             Some(format!("the devices of {} may still need key {id}", pending_nodes.join(", ")))

@@ -20,7 +20,9 @@ mod key;
 mod lookup;
 mod man;
 mod node;
+mod notification;
 mod operation;
+mod option_file;
 mod policy;
 mod pool;
 mod project;
@@ -134,6 +136,9 @@ enum Command {
     /// Show, pause and configure automatic rebalancing
     #[command(subcommand)]
     Rebalance(rebalance::RebalanceCommand),
+    /// Send mail or call a webhook when an incident begins or ends
+    #[command(subcommand)]
+    Notification(notification::NotificationCommand),
     /// List or follow cluster events
     Events(events::EventsArgs),
     /// Archive state, configuration, metrics and logs, with secrets redacted
@@ -204,6 +209,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Pool(command) => pool::run(command, format),
         Command::Operation(command) => operation::run(command, format),
         Command::Rebalance(command) => rebalance::run(command, format),
+        Command::Notification(command) => notification::run(command, format),
         Command::Events(args) => events::run(args, format),
         Command::SupportBundle(args) => support::run(args, format),
         Command::Completion(args) => completion::print_script(args, definition()),

@@ -13,6 +13,7 @@ use crate::health::HealthChanges;
 use crate::hosts::HostCommand;
 use crate::integrity::IntegrityCommand;
 use crate::nodes::NodeCommand;
+use crate::notifications::NotificationCommand;
 use crate::pki::PkiCommand;
 use crate::policies::PolicyCommand;
 use crate::projects::ProjectCommand;
@@ -75,6 +76,7 @@ pub enum Command {
     Trash(TrashCommand),
     Integrity(IntegrityCommand),
     Encryption(EncryptionCommand),
+    Notification(NotificationCommand),
     Project(ProjectCommand),
     Node(NodeCommand),
     GrayFailure(GrayFailureCommand),
@@ -103,6 +105,7 @@ impl Command {
             Self::Trash(command) => command.is_idempotent(),
             Self::Integrity(command) => command.is_idempotent(),
             Self::Encryption(command) => command.is_idempotent(),
+            Self::Notification(command) => command.is_idempotent(),
             Self::Node(command) => command.is_idempotent(),
             Self::Cluster(command) => command.is_idempotent(),
             Self::Recovery(command) => command.is_idempotent(),

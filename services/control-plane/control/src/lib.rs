@@ -47,8 +47,9 @@ pub use command::{Command, Entry};
 pub use features::cluster::FeatureLevel;
 pub use features::failover::MissingPath;
 pub use features::{
-    backups, cluster, credentials, encryption, failover, gray_failure, hosts, integrity, nodes, pki,
-    placement, policies, projects, rebalance, rebuild, recovery, replicas, snapshots, trash, volumes,
+    backups, cluster, credentials, encryption, failover, gray_failure, hosts, integrity, nodes,
+    notifications, pki, placement, policies, projects, rebalance, rebuild, recovery, replicas, snapshots,
+    trash, volumes,
 };
 pub use size::Size;
 pub use state::{Outcome, Rejection, State};

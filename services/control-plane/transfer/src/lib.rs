@@ -1,4 +1,4 @@
-//! The transfer processes, through which `ashlard` accesses backup targets (BACKUP B13).
+//! The transfer processes, through which `ashlard` accesses backup targets (BACKUP B13) and sends notifications.
 //!
 //! A target's replies are parsed by a large amount of code, and its file system can hang. Each target therefore has a
 //! child process, which only stores and fetches objects. `ashlard` does not trust that process, and gives it neither
@@ -11,10 +11,12 @@
 //! | `process` | `ashlard` | starting, watching and ending one process |
 //! | `protocol` | both | the messages and their limits |
 //! | `worker` | the child | its main function |
+//! | `notification` | the child | sending mail, and calling a webhook |
 //! | `sandbox` | the child | its privileges, memory and files |
 //! | `system_calls` | the child | its seccomp filter |
 
 mod bucket;
+mod notification;
 mod process;
 mod protocol;
 mod sandbox;
@@ -25,6 +27,7 @@ mod tests;
 mod worker;
 
 pub use bucket::ProcessBucket;
+pub use notification::{MailRoute, Notification, Route};
 pub use process::Settings;
 pub use supervisor::{Supervisor, TransferCounts, TransferStatus};
 pub use worker::run_worker;

@@ -21,7 +21,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::bucket::{Call, Caller, Inbox, checked_error, printable};
-use crate::protocol::{Confinement, Frame, LookupResult, Message, Operation, Request, Setup, receive, send};
+use crate::notification::Notification;
+use crate::protocol::{
+    Assignment, Confinement, Frame, LookupResult, Message, Operation, Request, Setup, receive, send,
+};
 
 /// Time between two checks for canceled calls. It bounds how long an abandoned upload continues (BACKUP B4).
 const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,6 +69,8 @@ pub struct Settings {
     pub(crate) directory_timeout: Duration,
     /// Time without calls after which a process is ended.
     pub(crate) idle_timeout: Duration,
+    /// Time in which a notification must be accepted.
+    pub(crate) notification_timeout: Duration,
     pub(crate) bugs: Bugs,
 }
 
@@ -79,8 +84,23 @@ impl Settings {
             silence_timeout: Duration::from_secs(15),
             directory_timeout: Duration::from_secs(300),
             idle_timeout: Duration::from_secs(60),
+            notification_timeout: Duration::from_secs(30),
             bugs: Bugs::NONE,
         }
+    }
+}
+
+/// What a process is started for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Directory,
+    S3,
+    Notification,
+}
+
+impl Role {
+    pub(crate) fn of(location: &Location) -> Self {
+        if location.directory().is_some() { Self::Directory } else { Self::S3 }
     }
 }
 
@@ -175,12 +195,12 @@ pub(crate) struct Process {
     writer: OwnedWriteHalf,
     output: UnixStream,
     calls: Mutex<Calls>,
-    is_directory: bool,
+    role: Role,
 }
 
-fn is_inherited(variable: &OsStr, is_directory: bool) -> bool {
+fn is_inherited(variable: &OsStr, role: Role) -> bool {
     let name = variable.to_string_lossy().to_ascii_uppercase();
-    (name.starts_with("AWS_") && !is_directory) || VARIABLES.contains(&name.as_str())
+    (name.starts_with("AWS_") && role == Role::S3) || VARIABLES.contains(&name.as_str())
 }
 
 /// Returns this process's end of a new socket pair, and the child's.
@@ -194,8 +214,7 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 }
 
 impl Process {
-    pub(crate) fn spawn(settings: &Settings, location: &Location) -> io::Result<Self> {
-        let is_directory = location.directory().is_some();
+    pub(crate) fn spawn(settings: &Settings, role: Role) -> io::Result<Self> {
         let (socket, input) = socket_pair()?;
         let (output, errors) = socket_pair()?;
         // Libraries, and whatever started `ashlard`, may have left descriptors inheritable.
@@ -204,7 +223,7 @@ impl Process {
             .arg0("ashlar-transfer")
             .args(&settings.arguments)
             .env_clear()
-            .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name, is_directory)))
+            .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name, role)))
             // Each further arena would reserve 64 MiB of the limited address space.
             .env("MALLOC_ARENA_MAX", "1")
             .stdin(input)
@@ -216,23 +235,16 @@ impl Process {
         let (reader, writer) = socket.into_split();
         let calls =
             Calls { pending: BTreeMap::new(), next_id: 0, used_at: Instant::now(), waiting_since: None };
-        Ok(Self {
-            child,
-            reader: BufReader::new(reader),
-            writer,
-            output,
-            calls: Mutex::new(calls),
-            is_directory,
-        })
+        Ok(Self { child, reader: BufReader::new(reader), writer, output, calls: Mutex::new(calls), role })
     }
 
     /// Waits until the process has entered its sandbox and opened the target.
     pub(crate) async fn set_up(&mut self, setup: Setup, settings: &Settings) -> Result<Confinement, Ending> {
         let exchange = async {
-            send::<Setup>(&mut self.writer, setup.into()).await?;
+            send::<Assignment>(&mut self.writer, Assignment::Target(setup).into()).await?;
             receive::<Message>(&mut self.reader).await
         };
-        let limit = if self.is_directory { settings.silence_timeout } else { S3_SETUP_TIMEOUT };
+        let limit = if self.role == Role::Directory { settings.silence_timeout } else { S3_SETUP_TIMEOUT };
         match timeout(limit, exchange).await.map_err(|_| Ending::Silent(limit))??.header {
             Message::Ready(result) => result.map_err(|error| Ending::Refused(checked_error(error, None))),
             _ => Err(Ending::InvalidMessage),
@@ -241,7 +253,7 @@ impl Process {
 
     /// Passes `first` and further calls to the process, until it must be ended.
     pub(crate) async fn serve(&mut self, first: Call, inbox: &mut Inbox, settings: &Settings) -> Ending {
-        let is_directory = self.is_directory;
+        let is_directory = self.role == Role::Directory;
         let (lookups, mut requested) = mpsc::channel::<Lookup>(1);
         let (result_sender, results) = mpsc::channel(1);
         let look_up = async {
@@ -279,6 +291,23 @@ impl Process {
             Err(ending) = read_messages(&mut self.reader, calls, lookups, settings.silence_timeout) => ending,
             ending = watch => ending,
             ending = look_up => ending,
+        }
+    }
+
+    /// Has the process send a notification, and returns its verdict. The caller must limit the time.
+    pub(crate) async fn notify(&mut self, notification: Notification) -> Result<Result<(), String>, Ending> {
+        send::<Assignment>(&mut self.writer, Assignment::Notification(notification).into()).await?;
+        loop {
+            match receive::<Message>(&mut self.reader).await?.header {
+                Message::Alive => {}
+                // The tokens of the node's cloud role are only for S3.
+                Message::Lookup(lookup @ Lookup::Addresses(_)) => {
+                    let result = LocalLookups.look_up(lookup).await;
+                    send::<Request>(&mut self.writer, Request::LookupResult(result).into()).await?;
+                }
+                Message::Notified(result) => return Ok(result.map_err(|error| printable(&error))),
+                _ => return Err(Ending::InvalidMessage),
+            }
         }
     }
 
@@ -366,7 +395,7 @@ async fn read_messages(
             Message::Reply { id, result } => calls.lock().complete(id, result.map(|()| payload)),
             Message::Lookup(lookup) => lookups.try_send(lookup).map_err(|_| Ending::InvalidMessage)?,
             Message::Outdated => return Err(Ending::Outdated),
-            Message::Ready(_) => return Err(Ending::InvalidMessage),
+            Message::Ready(_) | Message::Notified(_) => return Err(Ending::InvalidMessage),
         }
     }
 }

@@ -13,6 +13,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use crate::notification::Notification;
+
 /// Maximum size of a header. The largest has the settings of a target, of which JSON may escape every byte.
 const HEADER_BYTES_MAX: usize = 1 << 20;
 
@@ -32,6 +34,14 @@ pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) type LookupResult = Result<String, String>;
 
 /// The first frame from `ashlard`.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Assignment {
+    Target(Setup),
+    /// The process sends it, and replies with [`Message::Notified`].
+    Notification(Notification),
+}
+
+/// The target that a process serves.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub(crate) location: Location,
@@ -84,6 +94,8 @@ pub(crate) enum Message {
     Lookup(Lookup),
     /// The reply to [`Operation::Check`] if the path no longer leads to the directory that the sandbox admits.
     Outdated,
+    /// Whether the receiver has accepted a notification.
+    Notified(Result<(), String>),
 }
 
 /// How much of its sandbox a process has.

@@ -10,13 +10,14 @@ use ashlar_io::Bug;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{Call, Inbox, ProcessBucket};
-use crate::process::{Ending, Pending, Process, Settings};
+use crate::notification::Notification;
+use crate::process::{Ending, Pending, Process, Role, Settings};
 use crate::protocol::{Confinement, Operation, Setup};
 
-/// Number of processes of a node, including those that do not exit. A cluster has up to 64 targets.
+/// Number of processes of a node, including those that do not exit. A cluster has up to 64 targets and 16 receivers.
 const PROCESSES_MAX: usize = 160;
 
 /// The same for one location. The second takes over if the first is stuck in a file system that was since replaced.
@@ -109,6 +110,30 @@ impl Supervisor {
         result.map(|_| bucket)
     }
 
+    /// Sends a notification from a new process, within 30 s. The future must not be dropped before a shutdown.
+    ///
+    /// # Errors
+    /// Returns why the receiver has not accepted it. After a timeout, it may have.
+    pub async fn notify(&self, notification: Notification) -> Result<(), String> {
+        let Shared { settings, processes, .. } = &*self.shared;
+        let permit =
+            Arc::clone(processes).try_acquire_owned().map_err(|_| "too many transfer processes exist")?;
+        let mut process = Process::spawn(settings, Role::Notification)
+            .map_err(|error| format!("the transfer process failed to start: {error}"))?;
+        let result = timeout(settings.notification_timeout, process.notify(notification)).await;
+        let exit = process.kill().await;
+        tokio::spawn(async move {
+            process.reap().await;
+            drop(permit);
+        });
+        match result {
+            Ok(Ok(verdict)) => verdict,
+            Ok(Err(Ending::Exited)) => Err(format!("the transfer process ended with {exit}")),
+            Ok(Err(_)) => Err("the transfer process sent an invalid message, and was killed".to_owned()),
+            Err(_) => Err(format!("the receiver did not respond for {:?}", settings.notification_timeout)),
+        }
+    }
+
     pub(crate) fn bucket(&self, location: Location) -> ProcessBucket {
         let mut buckets = self.buckets.lock();
         let position = buckets.iter().position(|(known, _)| *known == location);
@@ -167,7 +192,7 @@ impl Target {
             return self.fail_queued(first, &BackupError::Unreachable(cause.to_owned()));
         }
         let setup = Setup { location: self.location.clone(), protected: (shared.protected)().await };
-        let mut process = match Process::spawn(settings, &self.location) {
+        let mut process = match Process::spawn(settings, Role::of(&self.location)) {
             Ok(process) => process,
             Err(error) => {
                 shared.status.0.lock().counts.crashes += 1;

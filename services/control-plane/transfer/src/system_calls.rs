@@ -69,6 +69,10 @@ const NETWORK: &[c_long] = &[
     libc::SYS_getpeername,
     libc::SYS_getsockname,
     libc::SYS_getsockopt,
+    // For a blocking `connect` with a timeout.
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_poll,
+    libc::SYS_ppoll,
     libc::SYS_setsockopt,
 ];
 

@@ -16,7 +16,9 @@ use tempfile::TempDir;
 
 use crate::protocol::{Confinement, Frame, Message, send};
 use crate::system_calls::{self, Access};
-use crate::{ProcessBucket, Settings, Supervisor, TransferCounts, TransferStatus, sandbox};
+use crate::{
+    Notification, ProcessBucket, Route, Settings, Supervisor, TransferCounts, TransferStatus, sandbox,
+};
 
 /// Tells a test that it runs in a process of its own, and where its files are.
 const ROOT_VARIABLE: &str = "ASHLAR_SANDBOX_ROOT";
@@ -131,9 +133,14 @@ struct Scripted {
 }
 
 impl Scripted {
-    /// Each process becomes ready, waits for its first call, and runs `script`. The file `frame` has `frame`, and
-    /// `alive` has a heartbeat.
+    /// Each process becomes ready, waits for its first call, and runs `script`.
     async fn new(script: &str, frame: Frame<Message>) -> Self {
+        // The bandwidth limit precedes the first call, and the zeroes in the length of that end a line for `grep`.
+        Self::without_setup(&format!("cat ready; grep -qz LimitBandwidth; {script}"), frame).await
+    }
+
+    /// Each process runs `script`. The file `frame` has `frame`, and `alive` has a heartbeat.
+    async fn without_setup(script: &str, frame: Frame<Message>) -> Self {
         let directory = tempfile::tempdir().expect("create directory");
         let ready = Message::Ready(Ok(Confinement::Complete));
         for (name, frame) in [("frame", frame), ("ready", ready.into()), ("alive", Message::Alive.into())] {
@@ -141,14 +148,16 @@ impl Scripted {
             send(&mut bytes, frame).await.expect("encode frame");
             fs::write(directory.path().join(name), bytes).expect("write frame");
         }
-        // The bandwidth limit precedes the first call, and the zeroes in the length of that end a line for `grep`.
-        let start = "exec >&0; cat ready; grep -qz LimitBandwidth";
         let settings = Settings {
             program: "/bin/sh".into(),
-            arguments: vec!["-c".to_owned(), format!("cd {}; {start}; {script}", directory.path().display())],
+            arguments: vec![
+                "-c".to_owned(),
+                format!("cd {}; exec >&0; {script}", directory.path().display()),
+            ],
             silence_timeout: Duration::from_secs(3),
             directory_timeout: Duration::from_secs(4),
             idle_timeout: Duration::from_millis(200),
+            notification_timeout: Duration::from_secs(3),
             bugs: std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs"),
         };
         let status = TransferStatus::default();
@@ -249,4 +258,20 @@ async fn hostile_messages_fail_only_the_calls() {
     Scripted::new("yes", Message::Alive.into()).await.expect_failed_read("invalid message").await;
     let listing = Scripted::new(&send_frame, reply(Ok(()), &b"0 \n".repeat(3 << 20))).await;
     assert!(listing.bucket().list("volumes").await.is_err_and(|error| error.to_string().contains("invalid")));
+}
+
+#[tokio::test]
+async fn process_of_a_notification_gets_no_token_and_cannot_hang() {
+    let cases: [(&str, Frame<Message>, &str); 4] = [
+        ("cat frame", Message::Lookup(Lookup::WebIdentityToken).into(), "invalid message"),
+        ("cat frame", Message::Notified(Err("a\x1b\nb".to_owned())).into(), "a  b"),
+        ("exit 7", Message::Alive.into(), "exit status: 7"),
+        ("true", Message::Alive.into(), "did not respond"),
+    ];
+    for (script, frame, cause) in cases {
+        let receiver = Scripted::without_setup(&format!("{script}; {STAY_ALIVE}"), frame).await;
+        let route = Route::Webhook { url: String::new(), json: String::new() };
+        let result = receiver.supervisor.notify(Notification { route, ca_certificates: None }).await;
+        assert!(result.as_ref().is_err_and(|error| error.contains(cause)), "{result:?}");
+    }
 }

@@ -18,9 +18,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{Instant, timeout};
 
+use crate::notification::{Notification, Sender};
 use crate::protocol::{
-    CALLS_MAX, Confinement, Frame, HEARTBEAT_INTERVAL, LookupResult, Message, Operation, Request, Setup,
-    encode_listing, receive, send,
+    Assignment, CALLS_MAX, Confinement, Frame, HEARTBEAT_INTERVAL, LookupResult, Message, Operation, Request,
+    Setup, encode_listing, receive, send,
 };
 use crate::system_calls::Access;
 use crate::{sandbox, system_calls};
@@ -78,9 +79,19 @@ fn exit(error: &io::Error) -> ! {
 async fn serve() -> io::Result<Infallible> {
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
-    let (reader, mut writer) = UnixStream::from_std(socket)?.into_split();
+    let (reader, writer) = UnixStream::from_std(socket)?.into_split();
     let mut reader = BufReader::new(reader);
-    let setup = receive::<Setup>(&mut reader).await?.header;
+    match receive::<Assignment>(&mut reader).await?.header {
+        Assignment::Target(setup) => serve_target(setup, reader, writer).await,
+        Assignment::Notification(notification) => serve_notification(notification, reader, writer).await,
+    }
+}
+
+async fn serve_target(
+    setup: Setup,
+    reader: BufReader<OwnedReadHalf>,
+    mut writer: OwnedWriteHalf,
+) -> io::Result<Infallible> {
     let directory = setup.location.directory().map(Path::to_owned);
     let (pending, requested) = mpsc::channel(CALLS_MAX);
     let opened = open(setup, ParentLookups(pending)).await;
@@ -106,6 +117,41 @@ async fn open(setup: Setup, lookups: ParentLookups) -> Result<(ObjectBucket, Con
     let bucket = ObjectBucket::open_with_lookups(location, Arc::new(lookups)).await?;
     system_calls::restrict(access)?;
     Ok((bucket, confinement))
+}
+
+async fn serve_notification(
+    notification: Notification,
+    mut reader: BufReader<OwnedReadHalf>,
+    writer: OwnedWriteHalf,
+) -> io::Result<Infallible> {
+    let (pending, requested) = mpsc::channel(1);
+    let (messages, outgoing) = mpsc::channel(1);
+    let (result_sender, results) = mpsc::channel(1);
+    spawn_local(forward_lookups(requested, messages.clone(), results));
+    spawn_local(async move {
+        let result = notify(notification, ParentLookups(pending)).await;
+        // Fails only while the process exits.
+        let _ = messages.send(Message::Notified(result).into()).await;
+    });
+    let read_results = async {
+        loop {
+            if let Request::LookupResult(result) = receive::<Request>(&mut reader).await?.header {
+                result_sender.try_send(result).map_err(io::Error::other)?;
+            }
+        }
+    };
+    tokio::select! {
+        result = write_messages(writer, outgoing) => result,
+        result = read_results => result,
+    }
+}
+
+/// Enters the sandbox and sends a notification. No connection is made before the sandbox is complete.
+async fn notify(notification: Notification, lookups: ParentLookups) -> Result<(), String> {
+    sandbox::enter(None, &[]).map_err(|error| error.to_string())?;
+    let sender = Sender::new(notification, Arc::new(lookups))?;
+    system_calls::restrict(Access::Network).map_err(|error| error.to_string())?;
+    sender.send().await
 }
 
 async fn write_messages(

@@ -50,7 +50,7 @@ pub use collection::LiveObjects;
 pub use damage::{ChainMark, Damage};
 pub use error::BackupError;
 pub use key::{Digest, Key};
-pub use lookup::{LocalLookups, Lookup, Lookups};
+pub use lookup::{LocalLookups, Lookup, Lookups, Resolver};
 pub use lost_ranges::{LOST_RANGES_MAX, LostRanges};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};

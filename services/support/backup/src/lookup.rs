@@ -57,7 +57,7 @@ impl Lookups for LocalLookups {
 }
 
 /// Resolves the names of an HTTP client.
-pub(crate) struct Resolver(pub(crate) Arc<dyn Lookups>);
+pub struct Resolver(pub Arc<dyn Lookups>);
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {

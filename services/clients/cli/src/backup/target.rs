@@ -1,12 +1,11 @@
 //! `ashlar backup target`. Secrets come from files and the environment, because any user can see a command line.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::describe::backup_target;
 use ashlar_client::display::parse_interval;
-use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{InvalidValue, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
@@ -16,6 +15,7 @@ use ashlar_proto::v1::{
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
+use crate::option_file::read;
 use crate::wait::WaitArgs;
 
 /// Manage the directories and buckets that store backups
@@ -137,16 +137,6 @@ fn parse_verify_interval(text: &str) -> Result<u32, InvalidValue> {
     match parse_interval(text)? {
         0 => Err(InvalidValue::new("interval", text, "at least 1s, or off")),
         seconds => Ok(seconds),
-    }
-}
-
-/// Reads a file that must not be empty, which would turn encryption off.
-fn read(path: Option<&Path>) -> Outcome<String> {
-    let Some(path) = path else { return Ok(String::new()) };
-    let action = format!("reading {}", path.display());
-    match fs::read_to_string(path).map_err(|error| Failure::file(&action, &error))?.trim() {
-        "" => Err(Failure::usage(action, "the file is empty")),
-        text => Ok(text.to_owned()),
     }
 }
 

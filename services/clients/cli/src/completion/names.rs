@@ -15,11 +15,12 @@ use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
+use ashlar_proto::v1::notification_service_client::NotificationServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::{
     ListBackupTargetsRequest, ListBackupsRequest, ListCredentialsRequest, ListDevicesRequest,
-    ListHostsRequest, ListOperationsRequest, ListPoliciesRequest, ListSnapshotsRequest,
+    ListHostsRequest, ListOperationsRequest, ListPoliciesRequest, ListReceiversRequest, ListSnapshotsRequest,
 };
 use tonic::Status;
 
@@ -48,6 +49,7 @@ pub(super) enum Kind {
     Host,
     Policy,
     Target,
+    Receiver,
     Operation,
     Project,
     Credential,
@@ -70,6 +72,7 @@ impl Kind {
             "HOST" | "NQN" => Self::Host,
             "POLICY" => Self::Policy,
             "TARGET" => Self::Target,
+            "RECEIVER" => Self::Receiver,
             "OPERATION" => Self::Operation,
             "PROJECT" => Self::Project,
             "CREDENTIAL" => Self::Credential,
@@ -161,6 +164,10 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
                 .list_backup_targets(ListBackupTargetsRequest::default())
                 .await?;
             all.into_inner().targets.into_iter().map(|target| target.display_name).collect()
+        }
+        Kind::Receiver => {
+            let all = NotificationServiceClient::new(channel).list_receivers(ListReceiversRequest {}).await?;
+            all.into_inner().receivers.into_iter().map(|receiver| receiver.display_name).collect()
         }
         Kind::Operation => {
             let all = OperationServiceClient::new(channel)

@@ -27,7 +27,7 @@ const SECTIONS: [Section; 5] = [
     },
     Section {
         heading: "Cluster commands",
-        commands: &["cluster", "node", "device", "pool", "operation", "rebalance"],
+        commands: &["cluster", "node", "device", "pool", "operation", "rebalance", "notification"],
     },
     Section {
         heading: "Policy and access commands",

@@ -8,6 +8,7 @@ use ashlar_cipher::{CipherError, KeyId, Keyring, MasterKey, Purpose, Wrapped, Ze
 use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::encryption::{self, EncryptionCommand};
 use ashlar_control::ids::NodeId;
+use ashlar_control::notifications::ReceiverSecret;
 use ashlar_control::report::{KeyringReport, STALE_AFTER};
 use ashlar_control::revision::StateRevision;
 use ashlar_control::{Command, State};
@@ -30,7 +31,9 @@ fn outdated_secrets(state: &State, current: KeyId) -> BTreeMap<&Wrapped, Purpose
     let targets = state.backups.targets.values();
     let targets =
         targets.filter_map(|target| Some((target.wrapped_secrets.as_ref()?, Purpose::BackupTarget)));
-    volumes.chain(targets).filter(|(wrapped, _)| wrapped.master_key != current).collect()
+    let receivers =
+        state.receivers.values().filter_map(|receiver| Some((receiver.wrapped_secret()?, Purpose::Receiver)));
+    volumes.chain(targets).chain(receivers).filter(|(wrapped, _)| wrapped.master_key != current).collect()
 }
 
 pub(crate) struct MasterKeys<E: Environment> {
@@ -111,6 +114,7 @@ impl<E: Environment> MasterKeys<E> {
         // The health model reports a missing key.
         if let Ok(current) = self.keyring().get(settings.current) {
             self.wrap_targets(&state, current).await?;
+            self.wrap_receivers(&state, current).await?;
             self.rewrap(&state, current).await?;
         }
         confirmed
@@ -135,6 +139,16 @@ impl<E: Environment> MasterKeys<E> {
             let plain = Zeroizing::new(serde_json::to_vec(secrets)?);
             let secrets = current.wrap(&plain, Purpose::BackupTarget, self.node.env().entropy())?;
             let change = EncryptionCommand::WrapTarget { name: name.clone(), secrets };
+            self.node.commit(Command::Encryption(change)).await?;
+        }
+        Ok(())
+    }
+
+    async fn wrap_receivers(&self, state: &State, current: &MasterKey) -> Result<(), AgentError> {
+        for (name, receiver) in &state.receivers {
+            let Some(ReceiverSecret::Plain(plain)) = &receiver.settings.secret else { continue };
+            let secret = current.wrap(plain.0.as_bytes(), Purpose::Receiver, self.node.env().entropy())?;
+            let change = EncryptionCommand::WrapReceiver { name: name.clone(), secret };
             self.node.commit(Command::Encryption(change)).await?;
         }
         Ok(())

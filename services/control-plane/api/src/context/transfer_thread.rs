@@ -1,6 +1,6 @@
-//! The thread that runs imports, exports and backups.
+//! The thread that runs imports, exports, backups and notifications.
 //!
-//! They copy and compress bulk data, which must not delay API calls. The thread and the blocking pool that it starts
+//! Most copy and compress bulk data, which must not delay API calls. The thread and the blocking pool that it starts
 //! have a lower priority. Calls to other members are made on the API's runtime, because a connection stays on the
 //! runtime that first used it, and the handlers share it.
 
@@ -37,6 +37,7 @@ use uuid::Uuid;
 
 use super::Api;
 use super::call_slots::{CallSlots, SLOTS};
+use crate::features::notifications::delivery;
 use crate::features::snapshots::layers::transfer_remotely;
 use crate::scoping::project_slots::ProjectSlots;
 
@@ -90,6 +91,7 @@ impl TransferThread {
                 tokio::select! {
                     () = admitted.for_each_concurrent(None, |call| call) => {}
                     () = workflows::backups::run_backup_jobs(&client, client.api.agent.local().node) => {}
+                    () = delivery::run(&client, &client.api, &client.supervisor) => {}
                     _ = ended => {}
                 }
             });
@@ -138,6 +140,10 @@ pub(crate) struct TransferClient {
 }
 
 impl TransferClient {
+    pub(crate) fn supervisor(&self) -> &Supervisor {
+        &self.supervisor
+    }
+
     /// Runs `call` on the API's runtime, for as long as the result is awaited.
     async fn on_api_runtime<T: Send + 'static, F>(&self, call: impl FnOnce(Api) -> F) -> Result<T, Status>
     where

@@ -15,6 +15,7 @@ mod hosts;
 mod integrity;
 mod latency;
 pub(crate) mod nodes;
+pub(crate) mod notifications;
 mod operations;
 mod policies;
 mod projects;

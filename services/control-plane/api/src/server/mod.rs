@@ -36,6 +36,7 @@ use ashlar_proto::v1::image_service_server::ImageServiceServer;
 use ashlar_proto::v1::key_service_server::KeyServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
+use ashlar_proto::v1::notification_service_server::NotificationServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
 use ashlar_proto::v1::policy_service_server::PolicyServiceServer;
 use ashlar_proto::v1::project_service_server::ProjectServiceServer;
@@ -175,6 +176,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(Scoped::new(api, HostServiceServer::new))
         .add_service(Scoped::new(api, ImageServiceServer::new))
         .add_service(Scoped::new(api, KeyServiceServer::new))
+        .add_service(Scoped::new(api, NotificationServiceServer::new))
         .add_service(Scoped::new(api, OperationServiceServer::new))
         .add_service(Scoped::new(api, PolicyServiceServer::new))
         .add_service(Scoped::new(api, ProjectServiceServer::new))

@@ -8,8 +8,8 @@ use crate::invariants::{self, Violation};
 use crate::projects::{self, ProjectCommand};
 use crate::state::{Outcome, Rejection, State};
 use crate::{
-    backups, cluster, credentials, encryption, failover, gray_failure, health, hosts, integrity, nodes, pki,
-    policies, rebalance, reconcile, recovery, replicas, snapshots, trash, volumes,
+    backups, cluster, credentials, encryption, failover, gray_failure, health, hosts, integrity, nodes,
+    notifications, pki, policies, rebalance, reconcile, recovery, replicas, snapshots, trash, volumes,
 };
 
 pub(crate) use batches::{apply_batch, check_count};
@@ -111,6 +111,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::Trash(command) => atomically(state, |next| trash::apply(next, command))?,
         Command::Integrity(command) => atomically(state, |next| integrity::apply(next, command))?,
         Command::Encryption(command) => encryption::apply(state, command)?,
+        Command::Notification(command) => notifications::apply(state, command)?,
         Command::Project(ProjectCommand { name, change }) => projects::apply(state, name, *change)?,
         Command::Node(command) => nodes::apply(state, command)?,
         Command::GrayFailure(command) => gray_failure::apply(state, command)?,

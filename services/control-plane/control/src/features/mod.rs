@@ -21,6 +21,7 @@ pub mod gray_failure;
 pub mod hosts;
 pub mod integrity;
 pub mod nodes;
+pub mod notifications;
 pub mod pki;
 pub mod placement;
 pub mod policies;

@@ -23,8 +23,8 @@ use crate::ids::{DeviceId, PoolId, VolumeId};
 use crate::pki::{self, PkiView};
 use crate::volumes::{self, VolumeHealth, adoption_condition};
 use crate::{
-    ClusterView, backups, cluster, encryption, failover, gray_failure, hosts, nodes, policies, projects,
-    rebuild, snapshots, trash,
+    ClusterView, backups, cluster, encryption, failover, gray_failure, hosts, nodes, notifications, policies,
+    projects, rebuild, snapshots, trash,
 };
 
 pub use changes::HealthChanges;
@@ -51,6 +51,7 @@ const RULES: &[Rule] = &[
     encryption::check_health,
     gray_failure::check_health,
     crate::integrity::check_scrubs,
+    notifications::check_health,
     policies::check_health,
     projects::check_health,
     rebuild::check_health,

@@ -27,6 +27,7 @@ use crate::health::{ConditionKey, IncidentKey, IncidentRecord, PastIncidents};
 use crate::hosts::Registration;
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
 use crate::nodes::{Device, Node, Pool, SchedulingState};
+use crate::notifications::Receiver;
 use crate::pki::{CaGeneration, CertificateAuthority, MemberKey};
 use crate::policies::Policy;
 use crate::projects::{DeletedProject, Project};
@@ -129,6 +130,8 @@ pub struct State {
     pub backups: Backups,
     /// The shared policies by name. The records of the volumes that they cover have copies.
     pub policies: Table<String, Arc<Policy>>,
+    /// The receivers of notifications by name.
+    pub receivers: Table<String, Receiver>,
     /// The latest error of each reconciliation that keeps failing.
     pub failures: Table<FailureKey, String>,
     /// The health conditions that have lasted, with the time of their record. Never an input to the health rules.
@@ -188,6 +191,7 @@ impl State {
             node_reports: None,
             backups: Backups::default(),
             policies: Table::default(),
+            receivers: Table::default(),
             failures: Table::default(),
             conditions: Table::default(),
             incidents: Table::default(),

@@ -151,6 +151,7 @@ impl State {
         changes.take("backup_series", &mut self.backups.series)?;
         changes.take("backup", &mut self.backups.complete)?;
         changes.take("policy", &mut self.policies)?;
+        changes.take("receiver", &mut self.receivers)?;
         changes.take("failure", &mut self.failures)?;
         changes.take("condition", &mut self.conditions)?;
         changes.take("incident", &mut self.incidents)?;
@@ -218,6 +219,7 @@ impl State {
         put_all("backup_series", &self.backups.series, &mut rows)?;
         put_all("backup", &self.backups.complete, &mut rows)?;
         put_all("policy", &self.policies, &mut rows)?;
+        put_all("receiver", &self.receivers, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
         put_all("condition", &self.conditions, &mut rows)?;
         put_all("incident", &self.incidents, &mut rows)?;
@@ -288,6 +290,7 @@ impl State {
                 b"backup_series" => restore(&mut state.backups.series, key, value),
                 b"backup" => restore(&mut state.backups.complete, key, value),
                 b"policy" => restore(&mut state.policies, key, value),
+                b"receiver" => restore(&mut state.receivers, key, value),
                 b"failure" => restore(&mut state.failures, key, value),
                 b"condition" => restore(&mut state.conditions, key, value),
                 b"incident" => restore(&mut state.incidents, key, value),

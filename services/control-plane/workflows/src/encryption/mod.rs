@@ -19,7 +19,7 @@ use crate::client::{Client, observe};
 use crate::execution::submit;
 
 /// Converts the error of an operation with the keyring of this node.
-pub(crate) fn cipher_status(error: CipherError) -> Status {
+pub fn cipher_status(error: CipherError) -> Status {
     match error {
         CipherError::MissingKey(_) => {
             Reason::MasterKeyMissing.status(format!("{error} of the contacted node; see `ashlar key list`"))

@@ -8,6 +8,7 @@ use ashlar_io::Bug;
 use super::{EncryptionCommand, EncryptionSettings, VolumeEncryption};
 use crate::apply::check_count;
 use crate::backups::BackupTarget;
+use crate::notifications::{ReceiverSecret, ReceiverSettings};
 use crate::revision::MasterKeyGeneration;
 use crate::state::{ClusterChange, EventKind, Rejection, State, invalid};
 
@@ -31,6 +32,14 @@ pub(crate) fn apply(state: &mut State, change: &EncryptionCommand) -> Result<(),
                 && target.secrets.take_if(|plain| !plain.is_empty()).is_some()
             {
                 target.wrapped_secrets = Some(secrets.clone());
+            }
+        }
+        EncryptionCommand::WrapReceiver { name, secret } => {
+            check_current(state, secret)?;
+            if let Some(receiver) = state.receivers.get_mut(name)
+                && matches!(receiver.settings.secret, Some(ReceiverSecret::Plain(_)))
+            {
+                receiver.settings.secret = Some(ReceiverSecret::Wrapped(secret.clone()));
             }
         }
     }
@@ -85,6 +94,17 @@ pub(crate) fn check_target(state: &State, target: &BackupTarget) -> Result<(), R
     Ok(())
 }
 
+/// The same for the secret of a receiver.
+pub(crate) fn check_receiver(state: &State, settings: &ReceiverSettings) -> Result<(), Rejection> {
+    match (&settings.secret, state.encryption) {
+        (Some(ReceiverSecret::Plain(_)), Some(encryption)) => {
+            Err(Rejection::StaleEpoch { epoch: encryption.generation.0 })
+        }
+        (Some(ReceiverSecret::Wrapped(secret)), _) => check_current(state, secret).map(drop),
+        _ => Ok(()),
+    }
+}
+
 fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejection> {
     check_count(secrets)?;
     let mut replacements = BTreeMap::new();
@@ -107,6 +127,14 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
     for (name, &(new, _)) in Vec::from_iter(targets) {
         if let Some(target) = state.backups.targets.get_mut(&name) {
             target.wrapped_secrets = Some(new.clone());
+        }
+    }
+    let receivers = state.receivers.iter();
+    let receivers = receivers
+        .filter_map(|(name, receiver)| Some((name.clone(), replacements.get(receiver.wrapped_secret()?)?)));
+    for (name, &(new, _)) in Vec::from_iter(receivers) {
+        if let Some(receiver) = state.receivers.get_mut(&name) {
+            receiver.settings.secret = Some(ReceiverSecret::Wrapped(new.clone()));
         }
     }
     if let Some(settings) = &mut state.encryption {

@@ -24,10 +24,12 @@ pub enum EncryptionCommand {
         name: String,
         secrets: Wrapped,
     },
+    /// The same for the secret of a receiver of notifications.
+    WrapReceiver { name: String, secret: Wrapped },
 }
 
 impl EncryptionCommand {
     pub(crate) fn is_idempotent(&self) -> bool {
-        matches!(self, Self::MarkStored { .. } | Self::Rewrap { .. } | Self::WrapTarget { .. })
+        !matches!(self, Self::Activate { .. })
     }
 }

@@ -35,6 +35,6 @@ pub struct VolumeEncryption {
 pub struct KeyUsage {
     /// Number of volumes, including hidden ones and those awaiting adoption.
     pub volumes: u32,
-    /// Number of backup targets.
+    /// Number of backup targets and receivers of notifications.
     pub targets: u32,
 }

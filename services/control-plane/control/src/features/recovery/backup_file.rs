@@ -1,7 +1,7 @@
 //! Control plane backup format: the full state as text that can be diffed and searched (CONTROL C13).
 //!
 //! A backup has the certificate of the cluster CA, but not its key. Join tokens and credentials appear only as hashes.
-//! Host keys and the secrets of backup targets are omitted (CONTROL C24).
+//! Host keys and the secrets of backup targets and receivers are omitted (CONTROL C24).
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
 //! value.
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::cluster::UnsupportedFeatureLevel;
-use crate::hosts;
 use crate::revision::StateRevision;
 use crate::state::{Row, RowError, State};
+use crate::{hosts, notifications};
 
 /// Format version. Increment it for any change to the header or the layout. The rows follow the feature level.
 const VERSION: u32 = 3;
@@ -74,6 +74,7 @@ impl Backup {
         let mut state = self.state.clone();
         hosts::omit_host_keys(&mut state);
         state.backups.omit_secrets();
+        notifications::omit_secrets(&mut state);
         let rows = state.rows()?;
         let mut lines = Vec::new();
         for Row { key, value } in &rows {
