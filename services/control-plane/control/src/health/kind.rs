@@ -94,9 +94,7 @@ kinds! {
     /// Blocks of a volume, of its snapshots or of those that it inherits from have no valid data on any in-sync
     /// replica. Clears when they are repaired, overwritten or accepted.
     VolumeDataLost: Critical,
-    /// A replicated volume is down to one in-sync replica, and no resync is about to restore all the others.
-    VolumeNoRedundancy: Warning,
-    /// A volume has fewer in-sync replicas than requested, but more than one.
+    /// A volume has fewer in-sync replicas than requested, and no resync is about to restore all the others.
     VolumeDegraded: Warning,
     /// A volume has fewer in-sync replicas than requested, and all the others are being resynced or rebuilt.
     VolumeResyncing: Warning,
@@ -125,10 +123,8 @@ kinds! {
     /// A node's keyring file lacks a master key that is in use. The node cannot serve the volumes of that key, at the
     /// latest after its next restart.
     MasterKeyMissing: Warning,
-    /// A device is absent, or was detached after I/O errors.
+    /// A device is absent or was detached after I/O errors, or part of it is unusable.
     DeviceMissing: Warning,
-    /// Part of an attached device is unusable.
-    DeviceDamaged: Warning,
     /// A drive reports a defect, or refuses writes. It is drained and removed if its data fits elsewhere.
     DeviceFailing: Warning,
     /// A drive is too hot or too cold, or has used up its rated endurance.
@@ -213,7 +209,6 @@ impl Kind {
             | Self::MasterKeyMissing
             | Self::VolumeStatusUnknown
             | Self::VolumeStalled
-            | Self::VolumeNoRedundancy
             | Self::VolumeDegraded
             | Self::VolumeResyncing => true,
             Self::MemberDiverged
@@ -241,7 +236,6 @@ impl Kind {
             | Self::VolumeCongested
             | Self::WriteThroughSlow
             | Self::DeviceMissing
-            | Self::DeviceDamaged
             | Self::DeviceFailing
             | Self::DeviceAtRisk
             | Self::DeviceMetadataLost

@@ -280,7 +280,7 @@ fn pool_is_critical_only_if_writes_can_fail() {
         (80, 20, None, &[][..]),
         (99, 1, None, &["PoolNearFull pool n1/p1: 1 MiB of 100 MiB"]),
         (49, 1, None, &["PoolFull"]),
-        (1, 1, Some("lane stopped"), &["DeviceDamaged device n1:/x: lane stopped"]),
+        (1, 1, Some("lane stopped"), &["DeviceMissing device n1:/x: lane stopped"]),
         (0, 0, Some("missing"), &["DeviceMissing"]),
     ] {
         report(&mut seen, 1, |report| {

@@ -40,7 +40,7 @@ impl VolumeHealth {
         match condition.kind {
             Kind::VolumeUnavailable | Kind::VolumeLocked | Kind::VolumeStalled => Self::Unavailable,
             Kind::VolumeStatusUnknown | Kind::MemberFailed => Self::Unknown,
-            Kind::VolumeDegraded | Kind::VolumeNoRedundancy | Kind::VolumeSlow => Self::Degraded,
+            Kind::VolumeDegraded | Kind::VolumeSlow => Self::Degraded,
             Kind::VolumeResyncing => Self::Resyncing,
             kind if kind.severity() == Severity::Critical => Self::Degraded,
             _ => Self::Healthy,
@@ -560,8 +560,6 @@ impl<'a> VolumeCheck<'a> {
         }
         let (kind, remedy) = if is_recovering {
             (Kind::VolumeResyncing, "wait; `ashlar operation list` shows the progress")
-        } else if fewest <= 1 {
-            (Kind::VolumeNoRedundancy, restore)
         } else {
             (Kind::VolumeDegraded, restore)
         };

@@ -64,7 +64,7 @@ pub(super) fn group<'a>(
 }
 
 fn is_lack_of_redundancy(kind: Kind) -> bool {
-    matches!(kind, Kind::VolumeNoRedundancy | Kind::VolumeDegraded | Kind::VolumeResyncing)
+    matches!(kind, Kind::VolumeDegraded | Kind::VolumeResyncing)
 }
 
 fn blocks_tasks(condition: &Condition) -> bool {

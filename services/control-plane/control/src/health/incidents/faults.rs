@@ -52,7 +52,6 @@ const SKIPS_SNAPSHOTS: &str =
 const FAULTS: &[Fault] = &[
     Fault::new(Kind::NodeDown, "is down", USES_OTHER_REPLICAS).losing_replicas(),
     Fault::new(Kind::DeviceMissing, "has failed or is missing", USES_OTHER_REPLICAS).losing_replicas(),
-    Fault::new(Kind::DeviceDamaged, "is damaged", "uses the other replicas").losing_replicas(),
     Fault::new(Kind::DeviceFailing, "is failing", "moves its data to other devices, if it fits")
         .losing_replicas(),
     Fault::new(Kind::DeviceMetadataLost, "has lost metadata", "repairs its blocks from other replicas"),

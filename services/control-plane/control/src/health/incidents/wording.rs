@@ -31,7 +31,6 @@ fn adjective(kind: Kind) -> Option<&'static str> {
         Kind::HostPathMissing => "unreachable for a host",
         Kind::VolumeIoErrors => "failing requests",
         Kind::VolumeDataLost => "missing data",
-        Kind::VolumeNoRedundancy => "without redundancy",
         Kind::VolumeDegraded => "degraded",
         Kind::VolumeResyncing => "resyncing",
         Kind::VolumeSlow | Kind::VolumeCongested => "slow",

@@ -53,7 +53,7 @@ fn redundancy_counts_reachable_replicas_against_the_requested_number() {
     expect(
         &seen,
         VolumeHealth::Degraded,
-        &["QuorumAtRisk", "NodeDown node n2", "NoRedundancy volume v1: 1 of 3"],
+        &["QuorumAtRisk", "NodeDown node n2", "Degraded volume v1: 1 of 3"],
     );
 }
 

@@ -54,7 +54,6 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let report = node_report.and_then(|node_report| node_report.summary.devices.get(id));
         let failure = report.and_then(|report| report.failure.as_deref());
         if (device.is_missing || failure.is_some()) && !awaits_resources(view, *id, device) {
-            let kind = if is_detached(device, report) { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let add = add_device(view.state, device.pool);
             let mut remedy = format!(
                 "reattach the device or, if it is permanently lost, {add} and run `ashlar device remove {id}`"
@@ -76,7 +75,7 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             if let Some(start) = report.and_then(|report| report.rebuild_start) {
                 cause += &format!("; for replicas that fit elsewhere, {start}");
             }
-            found.push(kind.on(Object::Device(*id), cause, remedy));
+            found.push(Kind::DeviceMissing.on(Object::Device(*id), cause, remedy));
         }
         let Some(report) = report else { continue };
         if !report.warnings.is_empty() {
