@@ -3,18 +3,40 @@
 groups:
   - name: ashlar
     rules:
-      - record: cluster:ashlar_conditions:count
+      # Without a leader, the incidents of nodes become part of the outage. They are kept for a minute, so that an
+      # election does not restart their alerts. An incident may then have several series.
+      - record: incident:ashlar_open:info
         expr: >-
-          max by (cluster, kind, severity) (ashlar_health_conditions
-          and on (cluster, instance) ashlar_control_leader == 1)
-          or max by (cluster, kind, severity) (ashlar_health_conditions
+          group by (cluster, id, kind, severity, summary) (
+          ashlar_incident and on (cluster, instance) ashlar_control_leader == 1
+          or (ashlar_incident or max_over_time(ashlar_incident{kind!="NoLeader"}[1m]))
           unless on (cluster) ashlar_control_leader == 1)
-      - record: object:ashlar_condition:present
+
+      # Replicated volumes that have one in-sync replica, and no resync that is about to restore all the others. Zero
+      # rather than absent, because `min_over_time` ignores gaps.
+      - record: cluster:ashlar_volumes_without_redundancy:count
         expr: >-
-          max by (cluster, kind, object) (ashlar_health_condition
-          and on (cluster, instance) ashlar_control_leader == 1)
-          or max by (cluster, kind, object) (ashlar_health_condition
-          unless on (cluster) ashlar_control_leader == 1)
+          count by (cluster) (ashlar_volume_replicas{state="in_sync"} == 1
+          and ignoring (state) ashlar_volume_replicas{state="desired"} > 1
+          unless ignoring (state, health) ashlar_volume_health{health="resyncing"})
+          or 0 * group by (cluster) (up{job="ashlar"})
+
+      # The incidents that page: critical ones, nodes that are down, and the cause of a lasting lack of redundancy. No
+      # metric names that cause, so the first of these that exists is taken: a node that is down, the other faults that
+      # cost replicas, a planned absence (which does not page), and any other incident.
+      - record: incident:ashlar_urgent:info
+        expr: >-
+          group by (cluster, id) (
+          incident:ashlar_open:info{severity="critical", kind!="NoLeader"}
+          or incident:ashlar_open:info{severity="warning", kind="NodeDown"}
+          or (
+          incident:ashlar_open:info{severity!="planned", kind=~"NodeDown|NoLeader"}
+          or on (cluster) incident:ashlar_open:info{severity!="planned",
+          kind=~"DeviceMissing|DeviceFailing|DeviceSlow|NodeSlow|NodeUnstable|PoolFull|VolumeDegraded"}
+          or on (cluster) incident:ashlar_open:info{severity="planned", kind!="NodeCordoned"}
+          or on (cluster) incident:ashlar_open:info
+          ) and incident:ashlar_open:info{severity="warning"}
+          and on (cluster) min_over_time(cluster:ashlar_volumes_without_redundancy:count[9m]) > 0)
 
       - record: cluster:ashlar_volumes:count
         expr: max by (cluster) (sum by (cluster, instance) (ashlar_cluster_volumes))
@@ -25,11 +47,6 @@ groups:
           and on (cluster, instance) ashlar_control_leader == 1)
           or max by (cluster) (ashlar_cluster_volumes{state="unavailable"}
           unless on (cluster) ashlar_control_leader == 1)
-
-      - record: cluster:ashlar_degraded_volumes:count
-        expr: >-
-          max by (cluster) (ashlar_cluster_degraded_volumes and on (cluster, instance) ashlar_control_leader == 1)
-          or max by (cluster) (ashlar_cluster_degraded_volumes unless on (cluster) ashlar_control_leader == 1)
 
       # Availability SLO: below 0.1% over 30 days.
       - record: cluster:ashlar_unavailable_volumes:ratio

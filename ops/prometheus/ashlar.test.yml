@@ -1,21 +1,385 @@
 # Checks that each alert fires when expected and not earlier. Run with `promtool test rules ashlar.test.yml`.
 rule_files: [ashlar.rules.yml, ashlar.alerts.yml]
 evaluation_interval: 1m
+group_eval_order: [ashlar, ashlar-incidents, ashlar-nodes, ashlar-volumes, ashlar-devices, ashlar-budgets]
 tests:
-  - name: AshlarNodeDown
+  - name: a dead node with degraded volumes and a quorum at risk gives one alert
     interval: 1m
     input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="NodeDown", object="node b"}'
-        values: '_x11 1x11'
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="c"}'
+        values: '1x9 0x80'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '2x9 1x80'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="QuorumAtRisk"}'
+        values: '0x9 1x80'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDegraded"}'
+        values: '0x9 1x80'
+      - series: 'ashlar_cluster_failovers_total{cluster="main", instance="a"}'
+        values: '0x9 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NodeDown", severity="warning",
+          summary="node c is down"}
+        values: '_x10 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="4", kind="NodeDown", severity="warning",
+          summary="node c is down"}
+        values: '_x10 1x80'
+    promql_expr_test:
+      - expr: &firing count by (alertname, id, severity) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
     alert_rule_test:
-      - { alertname: AshlarNodeDown, eval_time: 11m }
-      - alertname: AshlarNodeDown
-        eval_time: 14m
+      - alertname: AshlarIncident
+        eval_time: 11m
         exp_alerts:
-          - exp_labels: { cluster: main, object: 'node b', severity: page }
+          - exp_labels: { cluster: main, id: '4', severity: page }
             exp_annotations:
-              summary: 'node b is unreachable'
-              runbook_url: docs/runbooks/AshlarNodeDown.md
+              summary: >-
+                [warning] node c is down (incident 4, NodeDown);
+                1 volume(s) in the cluster have only one in-sync replica
+              runbook_url: docs/runbooks/AshlarIncident.md
+
+  - name: planned maintenance gives no alert, and does not make another incident page
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="c"}'
+        values: '1x9 0x80'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '2x9 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NodeDown", severity="planned",
+          summary="node c is down"}
+        values: '_x10 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="5", kind="PoolNearFull", severity="warning",
+          summary="pool a/fast is nearly full"}
+        values: '_x70 1x20'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 30m }
+      - { expr: *firing, eval_time: 69m }
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="5", severity="ticket"}', value: 1 }
+
+  - name: a loss of the quorum gives one alert, even if the nodes number it differently
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x9 0x80'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="c"}'
+        values: '1x9 0x80'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '2x9 1x80'
+      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
+        values: '0x9 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NoLeader", severity="critical",
+          summary="the control plane has no quorum"}
+        values: '_x10 1x80'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="5", kind="NoLeader", severity="critical",
+          summary="the control plane has no leader"}
+        values: '_x10 1x80'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 10m }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="AshlarNoLeader", severity="page"}', value: 1 }
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{alertname="AshlarNoLeader", severity="page"}', value: 1 }
+    alert_rule_test:
+      - alertname: AshlarNoLeader
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { cluster: main, severity: page }
+            exp_annotations:
+              summary: '[critical] the control plane has no quorum (incident 4)'
+              runbook_url: docs/runbooks/AshlarNoLeader.md
+
+  - name: the view of an isolated node counts only once there is no leader
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x9 0x10'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x20'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="4", kind="NoLeader", severity="critical",
+          summary="the control plane has no leader"}
+        values: '1x20'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 10m }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="AshlarNoLeader", severity="page"}', value: 1 }
+
+  - name: a new leader, summary or kind does not restart the wait for a ticket
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x4 0x20'
+      - series: 'ashlar_control_leader{cluster="main", instance="b"}'
+        values: '0x5 1x20'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x25'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NetworkSlow", severity="warning",
+          summary="node c has slow or lossy links"}
+        values: '1x4 stale'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="5", kind="NoLeader", severity="critical",
+          summary="the control plane has no leader"}
+        values: '_x5 1 stale'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="4", kind="NetworkPathDown", severity="warning",
+          summary="node c has lost a network link"}
+        values: '_x6 1x20'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m }
+      - { expr: *firing, eval_time: 14m }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+    alert_rule_test:
+      - alertname: AshlarIncident
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { cluster: main, id: '4', severity: ticket }
+            exp_annotations:
+              summary: '[warning] node c has lost a network link (incident 4, NetworkPathDown)'
+              runbook_url: docs/runbooks/AshlarIncident.md
+
+  - name: a page outlasts a gap and a change of severity, and a short recovery gets no ticket
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NodeDown", severity="warning",
+          summary="node c is down"}
+        values: '1x4 stale 1x3 stale'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NodeDown", severity="critical",
+          summary="node c is down"}
+        values: '_x10 1x9 stale'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="VolumeResyncing", severity="warning",
+          summary="volumes are still recovering from the fault or absence of node c"}
+        values: '_x20 1x70'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+      - { expr: *firing, eval_time: 21m }
+      - { expr: *firing, eval_time: 40m }
+
+  - name: a resync gets a ticket after an hour
+    interval: 1m
+    input_series:
+      - series: 'ashlar_incident{cluster="main", instance="a", id="4", kind="VolumeResyncing", severity="warning"}'
+        values: '1x60'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x60'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m }
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+
+  - name: a critical incident of any kind pages, and other incidents keep their tickets
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x30'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x30'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="ScrubOverdue", severity="warning",
+          summary="node b has ScrubOverdue"}
+        values: '1x30'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="5", kind="VolumeDataLost", severity="critical",
+          summary="volume db is missing data"}
+        values: '_x20 1x10'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+      - expr: *firing
+        eval_time: 21m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+          - { labels: '{alertname="AshlarIncident", id="5", severity="page"}', value: 1 }
+
+  - name: a failed device pages once a volume has had one replica for 10 minutes
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '2x19 1x70'
+      - series: 'ashlar_device_errors_total{cluster="main", instance="b", device="d"}'
+        values: '0 1x90'
+      - series: 'ashlar_device_failed{cluster="main", instance="b", device="d"}'
+        values: '0 1x90'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="3", kind="NodeCordoned", severity="planned",
+          summary="node c is out of service"}
+        values: '1x90'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="DeviceMissing", severity="warning",
+          summary="device b:/dev/x has failed or is missing"}
+        values: '1x90'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="5", kind="BackupOverdue", severity="warning",
+          summary="volume db has BackupOverdue"}
+        values: '_x40 1x50'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 14m }
+      - expr: *firing
+        eval_time: 29m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+          - { labels: '{alertname="AshlarIncident", id="5", severity="ticket"}', value: 1 }
+
+  - name: a lack of redundancy pages whatever its cause, but not during a resync
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '1x90'
+      - series: 'ashlar_volume_health{cluster="main", instance="a", volume="v", health="resyncing"}'
+        values: '1x19 stale'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="3", kind="NodeCordoned", severity="planned",
+          summary="node b is out of service"}
+        values: '1x90'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="StateDiskDegraded", severity="warning",
+          summary="node c has a slow or full system disk"}
+        values: '1x90'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 29m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="ticket"}', value: 1 }
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+
+  - name: a dead node and a failed device page once for the lack of redundancy
+    interval: 1m
+    input_series:
+      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
+        values: '1x30'
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x30'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="desired"}'
+        values: '2x90'
+      - series: 'ashlar_volume_replicas{cluster="main", instance="a", volume="v", state="in_sync"}'
+        values: '1x30'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="4", kind="NodeDown", severity="warning",
+          summary="node c is down"}
+        values: '1x30'
+      - series: >-
+          ashlar_incident{cluster="main", instance="a", id="5", kind="DeviceMissing", severity="warning",
+          summary="device b:/dev/x has failed or is missing"}
+        values: '1x30'
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+          - { labels: '{alertname="AshlarIncident", id="5", severity="ticket"}', value: 1 }
+
+  - name: a failed member has an alert of its own only while no other node reports it
+    interval: 1m
+    input_series:
+      - series: 'up{job="ashlar", cluster="main", instance="a"}'
+        values: '1x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="MemberFailed"}'
+        values: '0x9 1x20'
+      - series: 'ashlar_control_leader{cluster="main", instance="b"}'
+        values: '_x20 1x10'
+      - series: >-
+          ashlar_incident{cluster="main", instance="b", id="4", kind="NodeDown", severity="warning",
+          summary="node a is down"}
+        values: '_x20 1x10'
+    promql_expr_test:
+      - { expr: *firing, eval_time: 10m }
+      - expr: *firing
+        eval_time: 21m
+        exp_samples:
+          - { labels: '{alertname="AshlarIncident", id="4", severity="page"}', value: 1 }
+    alert_rule_test:
+      - alertname: AshlarMemberFailed
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { cluster: main, severity: page }
+            exp_annotations:
+              summary: 'The Raft member has failed on 1 node(s), and no other node reports on the cluster'
+              runbook_url: docs/runbooks/AshlarMemberFailed.md
 
   - name: AshlarNodeRestarting (ticket)
     interval: 1m
@@ -98,117 +462,6 @@ tests:
               summary: 'The processes that access backup targets keep failing on a'
               runbook_url: docs/runbooks/AshlarTransferProcessFailing.md
 
-  - name: AshlarVolumesUnavailable (page)
-    interval: 1m
-    input_series:
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
-        values: '0x10 3x10'
-    alert_rule_test:
-      - { alertname: AshlarVolumesUnavailable, eval_time: 11m }
-      - alertname: AshlarVolumesUnavailable
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: '3 volume(s) are unavailable; host I/O is blocked'
-              runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
-
-  - name: the view of an isolated node counts only once there is no leader
-    interval: 1m
-    input_series:
-      - series: 'ashlar_control_leader{cluster="main", instance="a"}'
-        values: '1x10 0x10'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="a", state="unavailable"}'
-        values: '0x20'
-      - series: 'ashlar_cluster_volumes{cluster="main", instance="b", state="unavailable"}'
-        values: '2x20'
-      - series: 'ashlar_health_conditions{cluster="main", instance="b", kind="NoLeader"}'
-        values: '1x20'
-      - series: 'ashlar_health_condition{cluster="main", instance="b", kind="NodeDown", object="node a"}'
-        values: '1x20'
-    alert_rule_test:
-      - { alertname: AshlarNoLeader, eval_time: 11m }
-      - { alertname: AshlarNodeDown, eval_time: 11m }
-      - { alertname: AshlarVolumesUnavailable, eval_time: 11m }
-      - alertname: AshlarVolumesUnavailable
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: '2 volume(s) are unavailable; host I/O is blocked'
-              runbook_url: docs/runbooks/AshlarVolumesUnavailable.md
-
-  - name: AshlarHealthCritical
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeIoErrors", severity="critical"}'
-        values: '0x10 1x11'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NoLeader", severity="critical"}'
-        values: '1x40'
-    alert_rule_test:
-      - { alertname: AshlarHealthCritical, eval_time: 11m }
-      - alertname: AshlarHealthCritical
-        eval_time: 14m
-        exp_alerts:
-          - exp_labels: { cluster: main, kind: VolumeIoErrors, severity: page }
-            exp_annotations:
-              summary: '1 VolumeIoErrors condition(s)'
-              runbook_url: docs/runbooks/AshlarHealthCritical.md
-
-  - name: AshlarHealthWarning
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NodeSlow", severity="warning"}'
-        values: '0x10 1x25'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NodeDown", severity="warning"}'
-        values: '1x40'
-    alert_rule_test:
-      - { alertname: AshlarHealthWarning, eval_time: 25m }
-      - alertname: AshlarHealthWarning
-        eval_time: 28m
-        exp_alerts:
-          - exp_labels: { cluster: main, kind: NodeSlow, severity: ticket }
-            exp_annotations:
-              summary: '1 NodeSlow condition(s)'
-              runbook_url: docs/runbooks/AshlarHealthWarning.md
-
-  - name: AshlarNoRedundancy
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeNoRedundancy"}'
-        values: '0x10 1x20'
-    alert_rule_test:
-      - { alertname: AshlarNoRedundancy, eval_time: 20m }
-      - alertname: AshlarNoRedundancy
-        eval_time: 23m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: '1 volume(s) have only one in-sync replica'
-              runbook_url: docs/runbooks/AshlarNoRedundancy.md
-
-  - name: AshlarVolumesDegraded
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDegraded"}'
-        values: '0x10 2x70'
-      # The second volume is unavailable, as is the only one of the other cluster.
-      - series: 'ashlar_cluster_degraded_volumes{cluster="main", instance="a"}'
-        values: '0x10 1x70'
-      - series: 'ashlar_health_conditions{cluster="other", instance="b", kind="VolumeNoRedundancy"}'
-        values: '1x81'
-      - series: 'ashlar_cluster_degraded_volumes{cluster="other", instance="b"}'
-        values: '0x81'
-    alert_rule_test:
-      - { alertname: AshlarVolumesDegraded, eval_time: 70m }
-      - alertname: AshlarVolumesDegraded
-        eval_time: 73m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: ticket }
-            exp_annotations:
-              summary: '1 volume(s) have been degraded for an hour'
-              runbook_url: docs/runbooks/AshlarVolumesDegraded.md
-
   - name: AshlarResyncStalled (ticket)
     interval: 1m
     input_series:
@@ -226,37 +479,6 @@ tests:
               summary: 'Resync of 1 volume(s) has made no progress for 30 minutes'
               runbook_url: docs/runbooks/AshlarResyncStalled.md
 
-  - name: AshlarFailover (info)
-    interval: 1m
-    input_series:
-      - series: 'ashlar_cluster_failovers_total{cluster="main", instance="a"}'
-        values: '0x10 10x30'
-    alert_rule_test:
-      - { alertname: AshlarFailover, eval_time: 10m }
-      - alertname: AshlarFailover
-        eval_time: 12m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: info }
-            exp_annotations:
-              summary: 'About 10 volume(s) failed over to a new primary'
-              runbook_url: docs/runbooks/AshlarFailover.md
-
-  - name: AshlarDataLost
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="VolumeDataLost"}'
-        values: '0x10 1x10 0x20'
-    alert_rule_test:
-      - { alertname: AshlarDataLost, eval_time: 35m }
-      - { alertname: AshlarDataLost, eval_time: 10m }
-      - alertname: AshlarDataLost
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: '1 volume(s) have blocks without an intact replica'
-              runbook_url: docs/runbooks/AshlarDataLost.md
-
   - name: AshlarCorruption (ticket)
     interval: 1m
     input_series:
@@ -272,21 +494,6 @@ tests:
               summary: 'Corrupt blocks detected in volumes served by a'
               runbook_url: docs/runbooks/AshlarCorruption.md
 
-  - name: AshlarDeviceFailed
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="DeviceMissing", object="device b:/dev/x"}'
-        values: '_x11 1x15'
-    alert_rule_test:
-      - { alertname: AshlarDeviceFailed, eval_time: 15m }
-      - alertname: AshlarDeviceFailed
-        eval_time: 18m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'device b:/dev/x', severity: ticket }
-            exp_annotations:
-              summary: 'device b:/dev/x is missing or has failed'
-              runbook_url: docs/runbooks/AshlarDeviceFailed.md
-
   - name: AshlarDeviceErrors (ticket)
     interval: 1m
     input_series:
@@ -301,21 +508,6 @@ tests:
             exp_annotations:
               summary: 'Device d on a is returning I/O errors'
               runbook_url: docs/runbooks/AshlarDeviceErrors.md
-
-  - name: AshlarDeviceSlow
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="DeviceSlow", object="device b:/dev/x"}'
-        values: '_x11 1x15'
-    alert_rule_test:
-      - { alertname: AshlarDeviceSlow, eval_time: 15m }
-      - alertname: AshlarDeviceSlow
-        eval_time: 18m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'device b:/dev/x', severity: ticket }
-            exp_annotations:
-              summary: 'device b:/dev/x is much slower than its peers'
-              runbook_url: docs/runbooks/AshlarDeviceSlow.md
 
   - name: AshlarPoolFilling (ticket)
     interval: 1m
@@ -352,135 +544,6 @@ tests:
         values: '1000x60 _x240'
     alert_rule_test:
       - { alertname: AshlarPoolFilling, eval_time: 4h }
-
-  - name: AshlarPoolFull
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="PoolFull", object="pool b/fast"}'
-        values: '_x11 1x11'
-    alert_rule_test:
-      - { alertname: AshlarPoolFull, eval_time: 11m }
-      - alertname: AshlarPoolFull
-        eval_time: 14m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'pool b/fast', severity: page }
-            exp_annotations:
-              summary: 'pool b/fast has almost no unreserved space left'
-              runbook_url: docs/runbooks/AshlarPoolFull.md
-
-  - name: AshlarSnapshotLimitNear
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="SnapshotIndexLarge", object="node b"}'
-        values: '_x11 1x30'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="SnapshotIndexLarge", severity="warning"}'
-        values: '0x10 1x30'
-    alert_rule_test:
-      - { alertname: AshlarSnapshotLimitNear, eval_time: 25m }
-      - { alertname: AshlarHealthWarning, eval_time: 30m }
-      - alertname: AshlarSnapshotLimitNear
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'node b', severity: ticket }
-            exp_annotations:
-              summary: 'node b is close to a limit for snapshots or clones'
-              runbook_url: docs/runbooks/AshlarSnapshotLimitNear.md
-
-  - name: AshlarBackupDamaged
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="BackupDamaged", object="volume db"}'
-        values: '_x11 1x30'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="BackupDamaged", severity="warning"}'
-        values: '0x10 1x30'
-    alert_rule_test:
-      - { alertname: AshlarBackupDamaged, eval_time: 25m }
-      - { alertname: AshlarHealthWarning, eval_time: 30m }
-      - alertname: AshlarBackupDamaged
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'volume db', severity: ticket }
-            exp_annotations:
-              summary: 'Backups of volume db are damaged or unverified, or its restore has skipped damage'
-              runbook_url: docs/runbooks/AshlarBackupDamaged.md
-
-  - name: AshlarBackupBehind
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="BackupOverdue", object="volume db"}'
-        values: '_x11 1x30'
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="BackupOverdue", severity="warning"}'
-        values: '0x10 1x30'
-    alert_rule_test:
-      - { alertname: AshlarBackupBehind, eval_time: 25m }
-      - { alertname: AshlarHealthWarning, eval_time: 30m }
-      - alertname: AshlarBackupBehind
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'volume db', severity: ticket }
-            exp_annotations:
-              summary: 'The backups or the restore of volume db are failing or late'
-              runbook_url: docs/runbooks/AshlarBackupBehind.md
-
-  - name: AshlarNoLeader
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="NoLeader"}'
-        values: '0x10 1x11'
-    alert_rule_test:
-      - { alertname: AshlarNoLeader, eval_time: 11m }
-      - alertname: AshlarNoLeader
-        eval_time: 14m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: page }
-            exp_annotations:
-              summary: 'The control plane has no leader: no volume can fail over'
-              runbook_url: docs/runbooks/AshlarNoLeader.md
-
-  - name: AshlarQuorumAtRisk
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="QuorumAtRisk"}'
-        values: '0x10 1x15'
-    alert_rule_test:
-      - { alertname: AshlarQuorumAtRisk, eval_time: 15m }
-      - alertname: AshlarQuorumAtRisk
-        eval_time: 18m
-        exp_alerts:
-          - exp_labels: { cluster: main, severity: ticket }
-            exp_annotations:
-              summary: 'The control plane will lose quorum if one more voter fails'
-              runbook_url: docs/runbooks/AshlarQuorumAtRisk.md
-
-  - name: AshlarMemberFailed (ticket)
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="MemberFailed"}'
-        values: '0x10 1x10'
-    alert_rule_test:
-      - { alertname: AshlarMemberFailed, eval_time: 11m }
-      - alertname: AshlarMemberFailed
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: { cluster: main, instance: a, severity: ticket }
-            exp_annotations:
-              summary: 'The Raft member on a has failed'
-              runbook_url: docs/runbooks/AshlarMemberFailed.md
-
-  - name: AshlarCredentialExpiring
-    interval: 1m
-    input_series:
-      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="CredentialExpiring", object="credential csi"}'
-        values: '_x11 1x10'
-    alert_rule_test:
-      - { alertname: AshlarCredentialExpiring, eval_time: 10m }
-      - alertname: AshlarCredentialExpiring
-        eval_time: 13m
-        exp_alerts:
-          - exp_labels: { cluster: main, object: 'credential csi', severity: ticket }
-            exp_annotations:
-              summary: 'credential csi has expired or expires within 14 days'
-              runbook_url: docs/runbooks/AshlarCredentialExpiring.md
 
   - name: AshlarAvailabilityBudget (page)
     interval: 1m

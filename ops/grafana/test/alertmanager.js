@@ -11,7 +11,7 @@ export async function startAlertmanager(example) {
   const notifications = [];
   const receiver = createServer(async (request, response) => {
     const { groupLabels, alerts } = JSON.parse(await text(request));
-    const names = alerts.map(({ labels }) => labels.alertname).sort();
+    const names = alerts.map(({ labels }) => `${labels.alertname}${labels.id ? `/${labels.id}` : ''}`).sort();
     notifications.push(`${request.url.slice(1)} ${groupLabels.cluster}: ${names.join(' ')}`);
     response.end();
   });

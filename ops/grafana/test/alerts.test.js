@@ -10,6 +10,7 @@ import { lintExpression } from './lint.js';
 
 const repoPath = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
 const ALERTS = readFileSync(repoPath('ops/prometheus/ashlar.alerts.yml'), 'utf8');
+const RULES = readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8');
 const NAMES = new Set([...ALERTS.matchAll(/- alert: (\w+)/g)].map(([, name]) => name));
 
 test('each alert fires when expected and not earlier', () => {
@@ -18,21 +19,22 @@ test('each alert fires when expected and not earlier', () => {
   for (const name of NAMES) assert.match(tested, new RegExp(`- alertname: ${name}\n`), name);
 });
 
-test('each alert has a runbook, and each runbook an alert', () => {
+test('each alert has a runbook, and the other runbooks are linked from that of incidents', () => {
   const linked = new Set([...ALERTS.matchAll(/runbook_url: docs\/runbooks\/(\w+)\.md/g)].map(([, name]) => name));
-  const runbooks = readdirSync(repoPath('docs/runbooks')).map((file) => file.replace('.md', ''));
   assert.deepEqual([...linked].sort(), [...NAMES].sort());
-  assert.deepEqual(runbooks.sort(), [...NAMES].sort());
+  const index = readFileSync(repoPath('docs/runbooks/AshlarIncident.md'), 'utf8');
+  for (const [, name] of index.matchAll(/\]\((\w+)\.md\)/g)) linked.add(name);
+  const runbooks = readdirSync(repoPath('docs/runbooks')).map((file) => file.replace('.md', ''));
+  assert.deepEqual(runbooks.sort(), [...linked].sort());
 });
 
 test('rules use documented metrics according to their types', () => {
-  const rules = readFileSync(repoPath('ops/prometheus/ashlar.rules.yml'), 'utf8');
-  assert.deepEqual(lintExpression(`${ALERTS}${rules}`.replace(/(cluster|object|pool):\w+:\w+/g, '')), []);
+  assert.deepEqual(lintExpression(`${ALERTS}${RULES}`.replace(/(cluster|incident|pool):\w+:\w+/g, '')), []);
 });
 
-test('alerts select only documented condition kinds', () => {
+test('rules select only documented condition kinds', () => {
   const kinds = readFileSync(repoPath('docs/reference/health.md'), 'utf8');
-  for (const [, selected] of ALERTS.matchAll(/kind=~?"(.+?)"/g)) {
+  for (const [, selected] of `${ALERTS}${RULES}`.matchAll(/kind!?=~?"(.+?)"/g)) {
     for (const kind of selected.split('|')) assert.ok(kinds.includes(`| \`${kind}\` |`), kind);
   }
 });

@@ -142,7 +142,9 @@ function smartRules() {
 // Returns pending and firing alerts, except rate-dependent ones: the test machine may be slow, and a write burst
 // extrapolates to a full pool.
 const alerts = async () =>
-  (await prometheus.alerts()).filter(({ labels }) => !/Latency|Slow|Filling/.test(labels.kind ?? labels.alertname));
+  (await prometheus.alerts()).filter(({ labels, annotations }) => {
+    return !/Latency|Slow|Filling|StateDisk/.test(`${labels.alertname} ${annotations.summary}`);
+  });
 
 before(async () => {
   metrics = await startCluster();
@@ -243,26 +245,29 @@ test('a node failure shows in panels and pages once', async () => {
     return true;
   });
 
-  const consequences = ['VolumesUnavailable', 'NoMetrics', 'NoRedundancy', 'VolumesDegraded', 'QuorumAtRisk'];
-  const kinds = ['NodeDown', ...consequences, 'DeviceFailed', 'ConfigReloadFailed'];
-  const raised = await eventually('all alerts are raised', async () => {
+  const raised = await eventually('each fault has one alert', async () => {
     const found = await alerts();
-    const names = found.map(({ labels }) => labels.alertname);
-    for (const kind of kinds) assert.ok(names.includes(`Ashlar${kind}`), kind);
+    const described = found.map(({ labels, annotations }) => {
+      const [, kind = labels.alertname] = /\(incident \d+, (\w+)\)/.exec(annotations.summary) ?? [];
+      return `${kind} ${labels.severity}`;
+    });
+    assert.deepEqual(described.sort(), ['AshlarConfigReloadFailed ticket', 'DeviceMissing ticket', 'NodeDown page']);
     return found;
+  });
+  const [nodeAlert, deviceAlert] = ['NodeDown', 'DeviceMissing'].map((kind) => {
+    return raised.find(({ annotations }) => annotations.summary.includes(kind));
   });
   const { notifications, sendAlerts } = await startAlertmanager(repoPath('ops/prometheus/alertmanager.yml'));
   await sendAlerts(raised);
   const pages = () => notifications.filter((item) => item.startsWith('pager'));
   await eventually('a page is sent', () => pages().length);
   // Resend the alerts, as Prometheus does. The second cluster's page is a barrier: a duplicate would arrive before it.
-  const other = raised.find(({ labels }) => labels.alertname === 'AshlarNoRedundancy');
-  await sendAlerts([...raised, { ...other, labels: { ...other.labels, cluster: 'other' } }]);
+  await sendAlerts([...raised, { ...nodeAlert, labels: { ...nodeAlert.labels, cluster: 'other' } }]);
   await eventually('a second cluster pages separately', () => notifications.length > 2 && pages().length > 1);
   assert.deepEqual(notifications.sort(), [
-    'pager main: AshlarNodeDown AshlarVolumesUnavailable',
-    'pager other: AshlarNoRedundancy',
-    'tickets main: AshlarConfigReloadFailed AshlarDeviceFailed',
+    `pager main: AshlarIncident/${nodeAlert.labels.id}`,
+    `pager other: AshlarIncident/${nodeAlert.labels.id}`,
+    `tickets main: AshlarConfigReloadFailed AshlarIncident/${deviceAlert.labels.id}`,
   ]);
 });
 
