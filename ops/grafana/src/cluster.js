@@ -19,6 +19,13 @@ import {
 } from './panels.js';
 
 const STATUS = clusterView('ashlar_health_status');
+const AVAILABLE = clusterView('ashlar_cluster_available_bytes');
+
+// Counts the volumes that their primaries report with one in-sync replica of several.
+const WITHOUT_REDUNDANCY =
+  '(count(ashlar_volume_replicas{state="in_sync"} == 1' +
+  ' and ignoring (state) ashlar_volume_replicas{state="desired"} > 1' +
+  ' unless ignoring (state, health) ashlar_volume_health{health="resyncing"}) or vector(0))';
 
 // Unhealthy volumes according to their primaries.
 const REPORTED = withName(
@@ -38,6 +45,22 @@ const ifAllScraped = (expression) => `${expression} unless on () ${UP} == 0`;
 
 export default board('cluster', 'Cluster', 'Overview of cluster health, performance and capacity.', ['cluster'], {
   Health: [
+    tablePanel({
+      title: 'Incidents',
+      description: 'The open incidents. `ashlar status` adds their impact and remedies.',
+      unit: 'none',
+      queries: { incidents: clusterView('ashlar_incident', 'severity, summary, id') },
+      columns: { severity: 'Severity', summary: 'Summary', id: 'ID' },
+      span: 20,
+      height: 6,
+    }),
+    statPanel({
+      title: 'Available capacity',
+      description: 'Total size of the volumes with two replicas that still fit, as in `ashlar status`.',
+      unit: 'bytes',
+      queries: { available: AVAILABLE },
+      height: 6,
+    }),
     statPanel({
       title: 'Health',
       description: 'The worst health condition. A node that cannot be scraped is a warning.',
@@ -88,7 +111,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       title: 'Volumes without redundancy',
       description: 'Replicated volumes that are down to one in-sync replica and are not resyncing.',
       unit: 'short',
-      queries: { count: conditions('VolumeNoRedundancy') },
+      queries: { count: ifKnown(WITHOUT_REDUNDANCY) },
       colors: WARNING,
     }),
     statPanel({
@@ -102,7 +125,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       title: 'Failed devices',
       description: 'Missing or damaged devices. See the "Devices and pools" dashboard.',
       unit: 'short',
-      queries: { count: conditions('DeviceMissing', 'DeviceDamaged') },
+      queries: { count: conditions('DeviceMissing') },
       colors: WARNING,
     }),
     statPanel({
@@ -262,10 +285,10 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
   ],
   Capacity: [
     graphPanel({
-      title: 'Available capacity',
+      title: 'Available capacity over time',
       description: 'Total size of the volumes with two replicas that still fit, as in "ashlar status".',
       unit: 'bytes',
-      queries: { available: clusterView('ashlar_cluster_available_bytes') },
+      queries: { available: AVAILABLE },
       span: 24,
     }),
     graphPanel({

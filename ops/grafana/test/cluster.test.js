@@ -257,6 +257,9 @@ test('a node failure shows in panels and pages once', async () => {
   const [nodeAlert, deviceAlert] = ['NodeDown', 'DeviceMissing'].map((kind) => {
     return raised.find(({ annotations }) => annotations.summary.includes(kind));
   });
+  const rows = await panelSamples('cluster', 'Incidents');
+  const row = rows.find(({ metric }) => metric.id === nodeAlert.labels.id);
+  assert.deepEqual(row.metric, { id: nodeAlert.labels.id, severity: 'critical', summary: `node ${dead} is down` });
   const { notifications, sendAlerts } = await startAlertmanager(repoPath('ops/prometheus/alertmanager.yml'));
   await sendAlerts(raised);
   const pages = () => notifications.filter((item) => item.startsWith('pager'));

@@ -18,7 +18,7 @@ for (const board of BOARDS) {
 
 test('lint detects violations', () => {
   const broken = structuredClone(BOARDS[0]);
-  const [, panel, other] = broken.panels;
+  const [panel, other] = broken.panels.filter(({ type }) => type === 'stat');
   panel.id = other.id;
   panel.description = '';
   panel.fieldConfig.defaults.unit = 'apples';

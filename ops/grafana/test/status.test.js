@@ -14,10 +14,10 @@ const NODES = ['a', 'b', 'c'];
 // Node b is the leader and the primary of a volume with two replicas, which has never been scrubbed.
 const SITUATIONS = {
   healthy: {},
-  'one node down': { down: ['c'], found: { NodeDown: 1, QuorumAtRisk: 1, VolumeNoRedundancy: 1 } },
+  'one node down': { down: ['c'], found: { NodeDown: 1, QuorumAtRisk: 1, VolumeDegraded: 1 } },
   'quorum lost': { down: ['b', 'c'], found: { NoLeader: 1, NodeDown: 2, VolumeUnavailable: 1 } },
   'all down': { down: NODES },
-  'slow device': { found: { DeviceSlow: 1, VolumeNoRedundancy: 1 } },
+  'slow device': { found: { DeviceSlow: 1, VolumeDegraded: 1 } },
   'full pool': { found: { PoolFull: 1, VolumeIoErrors: 1 } },
   'missing device and nearly full pool': { found: { DeviceMissing: 1, PoolNearFull: 1 } },
   'bad network': { found: { NetworkPathDown: 2, NodeUnstable: 1, VolumeCongested: 1, HostStandbyMissing: 1 } },
@@ -25,6 +25,7 @@ const SITUATIONS = {
 
 // One cell per situation: the value of each query, or - for no data, and the initial of the color.
 const EXPECTED = `
+cluster: Available capacity         | 1 b   | 1 b   | - o   | - o | 1 b   | 1 b   | 1 b   | 1 b
 cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r   | 1 y   | 1 y
 cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g   | 0 g   | 0 g
 cluster: Unreachable nodes          | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g   | 0 g
@@ -77,6 +78,8 @@ function scrape(node, { down = [], found = {} }) {
   add('cluster_volumes', isUnavailable, 'state="unavailable"');
   add('cluster_degraded_volumes', ranks.length > 0 && !isUnavailable);
   if (found.VolumeUnavailable) add('health_condition', 1, 'kind="VolumeUnavailable",object="volume db"');
+  const [cause] = Object.keys(found);
+  if (cause) add('incident', 1, `id="4",kind="${cause}",severity="warning",summary="as seen by ${node}"`);
   for (const state of ['used', 'free']) add('device_space_bytes', 1, `state="${state}"`);
   for (const state of ['provisioned', 'capacity', 'trash']) add('pool_space_bytes', 1, `state="${state}"`);
   if (!found.NoLeader) add('cluster_available_bytes', 1);
@@ -91,7 +94,7 @@ function scrape(node, { down = [], found = {} }) {
   const addVolume = (name, value, labels = '') => add(`volume_${name}`, value, `volume="v",${labels}`);
   addVolume('health', 1, `health="${found.VolumeStalled ? 'unavailable' : ranks.length ? 'degraded' : 'healthy'}"`);
   addVolume('replicas', 2, 'state="desired"');
-  addVolume('replicas', found.VolumeNoRedundancy ? 1 : 2, 'state="in_sync"');
+  addVolume('replicas', found.VolumeDegraded ? 1 : 2, 'state="in_sync"');
   addVolume('blocks_total', 0, 'event="lost"');
   for (const [name, value] of Object.entries({ used_bytes: 4, size_bytes: 8 })) addVolume(name, value);
   addVolume('info', 1, 'name="db"');
@@ -142,6 +145,9 @@ for (const [column, [name, situation]] of Object.entries(SITUATIONS).entries()) 
     const health = { healthy: [], 'all down': [], 'quorum lost': ['unavailable'] }[name] ?? ['degraded'];
     const listed = health.map((state) => ({ labels: `{name="db",health="${state}"}`, value: 1 }));
     queries.push(query(`count by (name, health) (${expr('cluster: Unhealthy volumes')})`, listed));
+    const witness = name === 'quorum lost' ? 'a' : 'b';
+    const incident = { labels: `{id="4",severity="warning",summary="as seen by ${witness}"}`, value: 1 };
+    queries.push(query(expr('cluster: Incidents'), situation.found ? [incident] : []));
     for (const [title, value] of Object.entries({ Used: 0.5, Provisioned: 1 })) {
       queries.push(query(expr(`cluster: ${title} capacity`), dead.length ? [] : [{ labels: '{}', value }]));
     }
@@ -157,7 +163,7 @@ function shows(title, value, volume = 'v') {
 }
 
 test('a stalled volume with a missing replica is unavailable, and not also degraded', () => {
-  check({ found: { VolumeStalled: 1, VolumeNoRedundancy: 1 } }, [
+  check({ found: { VolumeStalled: 1, VolumeDegraded: 1 } }, [
     shows('volume: Health', 4),
     shows('cluster: Unavailable volumes', 1),
     shows('cluster: Degraded volumes', 0),
