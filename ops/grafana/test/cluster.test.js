@@ -422,7 +422,7 @@ test('runbook commands work', () => {
       try {
         execute();
       } catch (error) {
-        assert.match(error.message, /\d+ problems? found/);
+        assert.match(error.message, /\d+ incidents? found/);
       }
     } else execute();
   }
