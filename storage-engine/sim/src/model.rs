@@ -158,6 +158,8 @@ pub enum Durability {
 #[derive(Debug, Clone)]
 pub struct Model {
     durability: Durability,
+    /// See [`Self::set_loss_in_progress`].
+    is_loss_in_progress: bool,
     clock: u64,
     blocks: BTreeMap<u64, Register>,
     writes: BTreeMap<WriteId, Vec<u64>>,
@@ -169,6 +171,7 @@ impl Model {
     pub fn new(durability: Durability) -> Self {
         Self {
             durability,
+            is_loss_in_progress: false,
             clock: 0,
             blocks: BTreeMap::new(),
             writes: BTreeMap::new(),
@@ -358,9 +361,11 @@ impl Model {
         // All values restored by one rollback share a start time, so match on the value as well.
         let refuted: Vec<_> = refuted.map(|candidate| (candidate.invoked, candidate.value)).collect();
         register.current.retain(stays);
-        register
-            .after_power_loss
-            .retain(|candidate| !refuted.contains(&(candidate.invoked, candidate.value)));
+        if !self.is_loss_in_progress {
+            register
+                .after_power_loss
+                .retain(|candidate| !refuted.contains(&(candidate.invoked, candidate.value)));
+        }
         for candidate in register.current.iter_mut().chain(&mut register.after_power_loss) {
             if candidate.value == read && !candidate.certain {
                 candidate.certain = true;
@@ -394,6 +399,12 @@ impl Model {
         for register in self.blocks.values_mut() {
             register.lose_cache(now);
         }
+    }
+
+    /// Records whether a drive has lost its cache unnoticed. Until its node detaches it, a read can return an unflushed
+    /// write from memory, and so does not show that the drive has kept that write.
+    pub fn set_loss_in_progress(&mut self, is_in_progress: bool) {
+        self.is_loss_in_progress = is_in_progress;
     }
 
     /// Like [`Self::lose_cache`], but only for `blocks`.

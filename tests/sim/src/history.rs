@@ -81,6 +81,7 @@ impl History {
         if !volume.grants.has_hosts() || !volume.contents.is_complete() {
             self.flushes.forget();
         }
+        self.model.set_loss_in_progress(self.reset_replicas.values().any(|reset| !reset.has_returned));
         for (index, segment) in volume.segments.iter().enumerate() {
             self.observe_resets(segment);
             let mut kept = Vec::new();
