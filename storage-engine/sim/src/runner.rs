@@ -36,7 +36,7 @@ impl Plan {
 }
 
 /// Stack size of a thread that runs seeds. Without optimization, the nested futures of a node can exceed the default.
-const STACK_BYTES: usize = 16 << 20;
+pub const STACK_BYTES: usize = 16 << 20;
 
 /// Results of a batch of runs.
 #[derive(Debug, Clone, Default)]

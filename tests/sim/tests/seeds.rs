@@ -1,8 +1,10 @@
 //! Runs the scenarios with a few fixed seeds. `make sim` runs more.
 
+use std::thread;
+
 use ashlar_cluster_sim::{ClusterScenario, Profile, SCRIPTS, find, scenarios};
 use ashlar_io::Bugs;
-use ashlar_sim::runner::{Plan, Summary, run_seeds};
+use ashlar_sim::runner::{Plan, STACK_BYTES, Summary, run_seeds};
 use ashlar_sim::scenario::{Scenario, run};
 
 fn assert_passes(scenario: &dyn Scenario, seeds: u64) -> Summary {
@@ -193,7 +195,11 @@ fn raft_group_keeps_acknowledged_commands_with_more_seeds() {
 
 fn assert_is_deterministic(scenario: &dyn Scenario) {
     let hash = || run(scenario, 1, Bugs::NONE, 0).trace_hash;
-    assert_eq!(hash(), hash(), "{}", scenario.name());
+    let hashes = thread::scope(|scope| {
+        let thread = thread::Builder::new().stack_size(STACK_BYTES);
+        thread.spawn_scoped(scope, || [hash(), hash()]).expect("start thread").join().expect("run scenario")
+    });
+    assert_eq!(hashes[0], hashes[1], "{}", scenario.name());
 }
 
 #[test]
