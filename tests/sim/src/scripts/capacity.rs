@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_control::health::Kind;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::Request;
 use ashlar_control::rebalance::RebalanceUpdate;
@@ -13,6 +14,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;
 
+use super::incidents::{calm, ensure_one_incident};
 use super::setup::{ONE_DRIVE, PAIR, Setup};
 use crate::harness::Harness;
 use crate::operator::EAGER_REBALANCE;
@@ -165,12 +167,14 @@ pub(super) async fn reservation_outlasts_a_thin_neighbor(h: &Harness) {
     h.write_block(0).await;
     h.snapshot().await;
     let filler = create_filler(h).await;
+    let last_incident = calm(h).await;
     fill_pools(h, filler, 0).await;
     h.wait("the condition", || h.cluster.state().conditions.keys().any(|key| key.kind == "PoolFull")).await;
     h.select(reserved);
     let result = h.path(h.primary().await).write(0..1, h.value()).await;
     h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the overwrite returned {result:?} (F9)"))
         .await;
+    ensure_one_incident(h, last_incident, 0, Kind::PoolFull).await;
     for extent in 1..h.volume().bytes / EXTENT_BYTES {
         h.write_block(extent * u64::from(EXTENT_BLOCKS)).await;
     }
