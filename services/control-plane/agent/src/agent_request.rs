@@ -55,6 +55,8 @@ pub(crate) enum Operation {
     FindDamage { volume: VolumeId },
     /// Succeed if the recipient serves the volume, and `loss` is the epoch of its latest loss of writes.
     ConfirmServing { volume: VolumeId, loss: Option<PrimaryEpoch> },
+    /// Succeed at once, which shows that the recipient is running and reachable.
+    Ping,
 }
 
 impl Operation {
@@ -64,9 +66,15 @@ impl Operation {
             Self::PersistHistory { .. }
             | Self::StoreKey { .. }
             | Self::Cut { .. }
-            | Self::ConfirmServing { .. } => SHORT_TIMEOUT,
+            | Self::ConfirmServing { .. }
+            | Self::Ping => SHORT_TIMEOUT,
             Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
+    }
+
+    /// Returns whether the recipient writes to its state directory, which can be slow on a healthy node.
+    pub(crate) fn needs_state_disk(&self) -> bool {
+        matches!(self, Self::PersistHistory { .. } | Self::StoreKey { .. })
     }
 }
 
@@ -101,6 +109,7 @@ mod tests {
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
             r#"{"find_damage":{"volume":ID}}"#,
             r#"{"confirm_serving":{"volume":ID,"loss":2}}"#,
+            r#""ping""#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);
             let request: AgentRequest = serde_json::from_str(&text).expect("decode request");

@@ -24,6 +24,7 @@ use futures_util::future::{Either, join, join_all, select};
 use futures_util::task::AtomicWaker;
 
 use super::calls::{Calls, Message, PendingCall, Recipient, Stage, restarted};
+use super::fencing::LEASE;
 use super::greeting::greet;
 use super::lease::{Lease, RENEW_INTERVAL, RENEW_TIMEOUT};
 use super::message::{Envelope, Hello, PROTOCOL, Request, Response, decode_header};
@@ -520,6 +521,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             |request: &Request| matches!(request, Request::TakeOver { volume: id, .. } if *id == volume);
         self.world.sleep(timeout).await;
         while self.is_in_transit(timeout, is_takeover) {
+            self.world.sleep(RENEW_INTERVAL).await;
+        }
+    }
+
+    /// Waits until nothing has arrived for as long as a lease lasts. While a call is outstanding, a process that is
+    /// running and reachable answers a ping or a renewal several times in that period.
+    pub async fn until_silent(&self) {
+        while self.world.now().since(self.progress.received_at()) < LEASE {
             self.world.sleep(RENEW_INTERVAL).await;
         }
     }

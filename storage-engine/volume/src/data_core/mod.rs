@@ -62,6 +62,6 @@ pub use server_node::{CoreNode, ServerCalls};
 pub(crate) use shard_move::{CopiedBatch, Cutover, ShardMove};
 pub use state::{CoreCalls, CoreError, DataCore};
 pub use symptoms::Symptoms;
-pub use takeover::{ReplicaLocation, ShardPlan};
+pub use takeover::{ReplicaLocation, SLOW_PEER_GRACE, ShardPlan};
 pub use timings::{CoreTimings, PrimaryTimings};
 pub use write_loss::{HostController, LossNotice};

@@ -43,6 +43,10 @@ use crate::task::until;
 /// Timeout for fencing a replica, after which it counts as unreachable. Longer than any lease (PROTOCOL R13).
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
+/// How much longer a takeover waits for a node that still answers pings. Each step syncs that node's state directory,
+/// perhaps after another sync. All steps together stay within a host's I/O timeout of 30 s.
+pub const SLOW_PEER_GRACE: Duration = Duration::from_secs(4);
+
 /// Replica ID and shard index.
 pub(super) type ReplicaShard = (ReplicaId, ShardIndex);
 
@@ -111,10 +115,13 @@ impl<C: CoreCalls> DataCore<C> {
         let core = shards.first().map_or(self.id, |shard| shard.core);
         let session = self.session(identity, CoreAddress { address: to, core });
         let call = RemotePeer::take_over(&session, volume, epoch, shards);
-        let peers = until(session.takeover_timeout(volume, FENCE_TIMEOUT), call)
-            .await
-            .ok_or(PeerError::TimedOut)??;
+        let peers = until(self.fence_timeout(&session, volume), call).await.ok_or(PeerError::TimedOut)??;
         Ok(peers.into_iter().map(|peer| peer.map(|peer| (peer.instance(), NodePeer::Remote(peer)))).collect())
+    }
+
+    async fn fence_timeout(&self, session: &Session<C::World, C::Dialer>, volume: VolumeId) {
+        session.takeover_timeout(volume, FENCE_TIMEOUT).await;
+        until(self.world().sleep(SLOW_PEER_GRACE), session.until_silent()).await;
     }
 
     /// Fences the replicas of this core's shards. Returns the segment, replica and serving instance once for each shard
@@ -177,7 +184,7 @@ impl<C: CoreCalls> DataCore<C> {
             return server.take_over(volume, epoch).await.map(|()| identity.instance);
         };
         let session = self.session(identity, CoreAddress { address: to, core: self.id });
-        until(session.takeover_timeout(volume, FENCE_TIMEOUT), remote::fence(&session, volume, epoch))
+        until(self.fence_timeout(&session, volume), remote::fence(&session, volume, epoch))
             .await
             .ok_or(PeerError::TimedOut)?
     }

@@ -58,6 +58,9 @@ pub(super) async fn failover_with_slow_state_disks(h: &Harness) {
     h.write(h.wait_for_failover(leader).await, 0).await;
     let pause = h.cluster.world.now().since(start);
     h.ensure(pause < HOST_TIMEOUT, &format!("the failover took {pause:?} with syncs of {SLOW_SYNC:?}")).await;
+    let segment = h.volume().segments[0].clone();
+    let has_survivors = segment.in_sync().count() == segment.replicas.len() - 1;
+    h.ensure(has_survivors, "the takeover has removed a healthy replica").await;
     set_state_disks(h, StateDisk::Healthy);
 }
 

@@ -9,10 +9,12 @@ use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_io::SegmentIndex;
 use ashlar_store::ExtentIndex;
+use ashlar_volume::task::until;
 use futures_util::future::join_all;
 
 use crate::agent_request::{AgentRequest, CallError, CutStep, Operation};
 use crate::calls::history_store::HistoryStore;
+use crate::calls::peer_timeout::peer_timeout;
 use crate::conversions::store_layer;
 use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
@@ -73,6 +75,7 @@ impl<E: Environment> AgentCalls<E> {
                     && self.volumes.get(volume).is_some_and(|slot| slot.survivors().loss() == loss);
                 if is_serving { Ok(()) } else { Err(AgentError::NotPrimary) }
             }
+            Operation::Ping => Ok(()),
         }
     }
 
@@ -124,6 +127,7 @@ impl<E: Environment> AgentCalls<E> {
         operation: Operation,
     ) -> Result<(), AgentError> {
         let limit = operation.timeout();
+        let needs_state_disk = operation.needs_state_disk();
         let request = AgentRequest { node, operation };
         if node == self.node.id() {
             return self.serve(request).await;
@@ -131,7 +135,12 @@ impl<E: Environment> AgentCalls<E> {
         let failed = |cause| AgentError::Remote { node: state.node_name(node), cause };
         let address =
             state.address(node).ok_or_else(|| failed(CallError::unreachable("it has no address")))?;
-        let response = self.node.timeout(limit, self.node.env().call_agent(&address, request)).await;
+        let call = self.node.env().call_agent(&address, request);
+        let response = if needs_state_disk {
+            until(peer_timeout(&self.node, node, &address, limit), call).await
+        } else {
+            self.node.timeout(limit, call).await
+        };
         response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit)))).map_err(failed)
     }
 

@@ -14,15 +14,17 @@ use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
+use ashlar_volume::task::until;
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::calls::peer_timeout::peer_timeout;
 use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::replicas::local::LocalReplicas;
 
-/// Timeout of a call to open another node's replicas.
+/// Timeout of a call to open the replicas of another node, if that node is silent.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shorter timeout for a node that is marked down, because host I/O is stalled meanwhile.
@@ -118,7 +120,7 @@ impl<E: Environment> ReplicaLocator<E> {
         let call = async { self.node.env().open_replicas(&address, id, scope).await.filter(is_expected) };
         if !state.is_down(node) {
             self.unreachable.borrow_mut().remove(&node);
-            return self.node.timeout(REMOTE_TIMEOUT, call).await?;
+            return until(peer_timeout(&self.node, node, &address, REMOTE_TIMEOUT), call).await?;
         }
         // Avoid repeating the timeout for every volume.
         if self.unreachable.borrow().contains(&node) {
