@@ -115,6 +115,9 @@ impl<W: World> Checkpointer<W> {
                 self.journal.stop(&error.to_string());
                 return;
             }
+            // Waiting writes get the freed space first. The records that the next checkpoint carries forward could take
+            // all of it, and only a write may be able to commit them.
+            self.device.world.yield_now().await;
         }
     }
 

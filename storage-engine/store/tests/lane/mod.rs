@@ -116,6 +116,27 @@ fn journal_full_of_uncommitted_records_survives_repeated_crashes() {
     });
 }
 
+/// Once uncommitted records fill half of the journal, each checkpoint carries them forward and leaves the next one due.
+#[test]
+fn write_gets_journal_space_between_continuous_checkpoints() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        let world = fixture.world();
+        let mut rounds_with_continuous_checkpoints = 0;
+        while rounds_with_continuous_checkpoints < 2 {
+            let writes =
+                (0..32).map(|index| fixture.write(&lane, shard, extent(0), blocks(index * 32, 32), 7));
+            let timeout = world.sleep(Duration::from_secs(1));
+            let is_starved = matches!(select(pin!(join_all(writes)), pin!(timeout)).await, Either::Right(_));
+            assert!(!is_starved, "checkpoints take all the space that they free");
+            let before = lane.counters().checkpoints;
+            world.sleep(Duration::from_millis(100)).await;
+            rounds_with_continuous_checkpoints += u32::from(lane.counters().checkpoints > before + 5);
+        }
+    });
+}
+
 #[test]
 fn bad_sectors_in_redundant_metadata_are_tolerated() {
     run(async |fixture: Fixture| {
