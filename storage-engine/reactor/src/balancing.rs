@@ -76,6 +76,7 @@ struct ThreadTotals {
     spin: Duration,
     /// Includes the wait for a CPU after each wakeup.
     sleep: Duration,
+    pauses: Duration,
     working_iterations: u64,
 }
 
@@ -116,6 +117,7 @@ impl<'a> GroupBalancer<'a> {
     fn update(&mut self, elapsed: Duration, limit: usize) {
         let mut thread_busy = Vec::with_capacity(self.handles.len());
         let mut thread_idle = Vec::with_capacity(self.handles.len());
+        let mut thread_pauses = Vec::with_capacity(self.handles.len());
         let mut thread_iterations = Vec::with_capacity(self.handles.len());
         let threads = &self.shared.threads[self.group.threads.clone()];
         for ((thread, handle), before) in threads.iter().zip(self.handles).zip(&mut self.thread_totals) {
@@ -126,6 +128,7 @@ impl<'a> GroupBalancer<'a> {
             let asleep = after.sleep.saturating_sub(before.sleep).min(elapsed.saturating_sub(runnable));
             thread_busy.push(cpu.saturating_sub(spin));
             thread_idle.push(asleep + spin);
+            thread_pauses.push(after.pauses - before.pauses);
             thread_iterations.push(after.working_iterations - before.working_iterations);
             *before = after;
         }
@@ -139,6 +142,7 @@ impl<'a> GroupBalancer<'a> {
             elapsed,
             thread_busy: &thread_busy,
             thread_idle: &thread_idle,
+            thread_pauses: &thread_pauses,
             core_work: &core_work,
             thread_iterations: &thread_iterations,
             limit,
@@ -192,6 +196,7 @@ fn read_totals(thread: &RemoteThread, handle: ThreadHandle, before: ThreadTotals
         run_queue: handle.run_queue_time().unwrap_or(before.run_queue),
         spin: Duration::from_nanos(thread.counters.spin_ns.get()),
         sleep,
+        pauses: Duration::from_nanos(thread.counters.pause_ns.get()),
         working_iterations,
     }
 }

@@ -51,6 +51,9 @@ pub const CACHED_ALLOCATION_BYTES_MAX: usize = 32 * 1024;
 /// Unused task and call allocations that a core keeps per size class: two for each command of 32 queues of depth 128.
 pub const CACHED_ALLOCATIONS_MAX: usize = 8192;
 
+/// The shortest sleep that is a pause between two bursts of work, such as a time slice in which a host does not run.
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(1);
+
 /// Nice value requested for data threads. A stalled core delays all its hosts and replicas, so cores take
 /// priority over other work. An idle thread sleeps.
 pub const CORE_NICE: i32 = -10;

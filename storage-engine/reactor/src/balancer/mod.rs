@@ -42,6 +42,10 @@ const SPLIT_DELAY: Duration = Duration::from_micros(14);
 /// overlap, and stays below this. Queue depth 2 exceeds it. The price is a higher p99 for random arrivals in between.
 const SPLIT_DELAY_OF_TWO: Duration = Duration::from_micros(120);
 
+/// Above this [contention](Balancer::contention), the second CPU is not free anyway, so [`SPLIT_DELAY`] applies. A
+/// second thread then gets the node its share of that CPU.
+const CONTENTION_MIN: f64 = 0.04;
+
 /// Threads are merged if the predicted delay is at most this fraction of the delay that splits them.
 const MERGE_FRACTION: f64 = 0.85;
 
@@ -54,7 +58,7 @@ const REBALANCE_GAIN_MIN: f64 = 0.15;
 /// Keeps the delay of a saturated thread finite.
 const UTILIZATION_MAX: f64 = 0.99;
 
-/// The share of the latest sample in a core's weight.
+/// The share of the latest sample in a core's weight, and in the contention.
 const WEIGHT_SMOOTHING: f64 = 0.25;
 
 /// What the threads and cores did since the previous sample.
@@ -65,6 +69,8 @@ pub(crate) struct Sample<'a> {
     pub(crate) thread_busy: &'a [Duration],
     /// Per thread: time spent asleep or busy-polling. A sleep ends with the wakeup, not when the thread gets a CPU.
     pub(crate) thread_idle: &'a [Duration],
+    /// Per thread: the part of the idle time that was spent in long sleeps.
+    pub(crate) thread_pauses: &'a [Duration],
     /// Per core: wall time of its turns. It is only compared among the cores of one thread, and may be zero for a core
     /// that is alone.
     pub(crate) core_work: &'a [Duration],
@@ -148,6 +154,10 @@ pub(crate) struct Balancer {
     /// Per thread. That of an unused thread has no meaning.
     histories: Vec<History>,
     limit: usize,
+    /// How much other processes compete for the CPUs, as a moving average of a share of the time. A thread then waits
+    /// for a CPU, and also pauses for the time slices in which its host or the kernel's workers do. Either alone is
+    /// common on an otherwise idle machine, so the smaller counts.
+    contention: f64,
     /// Time since the start of this period.
     period: Duration,
 }
@@ -161,6 +171,7 @@ impl Balancer {
             weights: vec![0.0; cores],
             histories: vec![History::default(); threads],
             limit: threads,
+            contention: 0.0,
             period: Duration::ZERO,
         }
     }
@@ -192,6 +203,7 @@ impl Balancer {
 
     fn record(&mut self, sample: &Sample<'_>) {
         self.period = self.period.saturating_add(sample.elapsed);
+        let mut contention: f64 = 0.0;
         for thread in self.used_threads() {
             let busy = sample.thread_busy[thread].min(sample.elapsed).as_secs_f64();
             let idle = sample.thread_idle[thread].as_secs_f64();
@@ -199,6 +211,8 @@ impl Balancer {
             let runnable = (sample.elapsed.as_secs_f64() - idle).max(busy);
             let iteration = runnable / sample.thread_iterations[thread].max(1) as f64;
             self.histories[thread].record(Load { utilization, iteration });
+            let pauses = sample.thread_pauses[thread].as_secs_f64();
+            contention = contention.max(pauses.min(runnable - busy) / sample.elapsed.as_secs_f64());
 
             let cores = self.cores_of(thread);
             let total: f64 = cores.iter().map(|&core| sample.core_work[core].as_secs_f64()).sum();
@@ -208,6 +222,7 @@ impl Balancer {
                 self.weights[core] += (share * utilization - self.weights[core]) * WEIGHT_SMOOTHING;
             }
         }
+        self.contention += (contention - self.contention) * WEIGHT_SMOOTHING;
     }
 
     fn enforce_limit(&mut self, limit: usize) {
@@ -288,7 +303,8 @@ impl Balancer {
 
     /// Returns the delay above which a thread is split, in seconds.
     fn threshold(&self) -> f64 {
-        let delay = if self.limit > 2 { SPLIT_DELAY } else { SPLIT_DELAY_OF_TWO };
+        let spares_second_cpu = self.limit <= 2 && self.contention < CONTENTION_MIN;
+        let delay = if spares_second_cpu { SPLIT_DELAY_OF_TWO } else { SPLIT_DELAY };
         delay.as_secs_f64()
     }
 

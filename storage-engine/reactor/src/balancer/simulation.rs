@@ -13,7 +13,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use super::{Balancer, INTERVAL, Sample};
-use crate::limits::{SPIN_MAX, SPIN_MIN, TASKS_PER_ITERATION};
+use crate::limits::{PAUSE_MIN, SPIN_MAX, SPIN_MIN, TASKS_PER_ITERATION};
 
 /// Time until a sleeping thread runs again.
 const WAKEUP_LATENCY: u64 = 16_000;
@@ -263,6 +263,7 @@ struct Thread {
     busy: u64,
     /// Time without a CPU during iterations.
     preempted: u64,
+    pauses: u64,
     iterations: u64,
 }
 
@@ -361,6 +362,7 @@ impl Simulation {
                 self.report.busy += thread.busy;
                 thread.busy = 0;
                 thread.preempted = 0;
+                thread.pauses = 0;
                 thread.iterations = 0;
                 if self.machine.is_contended {
                     thread.cpu_percent = 50 + self.random.below(21) as u64;
@@ -411,12 +413,15 @@ impl Simulation {
             let busy: Vec<_> = threads.iter().map(|t| Duration::from_nanos(t.busy).mul_f64(scale)).collect();
             let idle = threads.iter().map(|t| elapsed.saturating_sub(t.busy + t.preempted));
             let idle: Vec<_> = idle.map(|idle| Duration::from_nanos(idle).mul_f64(scale)).collect();
+            let pauses: Vec<_> =
+                threads.iter().map(|t| Duration::from_nanos(t.pauses).mul_f64(scale)).collect();
             let work: Vec<_> = cores.iter().map(|c| Duration::from_nanos(c.work).mul_f64(scale)).collect();
             let iterations: Vec<_> = threads.iter().map(|t| (t.iterations as f64 * scale) as u64).collect();
             let sample = Sample {
                 elapsed: INTERVAL,
                 thread_busy: &busy,
                 thread_idle: &idle,
+                thread_pauses: &pauses,
                 core_work: &work,
                 thread_iterations: &iterations,
                 limit: self.machine.threads,
@@ -511,6 +516,9 @@ impl Simulation {
         let spin_max = SPIN_MAX.as_nanos() as u64;
         let spin_min = SPIN_MIN.as_nanos() as u64;
         let start = if is_asleep { self.now + WAKEUP_LATENCY * cost_percent / 100 } else { self.now };
+        if start - since >= PAUSE_MIN.as_nanos() as u64 {
+            thread.pauses += start - since;
+        }
         if self.machine.polls && start - since <= thread.spin_budget + spin_max {
             thread.spin_budget = (thread.spin_budget * 2).clamp(spin_min, spin_max);
         } else if thread.spin_budget / 2 >= spin_min {

@@ -20,6 +20,7 @@ fn update(balancer: &mut Balancer, demands: &[f64], limit: usize) -> bool {
         elapsed: INTERVAL,
         thread_busy: &thread_busy,
         thread_idle: &thread_idle,
+        thread_pauses: &vec![Duration::ZERO; thread_idle.len()],
         core_work: &core_work,
         thread_iterations: &iterations,
         limit,
@@ -58,6 +59,7 @@ fn placement_is_valid_and_within_the_limit_after_any_sample() {
             }
             let thread_busy: Vec<_> = (0..threads).map(|_| any_duration(&mut random)).collect();
             let thread_idle: Vec<_> = (0..threads).map(|_| any_duration(&mut random)).collect();
+            let thread_pauses: Vec<_> = (0..threads).map(|_| any_duration(&mut random)).collect();
             let core_work: Vec<_> = (0..cores).map(|_| any_duration(&mut random)).collect();
             let iterations: Vec<_> = (0..threads).map(|_| [0, 1, 2_000, u64::MAX][random.below(4)]).collect();
             let before = balancer.placement().to_vec();
@@ -65,6 +67,7 @@ fn placement_is_valid_and_within_the_limit_after_any_sample() {
                 elapsed: any_duration(&mut random),
                 thread_busy: &thread_busy,
                 thread_idle: &thread_idle,
+                thread_pauses: &thread_pauses,
                 core_work: &core_work,
                 thread_iterations: &iterations,
                 limit,
@@ -158,6 +161,7 @@ fn thread_that_is_short_of_cpu_time_gets_no_more_cores() {
             elapsed: INTERVAL,
             thread_busy: &[INTERVAL.mul_f64(0.95), INTERVAL.mul_f64(0.4)],
             thread_idle: &[INTERVAL.mul_f64(0.05), Duration::ZERO],
+            thread_pauses: &[Duration::ZERO; 2],
             core_work: &[Duration::from_millis(5); 8],
             thread_iterations: &[1_000, 50],
             limit: 2,
@@ -176,12 +180,34 @@ fn waiting_for_a_cpu_makes_iterations_longer() {
                 elapsed: INTERVAL,
                 thread_busy: &[thread_busy, Duration::ZERO],
                 thread_idle: &[INTERVAL.mul_f64(idle), INTERVAL],
+                thread_pauses: &[Duration::ZERO; 2],
                 core_work: &[thread_busy / 2; 2],
                 thread_iterations: &[thread_busy.as_micros() as u64 / 20, 0],
                 limit: 2,
             });
         }
         assert_eq!(balancer.used_threads().len(), threads, "busy for {busy} of the time");
+    }
+}
+
+#[test]
+fn second_of_two_cpus_is_not_spared_if_other_processes_compete_for_it() {
+    // The delay is between the two thresholds.
+    for (waiting, paused, threads) in [(0.15, 0.0, 1), (0.0, 0.3, 1), (0.15, 0.3, 2)] {
+        let mut balancer = Balancer::new(2, 2);
+        let thread_busy = INTERVAL / 2;
+        for _ in 0..5 {
+            balancer.update(&Sample {
+                elapsed: INTERVAL,
+                thread_busy: &[thread_busy, Duration::ZERO],
+                thread_idle: &[INTERVAL.mul_f64(0.5 - waiting), INTERVAL],
+                thread_pauses: &[INTERVAL.mul_f64(paused), Duration::ZERO],
+                core_work: &[thread_busy / 2; 2],
+                thread_iterations: &[thread_busy.as_micros() as u64 / 20, 0],
+                limit: 2,
+            });
+        }
+        assert_eq!(balancer.used_threads().len(), threads, "waiting for {waiting}, and paused for {paused}");
     }
 }
 
@@ -195,6 +221,7 @@ fn waiting_for_a_cpu_is_neither_load_nor_idle_time() {
                 elapsed: INTERVAL,
                 thread_busy: &[thread_busy, Duration::ZERO],
                 thread_idle: &[INTERVAL.mul_f64(idle), INTERVAL],
+                thread_pauses: &[Duration::ZERO; 2],
                 core_work: &[thread_busy / 2; 2],
                 thread_iterations: &[thread_busy.as_micros() as u64 / 50, 0],
                 limit: 2,

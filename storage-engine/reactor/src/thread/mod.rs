@@ -34,7 +34,7 @@ use crate::context::{CoreScope, RingScope};
 use crate::core::{Core, SendCore, Turn};
 use crate::core_id::CoreId;
 use crate::error::Error;
-use crate::limits::{EXTRA_TURNS_PER_ITERATION, SPIN_MAX};
+use crate::limits::{EXTRA_TURNS_PER_ITERATION, PAUSE_MIN, SPIN_MAX};
 use crate::remote::Remote;
 use crate::spin::Spin;
 
@@ -332,7 +332,11 @@ impl<'a> EventLoop<'a> {
         self.ring.remote.doorbell.mark_awake();
         self.now = clock::read();
         counters.sleep.toggle(self.now);
-        self.spin.record_sleep(self.now - since);
+        let slept = self.now - since;
+        if slept >= PAUSE_MIN {
+            counters.pause_ns.add(slept.as_nanos() as u64);
+        }
+        self.spin.record_sleep(slept);
     }
 
     /// Returns the time and the end of the sleep, or `None` if there is work.

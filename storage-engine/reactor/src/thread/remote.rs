@@ -120,6 +120,8 @@ pub(crate) struct Counters {
     pub(crate) completions: Counter,
     pub(crate) spin_ns: Counter,
     pub(crate) sleep: SleepTime,
+    /// The part of `sleep` in completed sleeps of at least [`crate::limits::PAUSE_MIN`].
+    pub(crate) pause_ns: Counter,
     pub(crate) cores: AtomicUsize,
 }
 
