@@ -83,9 +83,9 @@ impl Observation {
         let began_ms = witnessed_ms.max(recorded_ms);
         let cause = match restarted.as_slice() {
             [] => "the nodes could not reach each other, or too many were down".to_owned(),
-            [name] => format!("node {name} has restarted since"),
+            [name] => format!("node {name} was down, and has been started again"),
             names => {
-                format!("{} nodes have restarted since, among them {}", names.len(), names[..2].join(" and "))
+                format!("{} nodes were down, including {}", names.len(), names[..2].join(" and "))
             }
         };
         (ended_ms.saturating_sub(began_ms) >= OUTAGE_MS_MIN).then_some(Account {

@@ -224,7 +224,7 @@ fn lack_of_spare_capacity_names_the_node() {
     report(&mut seen, 3, |report| {
         report.summary.rebuild_outlook.shortfalls.insert(NodeId(id(2)), 64 << 20);
     });
-    expect(&seen, VolumeHealth::Healthy, &["lack of space: 64 MiB of node n2"]);
+    expect(&seen, VolumeHealth::Healthy, &["of its replicas: 64 MiB of node n2"]);
 }
 
 #[test]

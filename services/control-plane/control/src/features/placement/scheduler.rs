@@ -133,7 +133,8 @@ impl fmt::Display for InsufficientCapacity {
         }
         write!(f, "{}", self.refusals)?;
         let remedy = if !self.is_pinned {
-            "add nodes or devices, use fewer replicas, or make volumes thin with `--provisioning thin`"
+            "add nodes or devices, use fewer replicas, or, if space is lacking, make reserved volumes thin with \
+             `--provisioning thin`"
         } else if self.needed > 1 {
             "each replica needs its own pool of that node, with `--failure-domain device`; otherwise use \
              `--replicas 1` or another `--pin`, or do not pin the volume"

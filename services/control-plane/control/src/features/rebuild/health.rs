@@ -76,7 +76,7 @@ fn check_spare_capacity(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     found.push(Kind::SpareCapacityLow.on(
         Object::Cluster,
         format!(
-            "if their node were lost, replicas could not be rebuilt for lack of space: {}",
+            "if a node were lost, there would be no space to rebuild this much of its replicas: {}",
             parts.join(", ")
         ),
         "add devices or nodes, or delete volumes or snapshots; `ashlar pool list` shows the available space",

@@ -50,7 +50,7 @@ pub enum SnapshotError {
     /// A pool has too little unprovisioned capacity.
     #[error(
         "volume {volume} needs another {} in pool {pool} to stay fully writable, but only {} is unprovisioned; \
-         delete snapshots or volumes, add a device, or make volumes thin with `--provisioning thin`",
+         delete snapshots or volumes, add a device, or make reserved volumes thin with `--provisioning thin`",
         Size(*needed_bytes),
         Size(*free_bytes)
     )]

@@ -85,6 +85,13 @@ pub(super) fn rank(kind: &str) -> usize {
     FAULTS.iter().position(|fault| fault.kind.name() == kind).unwrap_or(FAULTS.len())
 }
 
+/// Returns whether an incident has worsened if its cause was of the kind named `before`, and is now of this `kind`.
+/// Repeated failures are worse than any one of them, although an outage explains more while it lasts.
+pub(super) fn is_more_serious(kind: Kind, before: &str) -> bool {
+    let unstable = Kind::NodeUnstable.name();
+    before != unstable && (kind == Kind::NodeUnstable || rank(kind.name()) < rank(before))
+}
+
 /// Returns whether the incidents with a cause of this kind, given by name, lead to rebuilds.
 pub(super) fn loses_replicas(kind: &str) -> bool {
     FAULTS.get(rank(kind)).is_some_and(|fault| fault.loses_replicas)

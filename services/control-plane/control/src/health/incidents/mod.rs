@@ -81,7 +81,7 @@ impl Incident {
 
     /// Returns whether the incident is no longer planned, or has a more serious cause than `recorded` says.
     pub(crate) fn has_worse_cause_than(&self, recorded: &IncidentNotice) -> bool {
-        let is_more_serious = faults::rank(self.cause.kind.name()) < faults::rank(&recorded.kind);
+        let is_more_serious = faults::is_more_serious(self.cause.kind, &recorded.kind);
         !self.is_planned && (recorded.is_planned || is_more_serious)
     }
 }

@@ -129,7 +129,25 @@ fn shutdown_is_planned_for_the_time_of_a_reboot_and_maintenance_until_it_ends() 
         only_incident(&seen).has_worse_cause_than(&seen.state.incidents[&IncidentKey::Node(SECOND)].notice)
     );
     seen.state.nodes.get_mut(&SECOND).expect("node exists").maintenance = Some("kernel".to_owned());
-    assert!(only_incident(&seen).is_planned);
+    let incident = only_incident(&seen);
+    assert!(incident.is_planned && incident.cause.cause.contains("maintenance (kernel)"), "{incident:#?}");
+    assert!(
+        incident.remedy.contains("end-maintenance") && !incident.remedy.contains("remove"),
+        "{incident:#?}"
+    );
+}
+
+#[test]
+fn crash_loop_is_announced_once_although_it_began_as_an_outage() {
+    let mut seen = with_dead_node();
+    record(&mut seen);
+    let down = only_incident(&seen);
+    let recorded = seen.state.incidents[&IncidentKey::Node(SECOND)].notice.clone();
+    seen.live_nodes.insert(SECOND);
+    seen.state.nodes.get_mut(&SECOND).expect("node exists").stability.faults = crate::fixture::FLAPPING;
+    let unstable = only_incident(&seen);
+    assert!(unstable.cause.kind == Kind::NodeUnstable && unstable.has_worse_cause_than(&recorded));
+    assert!(!down.has_worse_cause_than(&unstable.notice(recorded.id, IncidentPhase::Worsened, seen.now_ms)));
 }
 
 #[test]

@@ -90,9 +90,7 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
             ));
         }
         if let Some(reason) = &node.maintenance {
-            let remedy = format!(
-                "afterward, run `ashlar node end-maintenance {name}` (on Kubernetes, `kubectl uncordon`)"
-            );
+            let remedy = end_maintenance_remedy(name);
             found.push(Kind::NodeCordoned.on(Object::Node(id), format!("in maintenance: {reason}"), remedy));
         } else if node.scheduling != SchedulingState::Ready {
             let drain = view.state.is_draining(id).then(|| drain_progress(view, id));
@@ -108,6 +106,10 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
             ));
         }
     }
+}
+
+fn end_maintenance_remedy(name: &str) -> String {
+    format!("afterward, run `ashlar node end-maintenance {name}` (on Kubernetes, `kubectl uncordon`)")
 }
 
 fn unreachable_condition(
@@ -128,6 +130,14 @@ fn unreachable_condition(
     let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
     if let Some(start) = local.map(|(_, start)| start).min() {
         cause += &format!("; for replicas that fit elsewhere, {start}");
+    }
+    if let Some(reason) = &node.maintenance {
+        let remedy = format!("start it when the work is done; {}", end_maintenance_remedy(&node.name));
+        return Kind::NodeDown.on(
+            Object::Node(id),
+            format!("in maintenance ({reason}), and {cause}"),
+            remedy,
+        );
     }
     let mut remedy = RESTART_REMEDY.to_owned();
     // A removal needs a quorum.

@@ -117,13 +117,13 @@ pub(crate) fn check_pools(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let worst = signs.into_iter().flatten().min_by_key(|(kind, _)| *kind != Kind::PoolFull);
         let Some((kind, mut cause)) = worst else { continue };
         let mut remedy = format!(
-            "{}, delete snapshots or volumes, or run `fstrim` on their hosts",
+            "{}, delete snapshots, delete volumes with `--purge`, or run `fstrim` on their hosts",
             add_device(view.state, id)
         );
         let trash_bytes = trash::bytes_in_pool(view.state, id);
         if trash_bytes >= EXTENT_BYTES {
             cause += &format!("; the trash holds {}", Size(trash_bytes));
-            remedy = format!("run `ashlar trash purge`, {remedy}");
+            remedy = format!("purge volumes that `ashlar trash list` shows, {remedy}");
         }
         found.push(kind.on(Object::Pool(id), cause, remedy));
     }

@@ -102,7 +102,8 @@ fn segments_are_spread_by_free_capacity() {
         rejected.to_string(),
         "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
          placing the first 80 GiB; pool n1/fast has too little free capacity, likewise n2/fast, n3/fast and 1 more; \
-         add nodes or devices, use fewer replicas, or make volumes thin with `--provisioning thin`"
+         add nodes or devices, use fewer replicas, or, if space is lacking, make reserved volumes thin with \
+         `--provisioning thin`"
     );
 }
 
