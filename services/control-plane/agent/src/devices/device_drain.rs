@@ -261,7 +261,12 @@ impl<E: Environment> DeviceAdmin<E> {
         let used_bytes: u64 =
             statuses.filter(|status| status.pool_id == pool).map(|status| status.used_bytes).sum();
         let provisioned_bytes = state.pools.get(&pool).map_or(0, |pool| pool.provisioned_bytes);
-        let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
+        // Reservations that are not written yet hide the data of thin volumes from the pool's totals.
+        let reports = self.node.env().reports().await;
+        let report = reports.latest(self.node.id());
+        let shared = report.and_then(|(report, _)| report.summary.shared_space.get(&pool));
+        let shared_bytes = shared.map_or(0, |space| space.unprovisioned_bytes);
+        let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes).max(shared_bytes);
         Ok(Some(RestOfPool { pool, capacity_bytes, unprovisioned_bytes }))
     }
 

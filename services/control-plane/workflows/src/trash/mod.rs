@@ -51,7 +51,7 @@ pub(crate) enum Trial<'a> {
         request: &'a Request,
         more: &'a [Command],
     },
-    Command(&'a Command),
+    Flatten(VolumeId),
     Snapshot {
         name: &'a str,
         volumes: &'a BTreeSet<VolumeId>,
@@ -238,12 +238,17 @@ pub async fn purge(client: &impl Client, trashed: TrashedVolume<'_>) -> Result<(
 /// # Errors
 /// Fails if the volume has clones, or its pools lack the space.
 pub async fn flatten(client: &impl Client, volume: VolumeId) -> Result<(), Status> {
-    let command = Command::Snapshot(SnapshotCommand::Flatten { volume });
+    let trial = Trial::Flatten(volume);
     let mut waiting_since = None;
     loop {
-        let Err(refusal) = submit(client, command.clone()).await else { return Ok(()) };
         let state = client.read().await?;
-        make_room(client, &state, Trial::Command(&command), refusal, &mut waiting_since).await?;
+        let observation = observe(client, client.live_nodes().await?).await;
+        let outcome = match try_out(client, observation.view(&state), trial) {
+            Ok(_) => submit(client, Command::Snapshot(SnapshotCommand::Flatten { volume })).await,
+            Err(refusal) => Err(refusal),
+        };
+        let Err(refusal) = outcome else { return Ok(()) };
+        make_room(client, &state, trial, refusal, &mut waiting_since).await?;
     }
 }
 
@@ -312,7 +317,7 @@ fn try_without_trash(client: &impl Client, view: ClusterView<'_>, trial: Trial<'
     try_out(client, view, trial).map_err(|refusal| {
         let refusal = match trial {
             Trial::Request { request, .. } => add_what_fits(view, request, refusal),
-            Trial::Command(_) | Trial::Snapshot { .. } => refusal,
+            Trial::Flatten(_) | Trial::Snapshot { .. } => refusal,
         };
         add_what_to_purge(client, view, trial, refusal)
     })
@@ -355,7 +360,11 @@ fn try_out(client: &impl Client, view: ClusterView<'_>, trial: Trial<'_>) -> Res
             let command = extend(add_data_key(client, view.state, request, plan)?, more);
             simulate_command(client, &mut state, command)?;
         }
-        Trial::Command(command) => simulate_command(client, &mut state, command.clone())?,
+        Trial::Flatten(volume) => {
+            simulate_command(client, &mut state, Command::Snapshot(SnapshotCommand::Flatten { volume }))?;
+            snapshots::check_growth(view, &state, volume)
+                .map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        }
         Trial::Snapshot { name, volumes, clone } => {
             check_space(view, name, volumes)?;
             let change = SnapshotCommand::Create {

@@ -69,25 +69,49 @@ pub fn check_growth(view: ClusterView<'_>, after: &State, id: VolumeId) -> Resul
     let Some(volume) = after.volumes.get(&id) else { return Ok(()) };
     let before = view.state.volumes.get(&id).map(Volume::space_by_pool).unwrap_or_default();
     for (pool, bytes) in volume.space_by_pool() {
-        let needed_bytes = bytes.saturating_sub(before.get(&pool).copied().unwrap_or(0));
-        let free_bytes = placement::available_bytes(view, pool);
-        if needed_bytes > free_bytes && shared_space(view, pool).is_some() {
-            let volume = volume.name.clone();
-            let pool = view.state.pool_name(pool);
-            return Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes });
-        }
+        check_available(view, volume, pool, bytes.saturating_sub(before.get(&pool).copied().unwrap_or(0)))?;
+    }
+    Ok(())
+}
+
+/// A pool in which nothing uses unreserved space is left to the state machine, which knows all that it holds.
+fn check_available(
+    view: ClusterView<'_>,
+    volume: &Volume,
+    pool: PoolId,
+    needed_bytes: u64,
+) -> Result<(), SnapshotError> {
+    let free_bytes = placement::available_bytes(view, pool);
+    if needed_bytes <= free_bytes || shared_space(view, pool).is_none() {
+        return Ok(());
+    }
+    let volume = volume.name.clone();
+    let pool = view.state.pool_name(pool);
+    Err(SnapshotError::NoSpace { volume, pool, needed_bytes, free_bytes })
+}
+
+/// The snapshot may hold a whole head, and the new head is written in packs.
+fn check_thick_snapshot(view: ClusterView<'_>, volume: &Volume) -> Result<(), SnapshotError> {
+    let packed = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
+    for ((pool, reserved_bytes), packed_bytes) in
+        volume.reservation_by_pool().into_iter().zip(packed.into_values())
+    {
+        check_available(view, volume, pool, packed_bytes + packed_bytes.saturating_sub(reserved_bytes))?;
     }
     Ok(())
 }
 
 /// Checks that the overwrites of a reserved volume will not run out of space as soon as a snapshot ends their
-/// guarantee.
+/// guarantee. With thick snapshots, checks that the guarantee can be kept instead.
 ///
 /// # Errors
 /// Fails if one of the volume's pools has too little room.
 pub fn check_headroom(view: ClusterView<'_>, id: VolumeId) -> Result<(), SnapshotError> {
     let Some(volume) = view.state.volumes.get(&id) else { return Ok(()) };
-    if !volume.history.snapshots.is_empty() || volume.spec.has_thick_snapshots || volume.spec.is_thin {
+    if volume.spec.has_thick_snapshots {
+        return check_thick_snapshot(view, volume);
+    }
+    if !volume.history.snapshots.is_empty() || volume.spec.is_thin {
         return Ok(());
     }
     let packed = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));

@@ -140,6 +140,19 @@ fn only_the_first_snapshot_needs_headroom() {
 }
 
 #[test]
+fn thick_snapshot_does_not_count_on_space_that_thin_volumes_have_just_taken() {
+    let (mut model, volume) = cluster(10, 2);
+    model.state.volumes.get_mut(&volume).expect("volume exists").spec.has_thick_snapshots = true;
+    for (taken, fits) in [(4, true), (7, false)] {
+        let bytes = taken * SEGMENT_BYTES;
+        let shared = SharedSpace { used_bytes: bytes, unprovisioned_bytes: bytes, ..SharedSpace::default() };
+        let reports = reports(&mut model, taken, Some(shared));
+        let view = ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) };
+        assert_eq!(shared_space::check_headroom(view, volume).is_ok(), fits, "{taken} segments are taken");
+    }
+}
+
+#[test]
 fn filling_unreserved_space_is_one_condition_and_is_not_provisioned_again() {
     let (mut model, volume) = cluster(150, 50);
     for (used, expected) in [(89, &[][..]), (91, &[Kind::PoolNearFull]), (98, &[Kind::PoolFull])] {
