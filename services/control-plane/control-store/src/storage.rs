@@ -108,8 +108,9 @@ fn check_complete(database: &Path) -> io::Result<()> {
     }
     let files = fs::read_dir(database)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     let has_any = |extension: &str| files.iter().any(|file| file.extension() == Some(extension.as_ref()));
-    // An interrupted creation leaves no tables.
-    if has_any("sst") && !(has_any("log") && database.join(CURRENT_FILE).exists()) {
+    // A creation writes `CURRENT`, then the write-ahead log and then tables, so it can be interrupted between those.
+    let lacks_current = has_any("log") && !database.join(CURRENT_FILE).exists();
+    if lacks_current || (has_any("sst") && !has_any("log")) {
         return Err(io::Error::new(io::ErrorKind::NotFound, "CURRENT or the write-ahead log is missing"));
     }
     Ok(())

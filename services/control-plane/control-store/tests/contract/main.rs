@@ -57,21 +57,28 @@ fn open_directory_is_locked() {
 }
 
 #[test]
-fn loss_of_any_file_that_has_data_is_reported_as_damage() {
+fn loss_of_any_files_that_have_data_is_reported_as_damage() {
     let write = LogWrite { header: vec![1], ..LogWrite::default() };
-    for part in [".sst", ".log", "CURRENT", "MANIFEST"] {
+    let parts = [".sst", ".log", "CURRENT", "MANIFEST"];
+    // Losing all but the manifest looks like a new database, which only the member can tell from an empty one.
+    for choice in (1..1 << parts.len()).filter(|choice| choice & 0b111 != 0b111) {
+        let lost =
+            Vec::from_iter((0..parts.len()).filter(|bit| choice >> bit & 1 == 1).map(|bit| parts[bit]));
         let directory = Directory::new();
         // The second start moves the first write into a table.
         for _ in 0..2 {
             directory.open().and_then(|mut storage| storage.write_log(&write)).expect("write log");
         }
         for file in fs::read_dir(directory.0.join("log")).expect("list directory").flatten() {
-            if file.file_name().to_string_lossy().contains(part) {
+            if lost.iter().any(|part| file.file_name().to_string_lossy().contains(part)) {
                 fs::remove_file(file.path()).expect("remove file");
             }
         }
-        let failure = directory.open().and_then(|mut storage| storage.load()).expect_err(part);
-        assert!(failure.is_damage, "{part}: {failure}");
+        // A failed attempt must not leave files with which the next one succeeds.
+        for _ in 0..2 {
+            let failure = directory.open().and_then(|mut storage| storage.load()).err();
+            assert!(failure.as_ref().is_some_and(|failure| failure.is_damage), "{lost:?}: {failure:?}");
+        }
     }
 }
 
