@@ -26,20 +26,24 @@ pub(crate) fn record_health(state: &mut State, changes: &HealthChanges) {
 
 fn record_incident(state: &mut State, key: &IncidentKey, record: &IncidentRecord) {
     let notice = &record.notice;
-    let is_news = match state.incidents.get(key) {
-        Some(open) => open.notice.id == notice.id && notice.phase != IncidentPhase::Began && open != record,
+    // An incident changes its key once its cause is known.
+    let open = state.incidents.iter().find(|(_, open)| open.notice.id == notice.id);
+    let is_news = match open {
+        Some((_, open)) => notice.phase != IncidentPhase::Began && open != record,
         None => notice.id > state.past_incidents.last_id,
     };
-    if !is_news {
+    let is_key_taken = state.incidents.get(key).is_some_and(|other| other.notice.id != notice.id);
+    if !is_news || is_key_taken {
         return;
+    }
+    if let Some(old_key) = open.map(|(old_key, _)| old_key.clone()) {
+        state.incidents.remove(&old_key);
     }
     state.past_incidents.last_id = state.past_incidents.last_id.max(notice.id);
     if *key == IncidentKey::Quorum {
         state.past_incidents.outage_recorded_ms = state.now_ms;
     }
-    if notice.phase == IncidentPhase::Ended {
-        state.incidents.remove(key);
-    } else {
+    if notice.phase != IncidentPhase::Ended {
         state.incidents.insert(key.clone(), record.clone());
     }
     state.record_event(EventKind::Incident(Box::new(notice.clone())));

@@ -47,7 +47,9 @@ impl IncidentEvents {
             // The seconds in which a failover makes volumes unavailable do not make an incident critical.
             let lasting = incident.conditions.iter().filter(|condition| has_lasted(condition));
             let Some(severity) = lasting.map(|condition| condition.kind.severity()).max() else { continue };
-            let notice = match observation.state.incidents.get(&incident.key) {
+            let recorded =
+                observation.state.incidents.values().find(|open| Some(open.notice.id) == incident.id);
+            let notice = match recorded {
                 None => {
                     last_id = last_id.next();
                     IncidentNotice {
@@ -55,7 +57,10 @@ impl IncidentEvents {
                         ..incident.notice(last_id, IncidentPhase::Began, observation.now_ms)
                     }
                 }
-                Some(open) if is_worse(incident, severity, &open.notice, has_lasted(&incident.cause)) => {
+                Some(open)
+                    if is_worse(incident, severity, &open.notice, has_lasted(&incident.cause))
+                        || !observation.state.incidents.contains_key(&incident.key) =>
+                {
                     let notice = incident.notice(open.notice.id, IncidentPhase::Worsened, observation.now_ms);
                     IncidentNotice { severity: severity.max(open.notice.severity), ..notice }
                 }
@@ -77,7 +82,8 @@ impl IncidentEvents {
         let is_conclusive = observation.conclusiveness_checker();
         let mut ends = Vec::new();
         for (key, open) in &observation.state.incidents {
-            if incidents.iter().any(|incident| incident.key == *key) || !is_conclusive(&open.object) {
+            let continues = incidents.iter().any(|incident| incident.id == Some(open.notice.id));
+            if continues || !is_conclusive(&open.object) {
                 continue;
             }
             let since = before.get(key).copied().unwrap_or(elapsed);

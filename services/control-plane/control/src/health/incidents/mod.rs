@@ -114,9 +114,11 @@ impl Observation {
         open: &Table<IncidentKey, IncidentRecord>,
         conditions: &[Condition],
     ) -> Vec<Incident> {
+        let groups = attribution::group(&self.state, open, conditions);
+        let mut emptied = Vec::from_iter(open.iter().filter(|(key, _)| !groups.contains_key(key)));
         let mut incidents = Vec::new();
-        for (key, members) in attribution::group(&self.state, open, conditions) {
-            let record = open.get(&key);
+        for (key, members) in groups {
+            let record = open.get(&key).or_else(|| take_predecessor(&mut emptied, &key, &members));
             incidents.push(self.describe_incident(key, record, &members));
         }
         incidents.sort_by_key(|incident| {
@@ -189,6 +191,23 @@ impl Observation {
             (kind, _) => faults::fault_of(kind).is_none() && is_recorded_as_planned(record),
         }
     }
+}
+
+/// Finds the incident that `members` formed while their cause was unknown. A lost link, for example, is diagnosed some
+/// seconds after it has cost replicas. The incident continues under the new `key`.
+fn take_predecessor<'a>(
+    emptied: &mut Vec<(&IncidentKey, &'a IncidentRecord)>,
+    key: &IncidentKey,
+    members: &[&Condition],
+) -> Option<&'a IncidentRecord> {
+    // An outage has its number before it is recorded.
+    if *key == IncidentKey::Quorum {
+        return None;
+    }
+    let position = emptied.iter().position(|(old, _)| {
+        matches!(old, IncidentKey::Kind(name) if members.iter().any(|member| member.kind.name() == name))
+    })?;
+    Some(emptied.remove(position).1)
 }
 
 fn is_recorded_as_planned(record: Option<&IncidentRecord>) -> bool {

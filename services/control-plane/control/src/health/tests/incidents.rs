@@ -95,6 +95,22 @@ fn cut_link_is_one_incident_although_both_ends_report_it() {
 }
 
 #[test]
+fn incident_keeps_its_number_when_its_cause_is_found_later() {
+    let mut seen = healthy();
+    evict_second_replica(&mut seen);
+    record(&mut seen);
+    report(&mut seen, 1, |report| report.summary.silent_peers = nodes([2]));
+    report(&mut seen, 2, |report| report.summary.silent_peers = nodes([1]));
+    let incident = only_incident(&seen);
+    assert_eq!((&incident.key, incident.id), (&IncidentKey::Network, Some(IncidentId(1))));
+    let notice = incident.notice(IncidentId(1), IncidentPhase::Worsened, seen.now_ms);
+    let record = IncidentRecord { notice, subject: String::new(), object: incident.cause.object };
+    let changes = HealthChanges { incidents: vec![(incident.key, record)], ..HealthChanges::default() };
+    apply_ok(&mut seen.state, Command::RecordHealth(changes));
+    assert_eq!(Vec::from_iter(seen.state.incidents.keys()), [&IncidentKey::Network]);
+}
+
+#[test]
 fn incident_lasts_until_the_volumes_have_recovered() {
     let mut seen = with_dead_node();
     record(&mut seen);
