@@ -27,6 +27,9 @@ enum Demand {
     None,
     /// Rows of shared tables.
     Rows,
+    /// Capacity that the project has had before. It is refused only to a project that is over its quota already, which
+    /// bounds the excess to one volume.
+    FormerSpace,
     /// Capacity.
     Space,
     /// Capacity that a snapshot takes later, when hosts overwrite its blocks.
@@ -37,9 +40,8 @@ fn demand(command: &Command) -> Demand {
     match command {
         Command::Batch { commands } => commands.iter().map(demand).max().unwrap_or(Demand::None),
         Command::Volume(VolumeCommand::Update(request)) => patch_demand(&request.patch),
-        Command::Volume(VolumeCommand::Create { .. }) | Command::Trash(TrashCommand::Undelete { .. }) => {
-            Demand::Space
-        }
+        Command::Volume(VolumeCommand::Create { .. }) => Demand::Space,
+        Command::Trash(TrashCommand::Undelete { .. }) => Demand::FormerSpace,
         Command::Snapshot(change) => match change {
             // A project that is over its quota can still back up its volumes. A clone is checked when it is created.
             SnapshotCommand::Create { name, .. }
@@ -156,11 +158,12 @@ fn check_quota(before: &State, after: &State, project: &str, demand: Demand) -> 
         return Ok(());
     }
     let need = match demand {
-        Demand::Space | Demand::FutureSpace if new_bytes > old_bytes => {
+        Demand::FormerSpace if old_bytes <= quota_bytes => return Ok(()),
+        Demand::FormerSpace | Demand::Space | Demand::FutureSpace if new_bytes > old_bytes => {
             format!("the request needs {}, counting all replicas", Size(new_bytes - old_bytes))
         }
         Demand::FutureSpace => "a snapshot would take more".to_owned(),
-        Demand::None | Demand::Rows | Demand::Space => return Ok(()),
+        Demand::None | Demand::Rows | Demand::FormerSpace | Demand::Space => return Ok(()),
     };
     Err(Rejection::QuotaExceeded(format!(
         "quota exceeded: project {project} uses {} of {}, and {need}; delete volumes or snapshots, or have an \

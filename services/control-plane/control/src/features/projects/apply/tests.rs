@@ -148,6 +148,17 @@ fn names_are_unique_within_a_project_that_exists() {
 }
 
 #[test]
+fn undelete_may_exceed_the_quota_by_one_volume() {
+    let mut state = tenants(3);
+    for command in [rename(1, "a/v1"), rename(2, "a/v2"), rename(3, "a/v3"), trash(2), trash(3)] {
+        apply_ok(&mut state, command);
+    }
+    set_quota(&mut state, "a", VOLUME_BYTES);
+    submit(&mut state, undelete(2, "a/v2")).expect("undelete the first volume");
+    assert_over_limit(submit(&mut state, undelete(3, "a/v3")));
+}
+
+#[test]
 fn quota_limits_every_way_to_grow() {
     let mut state = tenants(3);
     for command in [rename(1, "a/v1"), rename(2, "a/v2"), trash(2)] {
@@ -161,7 +172,6 @@ fn quota_limits_every_way_to_grow() {
         create_volume(&state, "a/new"),
         grow,
         Command::update_volume(volume(1), SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
-        undelete(2, "a/v2"),
         rename(3, "a/v3"),
         Command::Batch { commands: vec![rename(3, "a/v3")] },
     ] {
