@@ -1,7 +1,7 @@
 //! Rebalancing and thin volumes through the CLI.
 
 use ashlar_tests::cluster::{Cluster, node};
-use ashlar_tests::command::wait_until;
+use ashlar_tests::command::{ashlar, succeed, wait_until};
 use ashlar_tests::ports::free_ports;
 use serde_json::Value;
 
@@ -69,6 +69,41 @@ fn only_a_thin_volume_can_be_larger_than_its_pool() {
     wait_until("the node has reported the data", || largest() == Some(capacity - (64 << 20)));
     let error = cluster.expect_failure(&["volume", "set", "db", "--provisioning", "reserved"], 5);
     assert!(error.contains("to stay fully writable"), "{error}");
+}
+
+/// Creates a volume with one replica, and writes its first `written` bytes.
+fn create_and_write(cluster: &Cluster, name: &str, options: &[&str], written: &str) {
+    cluster.run(&[&["volume", "create", name, "--replicas", "1", "--allow-any-host"], options].concat());
+    cluster.wait_until_healthy(name);
+    cluster.run(&["io", "verify", "--volume", name, "--length", written]);
+}
+
+const THIN: [&str; 4] = ["--size", "2g", "--provisioning", "thin"];
+
+#[test]
+fn device_stays_if_a_reservation_and_new_thin_data_need_it() {
+    let cluster = Cluster::start(1);
+    let path = cluster.nodes[0].directory().join("second").display().to_string();
+    succeed(ashlar().args(["device", "format", "--create", "1g", &path]));
+    cluster.run(&["device", "add", &path, "--pool", "fast"]);
+    cluster.run(&["volume", "create", "reserved", "--size", "860m", "--replicas", "1"]);
+    create_and_write(&cluster, "thin", &THIN, "128m");
+    let error = cluster.expect_failure(&["device", "remove", &path], 5);
+    assert!(error.contains("ashlar device add"), "{error}");
+}
+
+#[test]
+fn flatten_does_not_count_on_space_that_a_thin_volume_has_just_taken() {
+    let cluster = Cluster::start(1);
+    create_and_write(&cluster, "image", &["--size", "128m"], "128m");
+    cluster.snapshot("base", &["image"]);
+    cluster.run(&["volume", "clone", "image@base", "clone", "--provisioning", "thin"]);
+    let available = || query(&cluster, &["pool", "query-size", "--replicas", "1"])["size_bytes"].as_u64();
+    let rest = (available().expect("size is a number") - (160 << 20)).to_string();
+    cluster.run(&["volume", "create", "rest", "--size", &rest, "--replicas", "1"]);
+    create_and_write(&cluster, "thin", &THIN, "96m");
+    wait_until("the node has reported the data", || available() < Some(128 << 20));
+    cluster.expect_failure(&["volume", "flatten", "clone"], 5);
 }
 
 #[test]

@@ -114,6 +114,16 @@ impl<P: Platform> SharedSpace<P> {
         Ok(usages)
     }
 
+    /// Measures what the volumes of `policy` have taken in a pool, without changing its limit.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn measure(&self, pool: PoolId, policy: &SharingPolicy) -> Result<SharedUsage, EngineError> {
+        let map = self.placement.lock().await;
+        let allocated = self.allocations(&map).await?;
+        Ok(policy.usage(allocated.get(&pool).unwrap_or(&BTreeMap::new())))
+    }
+
     /// Returns the space of the live shards.
     async fn allocations(&self, map: &PlacementMap) -> Result<Rc<Allocated>, CoreStopped> {
         let version = sizes_version(&self.platform, map).await?;

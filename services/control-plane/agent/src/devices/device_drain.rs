@@ -21,6 +21,7 @@ use ashlar_volume::state::LostReplicas;
 use ashlar_volume::{EngineError, OnOtherPool, Platform};
 
 use crate::devices::registration::Registration;
+use crate::devices::shared_space;
 use crate::environment::{ControlError, Environment};
 use crate::error::{AgentError, RebuildBlocker};
 use crate::node::local_node::LocalNode;
@@ -257,16 +258,7 @@ impl<E: Environment> DeviceAdmin<E> {
         let devices = self.node.engine().devices();
         let staying = staying.map(|(id, _)| *id).filter(|id| *id != device && !devices.is_read_only(*id));
         let capacity_bytes = devices.pool_capacity(staying);
-        let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
-        let used_bytes: u64 =
-            statuses.filter(|status| status.pool_id == pool).map(|status| status.used_bytes).sum();
-        let provisioned_bytes = state.pools.get(&pool).map_or(0, |pool| pool.provisioned_bytes);
-        // Reservations that are not written yet hide the data of thin volumes from the pool's totals.
-        let reports = self.node.env().reports().await;
-        let report = reports.latest(self.node.id());
-        let shared = report.and_then(|(report, _)| report.summary.shared_space.get(&pool));
-        let shared_bytes = shared.map_or(0, |space| space.unprovisioned_bytes);
-        let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes).max(shared_bytes);
+        let unprovisioned_bytes = shared_space::unprovisioned_bytes(&self.node, state, pool).await?;
         Ok(Some(RestOfPool { pool, capacity_bytes, unprovisioned_bytes }))
     }
 

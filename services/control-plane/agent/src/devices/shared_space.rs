@@ -120,6 +120,19 @@ impl SharedSpaceLimiter {
     }
 }
 
+/// Measures the unreserved space in use in a local pool, beyond what `state` charges for it.
+pub(crate) async fn unprovisioned_bytes<E: Environment>(
+    node: &LocalNode<E>,
+    state: &State,
+    pool: PoolId,
+) -> Result<u64, AgentError> {
+    let local = node.engine().state()?;
+    let mut by_pool = find_sharers(state, local.replicas.keys().copied(), &BTreeSet::from([pool]));
+    let Some(sharers) = by_pool.remove(&pool) else { return Ok(0) };
+    let usage = node.engine().shared_space().measure(pool, &sharers.policy).await?;
+    Ok(sharers.report(state, &usage).unprovisioned_bytes)
+}
+
 /// Returns those of `volumes` that use unreserved space, for each of `pools` that has any.
 fn find_sharers(
     state: &State,
