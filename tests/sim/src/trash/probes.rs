@@ -3,15 +3,16 @@
 //! There are three pools. Whatever must go to all that are usable leaves the scheduler no choice, so sums decide what
 //! fits. They do not hold for snapshots, with which a probe only checks that a purge has not been in vain.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::failover::PathPolicy;
-use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::nodes;
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::trash::{self, PurgeCause};
 use ashlar_control::volumes::Segment;
+use ashlar_control::{ClusterView, nodes, placement};
 use ashlar_io::World;
 use ashlar_sim::Random;
 
@@ -21,11 +22,17 @@ use crate::rpc::{timeout, wait_until};
 /// Time within which a drain or a rebuild must have finished.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Returns the available bytes of each pool. The state alone does not tell: a write that was in flight when its volume
+/// was deleted can take an extent after the volume has been measured.
+fn available_by_pool(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
+    view.state.pools.keys().map(|&pool| (pool, placement::available_bytes(view, pool))).collect()
+}
+
 /// Returns whether each pool has room for `bytes` more once the volumes in `purged` are gone.
-fn has_room(state: &State, bytes: u64, purged: &[VolumeId]) -> bool {
-    state.pools.iter().all(|(id, pool)| {
+fn has_room(state: &State, available: &BTreeMap<PoolId, u64>, bytes: u64, purged: &[VolumeId]) -> bool {
+    available.iter().all(|(id, available_bytes)| {
         let freed = purged.iter().filter_map(|volume| state.volumes[volume].space_by_pool().get(id).copied());
-        pool.provisioned_bytes + bytes <= pool.capacity_bytes + freed.sum::<u64>()
+        bytes <= available_bytes + freed.sum::<u64>()
     })
 }
 
@@ -55,12 +62,13 @@ impl Run {
     pub(super) async fn probe_request(&self, random: &mut Random) -> Result<(), String> {
         self.harness.converge(Duration::ZERO).await?;
         let operator = &self.harness.operator;
+        let available = operator.view(available_by_pool).await;
         let state = self.harness.cluster.state();
         let trash = purgeable(&state);
         let skipped = self.checker.purges().len();
         let largest = |purged: &[VolumeId]| {
             (1_u64..)
-                .take_while(|extents| has_room(&state, extents * EXTENT_BYTES, purged))
+                .take_while(|extents| has_room(&state, &available, extents * EXTENT_BYTES, purged))
                 .last()
                 .unwrap_or(0)
         };
@@ -82,7 +90,7 @@ impl Run {
         if self.has_snapshots {
             return Ok(());
         }
-        if has_succeeded != (!is_name_taken && has_room(&state, bytes, &trash)) {
+        if has_succeeded != (!is_name_taken && has_room(&state, &available, bytes, &trash)) {
             return Err(format!(
                 "a request for {extents} extents had the wrong result: {has_succeeded} (C64)"
             ));
@@ -91,7 +99,7 @@ impl Run {
             return Ok(());
         }
         if let Some((last, earlier)) = purged.split_last() {
-            if !trash.starts_with(&purged) || has_room(&state, bytes, earlier) {
+            if !trash.starts_with(&purged) || has_room(&state, &available, bytes, earlier) {
                 return Err(format!("{last} was purged needlessly, of {purged:?} in {trash:?} (C64)"));
             }
             self.harness.cluster.simulation.cover("purges shown to be necessary");
