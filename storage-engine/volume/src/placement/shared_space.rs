@@ -45,8 +45,9 @@ struct Allocation {
 }
 
 impl SharingPolicy {
-    fn usage(&self, allocated: &BTreeMap<VolumeId, Allocation>) -> SharedUsage {
-        let of = |id: &VolumeId| allocated.get(id).copied().unwrap_or_default();
+    fn usage(&self, allocated: &Allocated, pool: PoolId) -> SharedUsage {
+        let volumes = allocated.get(&pool);
+        let of = |id: &VolumeId| volumes.and_then(|volumes| volumes.get(id)).copied().unwrap_or_default();
         let thin = self.thin.iter().map(|id| (*id, of(id).extents * EXTENT_BYTES));
         let reserved = self.reserved.iter().map(|id| (*id, of(id).excess_extents * EXTENT_BYTES));
         thin.chain(reserved).collect()
@@ -92,7 +93,7 @@ impl<P: Platform> SharedSpace<P> {
         let mut limits = BTreeMap::new();
         let mut usages = BTreeMap::new();
         for (pool, policy) in policies {
-            let usage = policy.usage(allocated.get(&pool).unwrap_or(&BTreeMap::new()));
+            let usage = policy.usage(&allocated, pool);
             let used_bytes: u64 = usage.values().sum();
             usages.insert(pool, usage);
             let remaining_extents = previous.remove(&pool).unwrap_or_default().remaining_extents;
@@ -121,7 +122,7 @@ impl<P: Platform> SharedSpace<P> {
     pub async fn measure(&self, pool: PoolId, policy: &SharingPolicy) -> Result<SharedUsage, EngineError> {
         let map = self.placement.lock().await;
         let allocated = self.allocations(&map).await?;
-        Ok(policy.usage(allocated.get(&pool).unwrap_or(&BTreeMap::new())))
+        Ok(policy.usage(&allocated, pool))
     }
 
     /// Returns the space of the live shards.
