@@ -286,8 +286,8 @@ fn log_reports(state: &State, end: &IncidentNotice) -> bool {
     })
 }
 
-/// Planned maintenance needs no message while it is only a warning. But whoever was told of an incident is also told of
-/// its end, even if it has since been declared planned.
+/// Planned maintenance needs no message while it is only a warning. But the end of an incident that was reported is
+/// always sent, even if the incident has since been declared planned.
 fn needs_message(state: &State, number: u64, notice: &IncidentNotice) -> bool {
     let is_alarming = |notice: &IncidentNotice| !notice.is_planned || notice.severity == Severity::Critical;
     let earlier = state.events.range(..number).rev().filter_map(|(_, event)| notice_of(event));

@@ -1,6 +1,6 @@
 //! The record of a node's recent faults, which decides how far the cluster relies on it (CONTROL C54).
 //!
-//! Its times are counted by the leader and committed, so they survive a change of leader. They stand still without a
+//! Its times are counted by the leader and committed, so they survive a change of leader. They pause without a
 //! quorum, and a step of the clocks does not change them.
 
 use serde::{Deserialize, Serialize};
