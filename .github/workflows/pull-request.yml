@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 90
     # The tests need io_uring, loop devices and namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --volume /dev:/dev
     env:
       ASHLAR_CACHE: /var/cache/ashlar
@@ -39,6 +39,9 @@ jobs:
           path: ${{ env.ASHLAR_CACHE }}
           key: tools-${{ hashFiles('Cargo.lock', 'ops/scripts/*') }}
           restore-keys: tools-
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       # The checkout belongs to another user than the container's, and the source checks list its files.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
@@ -48,7 +51,7 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

@@ -28,7 +28,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The binaries must not need newer libraries than Debian 12 has. buildah needs the privileges.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged
     env:
       BUILDAH_ISOLATION: chroot

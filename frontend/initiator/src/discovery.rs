@@ -62,7 +62,7 @@ pub async fn read_log(controller: &Controller) -> Result<DiscoveryLog, HostError
                 ..GetLogPageCommand::new(LogId::Discovery, DiscoveryHeader::SIZE as u64, len)
             };
             let bytes = controller.log_page(command, Nsid::NONE).await?;
-            for chunk in bytes.chunks_exact(DiscoveryEntry::SIZE) {
+            for chunk in bytes.as_chunks::<{ DiscoveryEntry::SIZE }>().0 {
                 if let Ok(entry) = DiscoveryEntry::read_from(chunk) {
                     entries.push(entry);
                 }

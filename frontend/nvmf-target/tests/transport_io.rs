@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::fixture::backend::pattern;
 use crate::fixture::wire::{ReadResult, Sgl, Wire, flush, nvm, pdu_type, read, rw, status};
 use crate::fixture::{Digests, Fixture, Host, eventually};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 fn expected(position: usize, len: usize) -> Vec<u8> {

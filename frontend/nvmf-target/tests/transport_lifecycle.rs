@@ -11,7 +11,7 @@ use crate::fixture::wire::{
     read, rw, status,
 };
 use crate::fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
-use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
+use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nqn, Nsid};
 use ashlar_reactor::{CoreId, CoresConfig, Threads};
 use ashlar_target::inventory::{AnaState, HostAccess, Permission};
 use ashlar_target::limits::Limits;
@@ -200,7 +200,7 @@ fn read_only_host_cannot_modify_the_namespace() {
 fn revoked_host_is_reported_until_last_command_finishes() {
     let (fixture, host, mut io) = Fixture::with_io(2);
     let has_host = |name: &'static str| {
-        let host = ashlar_nvme::ids::Nqn::parse(name).expect("parse NQN");
+        let host = Nqn::parse(name).expect("parse NQN");
         fixture.block_on(|target| async move { target.has_host(&nqn(), &host).await.expect("query cores") })
     };
     assert!(has_host(HOST) && !has_host("nqn.2026-01.io.ashlar:other"));

@@ -1,7 +1,7 @@
 //! Sampled tracing of individual changes (`docs/how-to/tracing.md`). Sampling depends only on the sequence number, so
 //! all nodes select the same changes without propagating trace context.
 
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::{Instant, PrimaryEpoch};

@@ -24,7 +24,7 @@ use crate::digest::Digest;
 pub type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
 
 /// Per-block checksums. Stored inline for up to 128 KiB, the size of the largest I/O buffer.
-pub type Checksums = SmallVec<[Checksum; 32]>;
+pub type Checksums = SmallVec<Checksum, 32>;
 
 /// A snapshot from which a clone inherits. Its shards are in the same lanes as the clone's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -441,7 +441,7 @@ mod tests {
     use std::future::Future;
     use std::pin::pin;
 
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

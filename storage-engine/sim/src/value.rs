@@ -48,8 +48,8 @@ impl Value {
         match self {
             Value::Zero => block.fill(0),
             Value::Write(id) => {
-                for (word, expected) in block.chunks_exact_mut(8).zip(words(id, address)) {
-                    word.copy_from_slice(&expected.to_le_bytes());
+                for (word, expected) in block.as_chunks_mut::<8>().0.iter_mut().zip(words(id, address)) {
+                    *word = expected.to_le_bytes();
                 }
             }
         }

@@ -18,7 +18,7 @@ fn device(simulation: &Simulation, settings: DeviceSettings) -> Device {
 
 async fn write(world: &SimWorld, disk: &SimDisk, block: u64, bytes: &[u8]) -> Result<(), String> {
     let mut buffer = world.buffer(bytes.len()).await;
-    for (block, byte) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(bytes) {
+    for (block, byte) in buffer.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(bytes) {
         block.fill(*byte);
     }
     disk.write(block, buffer.freeze()).await.map_err(|error| error.to_string())

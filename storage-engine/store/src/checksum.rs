@@ -69,7 +69,9 @@ impl Checksummer {
     /// Computes one checksum per block of `bytes`, starting at block number `first`.
     #[inline]
     pub fn checksums(self, first: u32, bytes: &[u8]) -> impl Iterator<Item = Checksum> + '_ {
-        (first..).zip(bytes.chunks_exact(BLOCK_BYTES)).map(move |(block, bytes)| self.checksum(block, bytes))
+        (first..)
+            .zip(bytes.as_chunks::<BLOCK_BYTES>().0)
+            .map(move |(block, bytes)| self.checksum(block, bytes))
     }
 
     /// Returns whether `bytes` are the data of block number `block`, which has the checksum `stored`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_reactor::{next_iteration, now, spawn_join};
 use procfs_core::FromRead;
 use procfs_core::process::{Schedstat, Stat};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::fixture::{Fixture, OpenDevice, Workload};

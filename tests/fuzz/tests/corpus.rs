@@ -3,7 +3,7 @@
 use std::{env, panic};
 
 use ashlar_fuzz::{Outcome, Target};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 fn mutate(input: &mut Vec<u8>, random: &mut SplitMix64) {

@@ -275,7 +275,7 @@ impl HostPath {
             return ShardRequest::Clear(durability);
         }
         let mut buffer = self.process.world.spare_buffer(blocks.clone().count());
-        for (address, bytes) in blocks.clone().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        for (address, bytes) in blocks.clone().zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             value.fill(address, bytes);
         }
         ShardRequest::Write(buffer.freeze(), durability)

@@ -229,7 +229,8 @@ fn manifest(path: &str, text: &str) -> Vec<Finding> {
     let Some(name) = package_name(text) else { return findings };
     let inherits_lints =
         section_lines(text).any(|(section, _, line)| section == "lints" && line == "workspace = true");
-    if !inherits_lints {
+    // That crate has no code, and must allow its unused dependencies.
+    if !inherits_lints && name != FEATURES {
         report(Rule::Lints, 0, "lacks `[lints] workspace = true`".to_owned());
     }
     if TESTS.contains(&name.as_str()) {

@@ -15,7 +15,7 @@ cargo_home=${CARGO_HOME:-$HOME/.cargo}
 # Outside a namespace, the bind mounts would remain, and deleting DIRECTORY would delete their sources.
 [ $$ = 1 ] || { echo "quick_start: run with unshare --mount --pid --fork --mount-proc" >&2; exit 2; }
 
-environment=(HOME=/user PATH=/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive)
+environment=(HOME=/user PATH=/rust/bin:/node/bin:/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive)
 for name in {http,https,no}_proxy {HTTP,HTTPS,NO}_PROXY PIP_INDEX_URL NPM_CONFIG_REGISTRY CARGO_INCREMENTAL \
     CARGO_PROFILE_DEV_DEBUG MALLOC_CONF; do
     [ -z "${!name-}" ] || environment+=("$name=${!name}")
@@ -46,6 +46,15 @@ create_root() {
 in_root() {
     unshare --mount --wd "$root" env -i "${environment[@]}" \
         sh -ec 'pivot_root . mnt; umount --lazy /mnt; cd; exec "$@"' - "$@"
+}
+
+# Copies this machine's Node.js and npm to $root, without the other programs of their directory.
+install_node() {
+    local npm
+    npm=$(realpath "$(command -v npm)")
+    install -D "$(node --print process.execPath)" "$root/node/bin/node"
+    share "${npm%/bin/*}" /node/npm --read-only
+    ln --symbolic "../npm/bin/${npm##*/}" "$root/node/bin/npm"
 }
 
 serve_volume() {
@@ -88,7 +97,10 @@ test_readme() {
     for library in "$cache"/rocksdb-*/librocksdb.a; do
         [ ! -e "$library" ] || install -D "$library" "$root/user/.cache/ashlar${library#"$cache"}"
     done
-    [ "${ASHLAR_QUICK_START_TEST-}" != 1 ] || in_root make -C ashlar test
+    if [ "${ASHLAR_QUICK_START_TEST-}" = 1 ]; then
+        install_node
+        in_root make -C ashlar test
+    fi
 }
 
 for part in ${2:-package readme}; do

@@ -4,7 +4,7 @@
 use std::process::Child;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::volumes::fixture::{Mirror, succeed, wait_until};

@@ -138,7 +138,7 @@ fn flag(value: u8) -> Result<bool, Explanation> {
 }
 
 fn decode_offer(descriptors: &[u8]) -> Result<Option<Offer<'_>>, Explanation> {
-    let mut descriptors = descriptors.chunks_exact(DESCRIPTOR_BYTES);
+    let mut descriptors = descriptors.as_chunks::<DESCRIPTOR_BYTES>().0.iter();
     let Some(descriptor) = descriptors.find(|descriptor| descriptor[0] == PROTOCOL) else { return Ok(None) };
     let mut reader = Reader(descriptor);
     let [_, _, hash_count, group_count] = reader.array()?;

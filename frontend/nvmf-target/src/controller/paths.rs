@@ -64,7 +64,7 @@ impl Siblings {
         }
         self.held_until_ns.fetch_max((now + STALL_HOLD).as_ns(), SeqCst);
         let is_unchanged = |holder| holder == previous || holder == path;
-        self.holder.fetch_update(SeqCst, SeqCst, |holder| is_unchanged(holder).then_some(path)).is_ok()
+        self.holder.try_update(SeqCst, SeqCst, |holder| is_unchanged(holder).then_some(path)).is_ok()
     }
 
     fn is_held_by_other(&self, path: PathId, now: Instant) -> bool {

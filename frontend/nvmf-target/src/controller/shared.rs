@@ -149,7 +149,7 @@ impl ControllerShared {
         }
         let next = |before| (before != ControllerState::Ended as u8).then_some(state as u8);
         // The update fails if the association has ended.
-        let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let _ = self.state.try_update(Ordering::AcqRel, Ordering::Acquire, next);
     }
 
     /// Cancels all commands, because the host may have retried them. The owner core closes the connections later.

@@ -124,11 +124,11 @@ fn append(path: &Path, key: &MasterKey) -> Result<(), KeyringError> {
     };
     Keyring::from_iter(existing.iter().flat_map(Keyring::keys).chain([key.clone()])).within_limit()?;
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if let Some(offset) = file.metadata()?.len().checked_sub(1) {
         file.read_exact_at(&mut last, offset)?;
     }
-    let separator = if last == [b'\n'] { "" } else { "\n" };
+    let separator = if last == *b"\n" { "" } else { "\n" };
     file.write_all(Zeroizing::new([separator, &key.expose_line()].concat()).as_bytes())?;
     file.sync_all()?;
     let path = std::path::absolute(path)?;

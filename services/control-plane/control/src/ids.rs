@@ -3,7 +3,7 @@
 use std::fmt;
 
 pub use ashlar_io::{DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

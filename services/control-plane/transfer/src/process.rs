@@ -278,7 +278,7 @@ impl Process {
                 }
                 // Calls share the bandwidth, so they can all complete at the end.
                 let pending_bytes = calls.pending.len() as u64 * OBJECT_BYTES_MAX;
-                let paced_s = limit.borrow().map_or(0, |limit| pending_bytes / limit.get());
+                let paced_s = limit.borrow().map_or(0, |limit| pending_bytes / limit);
                 let allowed = settings.directory_timeout + Duration::from_secs(paced_s);
                 if is_directory && calls.stalled_for() > allowed {
                     return Ending::Stalled(allowed);

@@ -150,7 +150,7 @@ fn run_dev_cluster(args: &DevArgs) -> ExitCode {
         // A failed write to standard output must not stop the cluster.
         Ok(runtime) => runtime
             .block_on(dev::run(args, |text| {
-                print(text);
+                let _ = print(text);
             }))
             .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),

@@ -71,7 +71,7 @@ impl<B: Bucket> Repository<B> {
     /// Counts metadata against the limit.
     pub(crate) fn charge(&self, bytes: usize) -> Result<(), BackupError> {
         let take = |left: usize| left.checked_sub(bytes);
-        let taken = self.metadata_allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let taken = self.metadata_allowance.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         let cause = "the backups have too much metadata to hold in memory; select fewer volumes";
         taken.map(drop).map_err(|_| BackupError::Invalid(cause.to_owned()))
     }

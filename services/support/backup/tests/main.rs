@@ -15,7 +15,7 @@ use ashlar_backup::{
     LiveObjects, Location, MERGE_BYTES, Manifest, ObjectBucket, Repository, RunId, SeriesName,
 };
 use futures_util::TryStreamExt as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::Xoshiro256PlusPlus as Random;
 use uuid::Uuid;
 

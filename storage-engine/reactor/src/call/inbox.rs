@@ -98,7 +98,7 @@ impl Inbox {
             unsafe { oldest.as_ref() }.next.set(newest_message(head));
             (head != CLOSED).then_some(newest.as_ptr())
         };
-        self.queues[sender.index()].fetch_update(SeqCst, SeqCst, prepend).map_err(|_| batch.messages)?;
+        self.queues[sender.index()].try_update(SeqCst, SeqCst, prepend).map_err(|_| batch.messages)?;
         self.activate(sender.index());
         Ok(())
     }

@@ -102,7 +102,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         };
         let checksummer = self.checksummer.for_extent(extent.index);
         let mut blocks = Vec::new();
-        for ((block, bytes), stored) in (range.first()..).zip(data.chunks_exact(BLOCK_BYTES)).zip(checksums) {
+        for ((block, bytes), stored) in
+            (range.first()..).zip(data.as_chunks::<BLOCK_BYTES>().0).zip(checksums)
+        {
             let actual = checksummer.checksum(block, bytes);
             let state = match stored {
                 Checksum::LOST => BlockState::Corrupt,
@@ -113,7 +115,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 _ if range.count() > 1 && !bad.contains(&block) => return Ok(None),
                 _ => BlockState::Corrupt,
             };
-            blocks.push(StoredBlock { state, stored, bytes: bytes.into(), checksummer, index: block });
+            blocks.push(StoredBlock { state, stored, bytes: bytes[..].into(), checksummer, index: block });
         }
         Ok((blocks.len() == range.count() as usize).then_some(blocks))
     }

@@ -212,7 +212,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let ReadData::Buffer(buffer) = data? else { return Ok(0) };
         let own = self.contents(&lock, extent).await;
         let mut missing = Vec::new();
-        for (block, bytes) in blocks.indices().zip(buffer.chunks_exact(BLOCK_BYTES)) {
+        for (block, bytes) in blocks.indices().zip(buffer.as_chunks::<BLOCK_BYTES>().0) {
             let content =
                 own[block].ok_or(ShardError::Failed { shard: self.id, cause: PeerError::Detached })?;
             missing.push(content == Content::Inherited && bytes.iter().any(|byte| *byte != 0));
@@ -258,9 +258,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Option<Vec<(Blocks, UpdateKind<DataOf<W>>)>> {
         let bytes: &[u8] = if let ReadData::Buffer(buffer) = data { buffer } else { &[] };
         let has_bytes = |block: u32| {
-            let mut blocks = bytes.chunks_exact(BLOCK_BYTES);
+            let (blocks, _) = bytes.as_chunks::<BLOCK_BYTES>();
             blocks
-                .nth((block - whole.first()) as usize)
+                .get((block - whole.first()) as usize)
                 .is_some_and(|block| block.iter().any(|byte| *byte != 0))
         };
         let is_ambiguous = (whole.first()..whole.end()).any(|block| selected(block) && !has_bytes(block));

@@ -135,12 +135,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         block: impl Fn(u32) -> (&'a [u8], Checksum),
     ) -> UpdateKind<DataOf<W>> {
         let mut buffer = self.world.spare_buffer(run.count() as usize);
-        let fill = |(index, target): (u32, &mut [u8])| {
+        let fill = |(index, target): (u32, &mut [u8; BLOCK_BYTES])| {
             let (bytes, checksum) = block(index);
             target.copy_from_slice(bytes);
             checksum
         };
-        let checksums = (run.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)).map(fill).collect();
+        let checksums = (run.first()..).zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0).map(fill).collect();
         UpdateKind::Write { blocks: run, checksums, data: buffer.freeze() }
     }
 

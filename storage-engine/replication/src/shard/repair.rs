@@ -189,7 +189,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
         let mut outcomes = Vec::new();
-        for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        for (block, bytes) in (blocks.first()..).zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             outcomes.push(self.recover_block(&replicas, extent, block, bytes));
         }
         let outcome_of = |block: u32| outcomes[(block - blocks.first()) as usize];

@@ -40,7 +40,7 @@ enum Action {
 /// Returns a block of a read, or `None` if it has only zeroes.
 fn nonzero_block<B: std::ops::Deref<Target = [u8]>>(data: &ReadData<B>, offset: u32) -> Option<&[u8]> {
     let ReadData::Buffer(buffer) = data else { return None };
-    let bytes = buffer.chunks_exact(BLOCK_BYTES).nth(offset as usize)?;
+    let bytes = buffer.as_chunks::<BLOCK_BYTES>().0.get(offset as usize)?;
     if bytes.iter().all(|byte| *byte == 0) { None } else { Some(bytes) }
 }
 

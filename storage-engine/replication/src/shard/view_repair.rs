@@ -154,7 +154,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> (W::Buffer, Vec<u32>) {
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
         let mut lost = Vec::new();
-        'blocks: for (block, bytes) in blocks.singles().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        'blocks: for (block, bytes) in blocks.singles().zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             for member in members {
                 match self.read_from(member, lock, view.clone(), index, block).await {
                     Ok(ReadData::Zeroes) => bytes.fill(0),

@@ -92,7 +92,9 @@ pub(crate) fn blocks(first: usize, count: usize) -> Blocks {
 fn decode(data: ReadData<<SimWorld as World>::Buffer>) -> Outcome<Image> {
     let mut image = Image::default();
     if let ReadData::Buffer(buffer) = data {
-        for (value, half) in image.as_flattened_mut().iter_mut().zip(buffer.chunks_exact(BLOCK_BYTES / 2)) {
+        for (value, half) in
+            image.as_flattened_mut().iter_mut().zip(buffer.as_chunks::<{ BLOCK_BYTES / 2 }>().0)
+        {
             ensure!(half[1..] == half[..half.len() - 1], "read bytes that were never written");
             *value = half[0];
         }

@@ -74,10 +74,11 @@ impl Content {
     fn torn(&self, newer: &Self, random: &mut Random) -> Self {
         let mut bytes = self.to_vec();
         let new = newer.to_vec();
-        let sectors = bytes.chunks_exact_mut(SECTOR_BYTES).zip(new.chunks_exact(SECTOR_BYTES));
+        let sectors =
+            bytes.as_chunks_mut::<SECTOR_BYTES>().0.iter_mut().zip(new.as_chunks::<SECTOR_BYTES>().0);
         for (old, new) in sectors {
             if random.coin() {
-                old.copy_from_slice(new);
+                *old = *new;
             }
         }
         Self::new(bytes)
@@ -85,8 +86,7 @@ impl Content {
 
     fn fingerprint(&self) -> u64 {
         self.bytes().map_or(0, |bytes| {
-            let words =
-                bytes.chunks_exact(8).map(|word| word.iter().fold(0, |sum, b| sum << 8 | u64::from(*b)));
+            let words = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_be_bytes(*word));
             words.fold(1, |hash, word| mix(hash ^ word))
         })
     }

@@ -85,7 +85,7 @@ impl Disk for SimDisk {
         let request = Request::Read { blocks: block..block + count as u64, early: vec![None; count] };
         match self.transfer(request, buffer.len()).await {
             Ok(contents) => {
-                for (target, content) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(contents) {
+                for (target, content) in buffer.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(contents) {
                     content.copy_to(target);
                 }
                 (Ok(()), buffer)

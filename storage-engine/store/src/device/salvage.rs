@@ -255,7 +255,8 @@ impl<W: World> ShardSources<'_, W> {
             }
             let first = first + u64::from(start);
             let mut offset = 0;
-            let has_data = Vec::from_iter(chunk.bytes.chunks_exact(BLOCK_BYTES).map(has_data));
+            let has_data =
+                Vec::from_iter(chunk.bytes.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| has_data(block)));
             for run in has_data.chunk_by(PartialEq::eq) {
                 if run[0] {
                     write(

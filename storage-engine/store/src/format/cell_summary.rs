@@ -1,6 +1,8 @@
 //! The summary section of a root, with which a lane opens without reading its pack maps (SNAPSHOTS L16).
 
-use smallvec::{SmallVec, smallvec};
+use std::iter;
+
+use smallvec::SmallVec;
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -16,7 +18,7 @@ const WORDS_MAX: usize = 256;
 pub struct ExtentSet {
     first: u32,
     stride: u32,
-    words: SmallVec<[u32; 8]>,
+    words: SmallVec<u32, 8>,
 }
 
 impl ExtentSet {
@@ -30,7 +32,7 @@ impl ExtentSet {
         if words > WORDS_MAX {
             return None;
         }
-        let mut words: SmallVec<_> = smallvec![0; words];
+        let mut words: SmallVec<_, _> = iter::repeat_n(0, words).collect();
         for bit in indices.map(|index| (index - first) / stride) {
             words[(bit / u32::BITS) as usize] |= 1 << (bit % u32::BITS);
         }

@@ -35,8 +35,8 @@ pub fn encode(
     checksums: &[Checksum; PAGE_CHECKSUMS],
 ) -> PageRef {
     assert_eq!(block.len(), BLOCK_BYTES, "a checksum page is one block");
-    for (bytes, checksum) in block.chunks_exact_mut(size_of::<U32>()).zip(checksums) {
-        bytes.copy_from_slice(&checksum.0.to_le_bytes());
+    for (bytes, checksum) in block.as_chunks_mut::<{ size_of::<U32>() }>().0.iter_mut().zip(checksums) {
+        *bytes = checksum.0.to_le_bytes();
     }
     PageRef { generation, crc: crc(block, location, generation) }
 }

@@ -217,7 +217,7 @@ impl StoredRun {
 }
 
 /// A few neighboring runs, in order.
-pub type CellRuns = SmallVec<[CellRun; 4]>;
+pub type CellRuns = SmallVec<CellRun, 4>;
 
 /// The tags of a pack's cells. The default has only free cells.
 ///

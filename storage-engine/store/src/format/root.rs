@@ -451,7 +451,7 @@ impl RootHeader {
             first_record: self.first_record,
             acked_through: self.acked_through,
             slabs,
-            shards: shards.chunks_exact(SHARD_BYTES).map(shard_entry).collect::<Result<_, _>>()?,
+            shards: shards.as_chunks::<SHARD_BYTES>().0.iter().map(shard_entry).collect::<Result<_, _>>()?,
             damage,
             summaries: cell_summary::decode(summaries)
                 .ok_or_else(|| bad_field("summary section", self.summary_bytes))?,
@@ -475,7 +475,7 @@ fn slab_entry(bytes: &[u8], layout: &Layout) -> Result<SlabEntry, BadBlock> {
     Ok(SlabEntry { slab, owner_generation: block::counter("owner generation", raw.owner_generation)?, pages })
 }
 
-fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
+fn shard_entry(bytes: &[u8; SHARD_BYTES]) -> Result<ShardEntry, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
     let flags = raw.flags.get();
     let stage = ShardEntry::decode_flags(flags).ok_or_else(|| bad_field("shard flags", flags))?;

@@ -92,7 +92,7 @@ impl<W: World> Checksums<W> {
         let buffer = self.device.world.spare_buffer(run.len());
         // An error is retried page by page.
         let (result, buffer) = self.device.disk.read(first.address, buffer).await;
-        for (io, bytes) in run.iter().zip(buffer.chunks_exact(BLOCK_BYTES)) {
+        for (io, bytes) in run.iter().zip(buffer.as_chunks::<BLOCK_BYTES>().0) {
             if !self.is_current(io) {
                 continue;
             }
@@ -255,10 +255,10 @@ impl<W: World> Checksums<W> {
             (first.address..).zip(run).all(|(address, io)| io.address == address),
             "the pages of a run are adjacent"
         );
-        let mut crcs = SmallVec::<[Option<u32>; 32]>::new();
+        let mut crcs = SmallVec::<Option<u32>, 32>::new();
         {
             let mut cache = self.cache.borrow_mut();
-            for (io, bytes) in run.iter().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+            for (io, bytes) in run.iter().zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
                 // The extent was freed in the meantime, so the page contents are irrelevant.
                 let Some(checksums) = cache.begin_write(io.extent) else {
                     bytes.fill(0);

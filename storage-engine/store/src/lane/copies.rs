@@ -31,7 +31,7 @@ pub(crate) struct Copies<T> {
     /// The valid copy with the highest generation, or else the fault of the first.
     pub(crate) contents: Result<T, BadBlock>,
     /// The copies that are invalid or older than that.
-    pub(crate) bad: SmallVec<[BadCopy; COPIES]>,
+    pub(crate) bad: SmallVec<BadCopy, COPIES>,
 }
 
 impl<T> Copies<T> {

@@ -234,7 +234,7 @@ impl<W: World> BlockReader<W> {
         let mut cache = self.checksums.cache_mut();
         let checksums = cache.get_all(extent, blocks).expect("read_with has loaded the checksums");
         for ((block, bytes), checksum) in
-            (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)).zip(checksums)
+            (blocks.first()..).zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0).zip(checksums)
         {
             if !checksum.has_data() {
                 bytes.fill(0);
@@ -259,7 +259,7 @@ impl<W: World> BlockReader<W> {
         let mut cache = self.checksums.cache_mut();
         let checksums: Vec<_> =
             cache.get_all(extent, blocks).expect("read_with has loaded the checksums").collect();
-        for (bytes, checksum) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(&checksums) {
+        for (bytes, checksum) in buffer.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(&checksums) {
             if !checksum.has_data() {
                 bytes.fill(0);
             }

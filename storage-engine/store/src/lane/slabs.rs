@@ -203,7 +203,7 @@ impl SlabMap {
     pub(super) fn claim(&self, slab: Slab, lane: u32, generation: u64) -> Claim {
         let ours = Owner { lane: Some(lane), generation };
         let word = &self.words[slab.0 as usize];
-        let restored = word.fetch_update(Ordering::AcqRel, Ordering::Acquire, |word| {
+        let restored = word.try_update(Ordering::AcqRel, Ordering::Acquire, |word| {
             (Owner::from_word(word).generation < generation).then(|| ours.word())
         });
         let Err(word) = restored else { return Claim::HeaderLost };
@@ -264,7 +264,7 @@ impl SlabMap {
     pub(super) fn release(&self, slab: Slab, generation: u64) {
         let unowned = Owner { lane: None, generation };
         let release = |word| (Owner::from_word(word).generation <= generation).then(|| unowned.word());
-        _ = self.words[slab.0 as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, release);
+        _ = self.words[slab.0 as usize].try_update(Ordering::AcqRel, Ordering::Acquire, release);
     }
 
     /// Returns whether a lane other than `lane` is waiting for a slab.

@@ -67,7 +67,7 @@ impl SharedDepth {
         let word = &self.0[interval as usize % 2];
         let add =
             |word| Some(interval << u32::BITS | u64::from(Self::sum_in(word, interval).saturating_add(mean)));
-        word.fetch_update(Relaxed, Relaxed, add).expect("the update is unconditional");
+        word.try_update(Relaxed, Relaxed, add).expect("the update is unconditional");
     }
 
     fn sum(&self, interval: u64) -> u32 {

@@ -90,7 +90,7 @@ impl Schedule {
                 let duration_ns = (bytes as f64 * SECOND_NS as f64 / rate_at(start_ns)) as u64;
                 (start_ns <= now_ns + HORIZON_NS).then_some(start_ns + duration_ns)
             };
-            let previous_end_ns = reserved_until_ns.fetch_update(Relaxed, Relaxed, extend).ok()?;
+            let previous_end_ns = reserved_until_ns.try_update(Relaxed, Relaxed, extend).ok()?;
             Some(previous_end_ns.max(now_ns))
         };
         let class = &self.classes[urgency as usize];

@@ -337,7 +337,7 @@ impl BackgroundThrottle {
     fn advance(&self, now_ns: u64) {
         let next_end_ns = (now_ns + SLOT_NS / 2).next_multiple_of(SLOT_NS);
         let next = |end_ns| (now_ns >= end_ns).then_some(next_end_ns);
-        let Ok(end_ns) = self.slot_end_ns.fetch_update(Relaxed, Relaxed, next) else { return };
+        let Ok(end_ns) = self.slot_end_ns.try_update(Relaxed, Relaxed, next) else { return };
         let elapsed_ns = end_ns.saturating_sub(self.slot_start_ns.swap(end_ns, Relaxed)).max(1);
         let slot = Slot { end_ns, elapsed_ns, hosts: self.hosts.take(), background: self.background.take() };
         let was_unrestricted = self.was_unrestricted.swap(false, Relaxed);

@@ -49,7 +49,7 @@ impl TokenBucket {
     pub fn reserve(&self, tokens: u64, now: Instant) -> Instant {
         let refill_ns = refill_ns(tokens, self.per_s);
         let take = |full_at_ns: u64| Some(full_at_ns.max(now.as_ns()).saturating_add(refill_ns));
-        let (Ok(full_at_ns) | Err(full_at_ns)) = self.full_at_ns.fetch_update(Relaxed, Relaxed, take);
+        let (Ok(full_at_ns) | Err(full_at_ns)) = self.full_at_ns.try_update(Relaxed, Relaxed, take);
         Instant::from_ns(full_at_ns.saturating_sub(self.burst_ns)).max(now)
     }
 

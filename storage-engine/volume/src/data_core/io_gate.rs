@@ -635,7 +635,7 @@ impl<C: GateCalls> IoGate<C> {
         let flush =
             |gate: Option<Rc<Self>>| async move { gate.ok_or(IoError::NotPrimary)?.flush_owned().await };
         let others = cores.iter().filter(|owner| **owner != self.core_id);
-        let calls: SmallVec<[_; INLINE_FLUSH_CALLS]> =
+        let calls: SmallVec<_, INLINE_FLUSH_CALLS> =
             others.map(|owner| self.platform.call_gate(*owner, self.id, flush)).collect();
         let mut result = if cores.contains(&self.core_id) { self.flush_owned().await } else { Ok(()) };
         for call in calls {

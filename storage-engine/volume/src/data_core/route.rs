@@ -57,10 +57,10 @@ impl ShardRoute {
     }
 
     /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
-    pub(super) fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
+    pub(super) fn cores_to_flush(&self, core: CoreId) -> SmallVec<CoreId, INLINE_FLUSH_CALLS> {
         let owners = || self.owners.iter().take(self.initial_owners).map(|(owner, _)| *owner);
         let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
-        let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
+        let mut cores: SmallVec<_, _> = dirty.map(|(owner, _)| *owner).collect();
         if cores.is_empty() {
             if owners().any(|owner| owner == core) {
                 cores.push(core);

@@ -99,13 +99,10 @@ impl<P: Platform> DevicePoller<P> {
     }
 
     async fn poll_periodically(mut self) {
-        for poll in 1_u64.. {
+        for poll in (1..=POLLS_PER_FULL_SCAN).cycle() {
             self.platform.tick(POLL_INTERVAL).await;
-            let scope = if poll % POLLS_PER_FULL_SCAN == 0 {
-                ScanScope::AllBlockDevices
-            } else {
-                ScanScope::KnownPaths
-            };
+            let scope =
+                if poll == POLLS_PER_FULL_SCAN { ScanScope::AllBlockDevices } else { ScanScope::KnownPaths };
             // Fails only at shutdown or if the metadata store cannot write, which it logs. The next poll catches up.
             let _ = self.poll(scope).await;
         }

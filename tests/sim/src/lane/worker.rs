@@ -125,7 +125,7 @@ impl Worker {
         let started = StartedWrite { target: Target { extent, blocks }, version: change.version };
         self.state().writes.insert(value, started);
         let checksummer = Checksummer::new(change.extent);
-        for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        for (block, bytes) in (blocks.first()..).zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             value.fill(address(extent, block), bytes);
         }
         let checksums: Vec<Checksum> = checksummer.checksums(blocks.first(), &buffer).collect();
@@ -229,7 +229,7 @@ impl Worker {
                     return self.check(result);
                 }
                 Ok(ReadData::Buffer(bytes)) => {
-                    let found = addresses(extent, blocks).zip(bytes.chunks_exact(BLOCK_BYTES));
+                    let found = addresses(extent, blocks).zip(bytes.as_chunks::<BLOCK_BYTES>().0);
                     let found: Vec<_> = found.map(|(address, bytes)| Value::decode(address, bytes)).collect();
                     self.world.simulation().note(format!("read extent {extent} blocks {blocks}: {found:x?}"));
                     let result = self.state().model.check_read(read, &bytes);

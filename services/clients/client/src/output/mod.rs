@@ -87,7 +87,7 @@ pub enum Column {
 /// Creates a borderless table.
 pub fn table(columns: &[Column]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_header(columns.iter().map(|column| match column {
         Column::Text(name) | Column::Id(name) | Column::Number(name) => *name,
     }));

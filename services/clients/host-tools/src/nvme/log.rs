@@ -197,7 +197,7 @@ fn errors(log: &[u8]) -> RenderedPage {
         Column::Text("status"),
     ]);
     let mut json = Vec::new();
-    for chunk in log.chunks_exact(ErrorEntry::SIZE) {
+    for chunk in log.as_chunks::<{ ErrorEntry::SIZE }>().0 {
         let Ok(entry) = ErrorEntry::ref_from(chunk) else { continue };
         let count = entry.error_count.get();
         // An error count of zero marks an unused entry (NVMe Base 2.0 §5.16.1.2).

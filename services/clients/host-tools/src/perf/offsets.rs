@@ -1,6 +1,6 @@
 //! Offset generation and rate limiting, with no division or system call per command.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use super::plan::{Partition, Pattern};

@@ -12,7 +12,7 @@ use ashlar_initiator::{
 };
 use ashlar_nvme::{CommandId, Lba, Nsid, nvm};
 use ashlar_reactor::{Instant, now, sleep_until, spawn_join, yield_now};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use super::offsets::{Offsets, RateLimiter};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_io::Bugs;
 use raft::{Config, ReadOnlyOption};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

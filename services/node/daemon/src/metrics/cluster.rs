@@ -5,7 +5,7 @@ use std::fmt;
 use ashlar_control::volumes::VolumeHealth;
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::encoding::{Descriptor, Labels, counter, gauge, gauges, infos};
+use super::encoding::{Descriptor, counter, gauge, gauges, infos};
 use crate::cluster::status::{BackupSummary, ClusterStatus, LocalityCount, NodeCount, SnapshotSummary};
 
 const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
@@ -60,7 +60,7 @@ const POOL: Descriptor = Descriptor::bytes(
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
     infos(encoder, &NODE, [[("node", status.node.to_string()), ("name", status.name.clone())]])?;
-    let by_state = |(state, count)| (Labels([("state", state)]), count);
+    let by_state = |(state, count)| ([("state", state)], count);
     let NodeCount { ready, cordoned, draining, unreachable } = status.nodes;
     let nodes =
         [("ready", ready), ("cordoned", cordoned), ("draining", draining), ("unreachable", unreachable)];
@@ -87,26 +87,23 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     counter(encoder, &FAILOVERS, status.failovers)?;
     encode_snapshots(encoder, status)?;
     encode_backups(encoder, status)?;
-    let standbys = status.standbys.iter().map(|(id, time_s)| (Labels([("volume", id.as_str())]), *time_s));
+    let standbys = status.standbys.iter().map(|(id, time_s)| ([("volume", id.as_str())], *time_s));
     gauges(encoder, &STANDBY, standbys)?;
-    let expiries = status
-        .credentials
-        .iter()
-        .map(|(name, expiry_s)| (Labels([("credential", name.as_str())]), *expiry_s));
+    let expiries =
+        status.credentials.iter().map(|(name, expiry_s)| ([("credential", name.as_str())], *expiry_s));
     gauges(encoder, &CREDENTIAL, expiries)?;
     encode_projects(encoder, status)?;
     let pools: Vec<_> = status.pools.iter().map(|(id, pool)| (id.to_string(), id, pool)).collect();
     let space = pools.iter().flat_map(|(label, id, pool)| {
         let trash_bytes = status.trash_bytes.get(*id).copied().unwrap_or(0);
         [("capacity", pool.capacity_bytes), ("provisioned", pool.provisioned_bytes), ("trash", trash_bytes)]
-            .map(|(state, bytes)| (Labels([("pool", label.as_str()), ("state", state)]), bytes))
+            .map(|(state, bytes)| ([("pool", label.as_str()), ("state", state)], bytes))
     });
     gauges(encoder, &POOL, space)
 }
 
 fn encode_projects(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
-    let projects =
-        || status.projects.iter().map(|(name, summary)| (Labels([("project", name.as_str())]), summary));
+    let projects = || status.projects.iter().map(|(name, summary)| ([("project", name.as_str())], summary));
     let provisioned = projects().map(|(labels, summary)| (labels, summary.provisioned_bytes));
     gauges(encoder, &PROJECT_PROVISIONED, provisioned)?;
     let quotas = projects().filter_map(|(labels, summary)| Some((labels, summary.quota_bytes?)));
@@ -116,7 +113,7 @@ fn encode_projects(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) 
 fn encode_backups(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
     let by_series = |value: fn(&BackupSummary) -> u64| {
         status.backups.iter().map(move |((id, target), summary)| {
-            (Labels([("volume", id.as_str()), ("target", target.as_str())]), value(summary))
+            ([("volume", id.as_str()), ("target", target.as_str())], value(summary))
         })
     };
     gauges(encoder, &LAST_BACKUP, by_series(|summary| summary.newest_s))?;
@@ -126,7 +123,7 @@ fn encode_backups(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -
 
 fn encode_snapshots(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
     let by_volume = |value: fn(&SnapshotSummary) -> u64| {
-        status.snapshots.iter().map(move |(id, summary)| (Labels([("volume", id.as_str())]), value(summary)))
+        status.snapshots.iter().map(move |(id, summary)| ([("volume", id.as_str())], value(summary)))
     };
     gauges(encoder, &SNAPSHOTS, by_volume(|summary| summary.count))?;
     gauges(encoder, &SNAPSHOT_HELD, by_volume(|summary| summary.held_bytes))?;

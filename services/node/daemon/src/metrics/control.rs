@@ -5,7 +5,7 @@ use std::fmt;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::encoding::{Descriptor, Labels, counter, counters, gauge, gauges};
+use super::encoding::{Descriptor, counter, counters, gauge, gauges};
 use super::latency;
 
 const FAILED: Descriptor =
@@ -55,7 +55,7 @@ fn encode_membership(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics)
     gauge(encoder, &TERM, metrics.term)?;
     counter(encoder, &ELECTIONS, metrics.elections)?;
     let members = [("voter", metrics.voters), ("learner", metrics.learners)];
-    gauges(encoder, &MEMBERS, members.map(|(role, count)| (Labels([("role", role)]), count)))?;
+    gauges(encoder, &MEMBERS, members.map(|(role, count)| ([("role", role)], count)))?;
     if let Some(tolerated) = metrics.tolerated_failures {
         gauge(encoder, &TOLERATED, tolerated)?;
     }
@@ -63,9 +63,8 @@ fn encode_membership(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics)
     gauges(
         encoder,
         &MEMBER_LAG,
-        lags.iter().map(|(member, (name, lag))| {
-            (Labels([("member", member.as_str()), ("name", name.as_str())]), *lag)
-        }),
+        lags.iter()
+            .map(|(member, (name, lag))| ([("member", member.as_str()), ("name", name.as_str())], *lag)),
     )
 }
 
@@ -78,9 +77,5 @@ fn encode_log(encoder: &mut DescriptorEncoder<'_>, metrics: &RaftMetrics) -> Res
         latency::encode_one(encoder, name, times)?;
     }
     let snapshots = [("sent", metrics.snapshots.sent), ("received", metrics.snapshots.received)];
-    counters(
-        encoder,
-        &SNAPSHOTS,
-        snapshots.map(|(direction, count)| (Labels([("direction", direction)]), count)),
-    )
+    counters(encoder, &SNAPSHOTS, snapshots.map(|(direction, count)| ([("direction", direction)], count)))
 }

@@ -78,15 +78,14 @@ pub(super) fn encode_target(encoder: &mut DescriptorEncoder<'_>, target: &Metric
         target.cores.iter().enumerate().map(|(core, metrics)| (core.to_string(), metrics)).collect();
     let queues = labeled.iter().flat_map(|(core, CoreMetrics { queues, .. })| {
         [("io", queues.io), ("admin", queues.admin)]
-            .map(|(kind, count)| (Labels([("core", core.as_str()), ("kind", kind)]), count as u64))
+            .map(|(kind, count)| ([("core", core.as_str()), ("kind", kind)], count as u64))
     });
     gauges(encoder, &QUEUES, queues)?;
     let commands = labeled.iter().map(|(core, metrics)| (labels(core), metrics.counts.in_flight));
     gauges(encoder, &COMMANDS, commands)?;
     let latencies = labeled.iter().flat_map(|(core, CoreMetrics { counts, .. })| {
-        [("read", counts.unthrottled_read_latency), ("write", counts.unthrottled_write_latency)].map(
-            |(operation, latency)| (Labels([("core", core.as_str()), ("operation", operation)]), latency),
-        )
+        [("read", counts.unthrottled_read_latency), ("write", counts.unthrottled_write_latency)]
+            .map(|(operation, latency)| ([("core", core.as_str()), ("operation", operation)], latency))
     });
     latency::encode(encoder, &LATENCY, latencies)
 }
@@ -98,7 +97,7 @@ pub(super) fn encode_stages(encoder: &mut DescriptorEncoder<'_>, stages: &Stages
         Direction::ALL.into_iter().zip(["read", "write"]).flat_map(move |(direction, operation)| {
             Size::ALL.into_iter().zip(["4KiB", "64KiB", "larger"]).map(move |(size, size_name)| {
                 let labels = [("stage", stage_name), ("operation", operation), ("size", size_name)];
-                (Labels(labels), *stages.get(stage, direction, size))
+                (labels, *stages.get(stage, direction, size))
             })
         })
     });
@@ -107,15 +106,15 @@ pub(super) fn encode_stages(encoder: &mut DescriptorEncoder<'_>, stages: &Stages
 }
 
 fn labels(core: &str) -> Labels<'_, 1> {
-    Labels([("core", core)])
+    [("core", core)]
 }
 
 fn thread_labels(thread: &str) -> Labels<'_, 1> {
-    Labels([("thread", thread)])
+    [("thread", thread)]
 }
 
 /// Returns a thread's time in seconds, by state.
 fn time<'a>(thread: &'a str, counts: &ThreadCounters) -> [(Labels<'a, 2>, f64); 3] {
     [("busy", counts.busy_ns), ("spin", counts.spin_ns), ("sleep", counts.sleep_ns)]
-        .map(|(state, ns)| (Labels([("thread", thread), ("state", state)]), ns as f64 / 1e9))
+        .map(|(state, ns)| ([("thread", thread), ("state", state)], ns as f64 / 1e9))
 }

@@ -47,7 +47,7 @@ const ERRORS: Descriptor = Descriptor::count("device_errors", "Failed device ope
 const LATENCY: Descriptor = Descriptor::seconds("device_latency", "Latency of device operations.");
 
 /// A device with its `device` and `pool` labels.
-type LabeledDevice<'a> = ([(&'static str, &'a str); 2], &'a DeviceStatus);
+type LabeledDevice<'a> = (Labels<'a, 2>, &'a DeviceStatus);
 
 /// Expands each device into one series per value of a third label.
 fn by_label<'a, T, I: IntoIterator<Item = (&'a str, T)>>(
@@ -56,9 +56,7 @@ fn by_label<'a, T, I: IntoIterator<Item = (&'a str, T)>>(
     values: impl Fn(&'a DeviceStatus) -> I + 'a,
 ) -> impl Iterator<Item = (Labels<'a, 3>, T)> {
     devices.iter().flat_map(move |([device, pool], status)| {
-        values(status)
-            .into_iter()
-            .map(move |(value, count)| (Labels([*device, *pool, (label, value)]), count))
+        values(status).into_iter().map(move |(value, count)| ([*device, *pool, (label, value)], count))
     })
 }
 
@@ -89,7 +87,7 @@ pub(super) fn encode(
         [("journal", device.journal_writes), ("other", device.metadata_writes)]
     });
     counters(encoder, &METADATA, metadata)?;
-    let bad_copies = labeled.iter().map(|(labels, device)| (Labels(*labels), device.bad_metadata_copies));
+    let bad_copies = labeled.iter().map(|(labels, device)| (*labels, device.bad_metadata_copies));
     counters(encoder, &METADATA_ERRORS, bad_copies)?;
     let writes = by_label(&labeled, "method", |device| {
         [
@@ -99,20 +97,15 @@ pub(super) fn encode(
         ]
     });
     counters(encoder, &WRITES, writes)?;
-    let backlog = present.iter().map(|(labels, device)| (Labels(*labels), device.log_backlog_bytes));
+    let backlog = present.iter().map(|(labels, device)| (*labels, device.log_backlog_bytes));
     gauges(encoder, &LOG_BACKLOG, backlog)?;
     let index = by_label(&present, "state", |device| {
         [("cached", device.index.cached_bytes), ("full", device.index.full_bytes)]
     });
     gauges(encoder, &INDEX, index)?;
-    counters(
-        encoder,
-        &INDEX_LOADS,
-        labeled.iter().map(|(labels, device)| (Labels(*labels), device.index.loads)),
-    )?;
-    counters(encoder, &MOVED, labeled.iter().map(|(labels, device)| (Labels(*labels), device.moved_bytes)))?;
-    let failed =
-        labeled.iter().map(|(labels, device)| (Labels(*labels), u64::from(device.failure.is_some())));
+    counters(encoder, &INDEX_LOADS, labeled.iter().map(|(labels, device)| (*labels, device.index.loads)))?;
+    counters(encoder, &MOVED, labeled.iter().map(|(labels, device)| (*labels, device.moved_bytes)))?;
+    let failed = labeled.iter().map(|(labels, device)| (*labels, u64::from(device.failure.is_some())));
     gauges(encoder, &FAILED, failed)?;
     encode_drives(encoder, &labeled)?;
     let errors = by_label(&labeled, "operation", |device| {
@@ -135,7 +128,7 @@ fn encode_drives(
         [("device", device.id.clone()), ("model", drive.model.clone()), ("serial", drive.serial.clone())]
     });
     infos(encoder, &DRIVE, identities)?;
-    let logs = || drives().filter_map(|(labels, _, drive)| Some((Labels(labels), drive.smart?)));
+    let logs = || drives().filter_map(|(labels, _, drive)| Some((labels, drive.smart?)));
     gauges(encoder, &WARNING, logs().map(|(labels, log)| (labels, u64::from(log.critical_warning))))?;
     gauges(encoder, &WEAR, logs().map(|(labels, log)| (labels, f64::from(log.wear_percent) / 100.0)))?;
     gauges(encoder, &SPARE, logs().map(|(labels, log)| (labels, f64::from(log.spare_percent) / 100.0)))?;

@@ -1,10 +1,9 @@
 //! Encoding of metric families: descriptors, label sets, counters, gauges and info metrics.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, LabelSetEncoder, NoLabelSet,
+    DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, EncodeLabelSet, NoLabelSet,
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
@@ -31,26 +30,7 @@ impl Descriptor {
 }
 
 /// A fixed-size set of label names and values.
-#[derive(Clone, Copy)]
-pub(super) struct Labels<'a, const N: usize>(pub(super) [(&'static str, &'a str); N]);
-
-impl<const N: usize> EncodeLabelSet for Labels<'_, N> {
-    fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> Result<(), fmt::Error> {
-        use prometheus_client::encoding::EncodeLabel;
-        for (name, value) in self.0 {
-            (name, escaped(value)).encode(encoder.encode_label())?;
-        }
-        Ok(())
-    }
-}
-
-/// Escapes a label value for the exposition format. NQNs may contain quotes.
-fn escaped(value: &str) -> Cow<'_, str> {
-    if !value.bytes().any(|byte| matches!(byte, b'\\' | b'"' | b'\n')) {
-        return value.into();
-    }
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n").into()
-}
+pub(super) type Labels<'a, const N: usize> = [(&'static str, &'a str); N];
 
 /// Writes an info metric, which maps IDs to mutable attributes such as names.
 pub(super) fn infos<const N: usize>(
@@ -60,7 +40,7 @@ pub(super) fn infos<const N: usize>(
 ) -> Result<(), fmt::Error> {
     let mut metric = encoder.encode_descriptor(descriptor.name, descriptor.help, None, MetricType::Info)?;
     for texts in texts {
-        metric.encode_info(&Labels(texts.each_ref().map(|(label, text)| (*label, text.as_str()))))?;
+        metric.encode_info(&texts.each_ref().map(|(label, text)| (*label, text.as_str())))?;
     }
     Ok(())
 }
@@ -125,11 +105,19 @@ pub(super) fn gauges<L: EncodeLabelSet, V: EncodeGaugeValue>(
 
 #[cfg(test)]
 mod tests {
+    use prometheus_client::encoding::text::encode;
+    use prometheus_client::metrics::info::Info;
+    use prometheus_client::registry::Registry;
+
     use super::*;
 
     #[test]
-    fn quotes_backslashes_and_line_ends_are_escaped() {
-        assert_eq!(escaped("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
-        assert_eq!(["a", "\"", "\\", "\n"].map(escaped), ["a", "\\\"", "\\\\", "\\n"]);
+    fn quotes_backslashes_and_line_ends_are_escaped_once() {
+        let mut registry = Registry::default();
+        let labels: Labels<'_, 1> = [("nqn", "a\"b\\c\nd")];
+        registry.register("host", "A host", Info::new(labels));
+        let mut text = String::new();
+        encode(&mut text, &registry).expect("encode");
+        assert!(text.contains(r#"host_info{nqn="a\"b\\c\nd"} 1"#), "{text}");
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use ashlar_control::health::{Condition, Incident, Kind, Observation, Severity, listed};
 use prometheus_client::encoding::DescriptorEncoder;
 
-use super::encoding::{Descriptor, Labels, gauge, gauges};
+use super::encoding::{Descriptor, gauge, gauges};
 
 const STATUS: Descriptor = Descriptor::count("health_status", "Cluster health: 0 ok, 1 warning, 2 critical.");
 const COUNTS: Descriptor = Descriptor::count("health_conditions", "Number of health conditions, by kind.");
@@ -83,12 +83,12 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, health: &HealthMetrics
     let counts = health
         .counts
         .iter()
-        .map(|(kind, count)| (Labels([("kind", kind.name()), ("severity", kind.severity().name())]), *count));
+        .map(|(kind, count)| ([("kind", kind.name()), ("severity", kind.severity().name())], *count));
     gauges(encoder, &COUNTS, counts)?;
     let objects = health.objects.iter().map(|(kind, object)| {
         let labels =
             [("kind", kind.name()), ("severity", kind.severity().name()), ("object", object.as_str())];
-        (Labels(labels), 1_u64)
+        (labels, 1_u64)
     });
     gauges(encoder, &OBJECTS, objects)?;
     let incidents = health.incidents.iter().map(|incident| {
@@ -99,7 +99,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, health: &HealthMetrics
             ("severity", incident.severity),
             ("summary", incident.summary.as_str()),
         ];
-        (Labels(labels), 1_u64)
+        (labels, 1_u64)
     });
     gauges(encoder, &INCIDENTS, incidents)
 }

@@ -9,8 +9,8 @@ use prometheus_client::metrics::MetricType;
 use super::encoding::Descriptor;
 
 fn write(histogram: &Histogram, metric: &mut MetricEncoder<'_>) -> Result<(), fmt::Error> {
-    // Pair each count with its upper bound in seconds. `f64::MAX` is rendered as `+Inf`.
-    let bound = |bucket| Histogram::bound(bucket).map_or(f64::MAX, |bound| bound.as_secs_f64());
+    // Pair each count with its upper bound in seconds.
+    let bound = |bucket| Histogram::bound(bucket).map_or(f64::INFINITY, |bound| bound.as_secs_f64());
     let buckets: Vec<_> =
         histogram.buckets.iter().enumerate().map(|(bucket, count)| (bound(bucket), *count)).collect();
     let count = histogram.buckets.iter().sum();

@@ -10,7 +10,7 @@ use ashlar_transfer::TransferCounts;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
-use super::encoding::{Descriptor, Labels, counter, counters, gauge};
+use super::encoding::{Descriptor, counter, counters, gauge};
 use super::latency;
 
 const START: Descriptor = Descriptor::seconds("start_time", "Unix time at which the node started.");
@@ -76,7 +76,7 @@ pub(super) fn encode_calls(
     encoder: &mut DescriptorEncoder<'_>,
     counts: &RequestCounts,
 ) -> Result<(), fmt::Error> {
-    let labels = |(method, code)| Labels([("method", method), ("code", code)]);
+    let labels = |(method, code)| [("method", method), ("code", code)];
     counters(encoder, &CALLS, counts.calls.iter().map(|(call, count)| (labels(*call), *count)))?;
     latency::encode_one(encoder, &CALL_LATENCY, &counts.latency)
 }
@@ -88,13 +88,13 @@ pub(super) fn encode(
 ) -> Result<(), fmt::Error> {
     encoder
         .encode_descriptor("build", "Version of the running binary.", None, MetricType::Info)?
-        .encode_info(&Labels([("version", env!("CARGO_PKG_VERSION"))]))?;
+        .encode_info(&[("version", env!("CARGO_PKG_VERSION"))])?;
     gauge(encoder, &START, node.start_s)?;
     let reloads = [("applied", node.reloads_applied), ("failed", node.reloads_failed)];
-    counters(encoder, &RELOADS, reloads.map(|(result, count)| (Labels([("result", result)]), count)))?;
+    counters(encoder, &RELOADS, reloads.map(|(result, count)| ([("result", result)], count)))?;
     let applied = u64::from(node.last_reload == LastReload::Applied);
     gauge(encoder, &VALID, applied)?;
-    let labels = |class, direction| Labels([("class", class), ("direction", direction)]);
+    let labels = |class, direction| [("class", class), ("direction", direction)];
     let payload = [
         (labels("hosts", "sent"), payload.hosts_sent),
         (labels("hosts", "received"), payload.hosts_received),
@@ -105,11 +105,7 @@ pub(super) fn encode(
     let TransferCounts { processes, crashes, hangs } = node.transfers;
     gauge(encoder, &TRANSFER_PROCESSES, processes)?;
     let failures = [("crashed", crashes), ("hung", hangs)];
-    counters(
-        encoder,
-        &TRANSFER_FAILURES,
-        failures.map(|(reason, count)| (Labels([("reason", reason)]), count)),
-    )
+    counters(encoder, &TRANSFER_FAILURES, failures.map(|(reason, count)| ([("reason", reason)], count)))
 }
 
 pub(super) fn encode_connections(
@@ -120,7 +116,7 @@ pub(super) fn encode_connections(
     counter(encoder, &REFUSED, target.refused)?;
     counter(encoder, &AUTHENTICATIONS, target.authentication.succeeded)?;
     let failures = target.authentication.failed.iter();
-    let failures = failures.map(|(reason, count)| (Labels([("reason", reason.name())]), *count));
+    let failures = failures.map(|(reason, count)| ([("reason", reason.name())], *count));
     counters(encoder, &AUTHENTICATION_FAILURES, failures)?;
     let controllers: usize = target.cores.iter().map(|core| core.queues.admin).sum();
     gauge(encoder, &CONTROLLERS, controllers as u64)?;
@@ -128,7 +124,7 @@ pub(super) fn encode_connections(
     for (status, count) in target.cores.iter().flat_map(|core| &core.counts.errors) {
         *errors.entry(status_name(*status)).or_default() += count;
     }
-    let labeled = errors.iter().map(|(status, count)| (Labels([("status", status.as_str())]), *count));
+    let labeled = errors.iter().map(|(status, count)| ([("status", status.as_str())], *count));
     counters(encoder, &ERRORS, labeled)
 }
 

@@ -89,12 +89,12 @@ fn by_label<'a, const N: usize>(
     values: impl Fn(&VolumeStatus) -> [(&'static str, u64); N] + 'a,
 ) -> impl Iterator<Item = (Labels<'a, 2>, u64)> {
     volumes.iter().flat_map(move |volume| {
-        values(volume).map(|(value, count)| (Labels([("volume", volume.id.as_str()), (label, value)]), count))
+        values(volume).map(|(value, count)| ([("volume", volume.id.as_str()), (label, value)], count))
     })
 }
 
 fn volume_label(volume: &VolumeStatus) -> Labels<'_, 1> {
-    Labels([("volume", volume.id.as_str())])
+    [("volume", volume.id.as_str())]
 }
 
 pub(super) fn encode_health(
@@ -114,7 +114,7 @@ pub(super) fn encode_health(
         Some(VolumeHealth::Unknown) | None => "unknown",
     };
     let labels =
-        volumes.iter().map(|volume| Labels([("volume", volume.id.as_str()), ("health", health(&volume.id))]));
+        volumes.iter().map(|volume| [("volume", volume.id.as_str()), ("health", health(&volume.id))]);
     gauges(encoder, &HEALTH, labels.map(|labels| (labels, 1_u64)))
 }
 
@@ -160,7 +160,7 @@ fn encode_commands(
     encoder: &mut DescriptorEncoder<'_>,
     served: &[(&str, &NamespaceMetrics)],
 ) -> Result<(), fmt::Error> {
-    let labels = |id, operation| Labels([("volume", id), ("operation", operation)]);
+    let labels = |&id, operation| [("volume", id), ("operation", operation)];
     let operations = served.iter().flat_map(|(id, namespace)| {
         let [read, write, flush, others @ ..] = namespace.counts.operations;
         [("read", read), ("write", write), ("flush", flush), ("other", others.iter().sum())]
@@ -174,15 +174,13 @@ fn encode_commands(
     counters(encoder, &DATA, transferred)?;
     let errors = served.iter().map(|(id, namespace)| {
         let errors = namespace.counts.errors.iter().map(|(_, count)| count);
-        (Labels([("volume", *id)]), errors.sum::<u64>())
+        ([("volume", *id)], errors.sum::<u64>())
     });
     counters(encoder, &ERRORS, errors)?;
-    let commands =
-        served.iter().map(|(id, namespace)| (Labels([("volume", *id)]), namespace.counts.in_flight));
+    let commands = served.iter().map(|(id, namespace)| ([("volume", *id)], namespace.counts.in_flight));
     gauges(encoder, &COMMANDS, commands)?;
-    let throttled = served
-        .iter()
-        .map(|(id, namespace)| (Labels([("volume", *id)]), namespace.counts.throttled.as_secs_f64()));
+    let throttled =
+        served.iter().map(|(id, namespace)| ([("volume", *id)], namespace.counts.throttled.as_secs_f64()));
     counters(encoder, &THROTTLED, throttled)?;
     let latencies = served.iter().flat_map(|(id, namespace)| {
         let counts = &namespace.counts;

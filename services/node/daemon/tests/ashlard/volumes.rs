@@ -300,7 +300,9 @@ fn corrupt(device: &Path, content: &[u8]) -> usize {
     let mut found = 0;
     for at in (0..DEVICE_BYTES).step_by(piece.len()) {
         file.read_exact_at(&mut piece, at).expect("read");
-        for (index, _) in piece.chunks_exact(4096).enumerate().filter(|(_, block)| *block == content) {
+        for (index, _) in
+            piece.as_chunks::<4096>().0.iter().enumerate().filter(|(_, block)| *block == content)
+        {
             file.write_all_at(b"rot", at + index as u64 * 4096 + 100).expect("write");
             found += 1;
         }

@@ -44,7 +44,7 @@ pub struct SpaceLimit {
 
 impl SpaceLimit {
     fn take_extent(&self) -> bool {
-        self.remaining_extents.fetch_update(Relaxed, Relaxed, |left| (left > 0).then(|| left - 1)).is_ok()
+        self.remaining_extents.try_update(Relaxed, Relaxed, |left| (left > 0).then(|| left - 1)).is_ok()
     }
 }
 

@@ -7,11 +7,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::iter;
 use std::ops::Range;
 
 use ashlar_io::World;
 use rustc_hash::FxHashMap;
-use smallvec::smallvec;
 
 use super::compact::CompactIndex;
 use super::entry::{Entry, PerBlock, Run};
@@ -600,7 +600,7 @@ impl Index {
     ) -> PerBlock<Option<Entry>> {
         match self.loaded(shard).and_then(|extents| extents.get(&index)) {
             Some(versions) => versions.newest(delta, blocks),
-            None => smallvec![None; blocks.count() as usize],
+            None => iter::repeat_n(None, blocks.count() as usize).collect(),
         }
     }
 }

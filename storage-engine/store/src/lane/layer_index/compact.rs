@@ -13,10 +13,10 @@
 //! Ranks preserve order, so the entries of an extent are in the same order as in [`Versions`].
 
 use std::hash::Hash;
+use std::iter;
 use std::ops::Range;
 
 use rustc_hash::FxHashMap;
-use smallvec::smallvec;
 
 use super::entry::{Entry, Location, PerBlock, Run};
 use super::versions::{Lookup, Versions};
@@ -193,7 +193,7 @@ impl CompactIndex {
     ) -> PerBlock<Option<Entry>> {
         match self.get(extent) {
             Some(versions) => versions.newest(delta, blocks),
-            None => smallvec![None; blocks.count() as usize],
+            None => iter::repeat_n(None, blocks.count() as usize).collect(),
         }
     }
 

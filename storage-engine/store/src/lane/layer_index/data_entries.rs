@@ -12,7 +12,7 @@ use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 const MEAN_BUCKET_ENTRIES_MAX: usize = 12;
 
 /// Three cache lines. Entries are stored inline, because a random write misses the cache at every pointer.
-type Bucket = SmallVec<[DataEntry; 15]>;
+type Bucket = SmallVec<DataEntry, 15>;
 
 /// Compact form of a data [`Entry`], ordered by block first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,7 +114,7 @@ fn position_after(bucket: &Bucket, block: u16, layer: Layer) -> usize {
     if bucket.spilled() && bucket.last().is_some_and(is_included) {
         return bucket.len();
     }
-    if bucket.len() <= 2 * bucket.inline_size() {
+    if bucket.len() <= 2 * Bucket::inline_size() {
         // Unlike a binary search, a scan loads its cache lines in parallel.
         bucket.iter().filter(|entry| is_included(entry)).count()
     } else {

@@ -6,7 +6,7 @@ use crate::format::{CellRun, Tag, TagKind};
 use crate::ids::{Blocks, ExtentIndex, Layer};
 
 /// One value for each block of a request. Requests of up to 32 KiB need no allocation.
-pub(in crate::lane) type PerBlock<T> = SmallVec<[T; 8]>;
+pub(in crate::lane) type PerBlock<T> = SmallVec<T, 8>;
 
 /// A cell of a pack or a block of a home, within a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

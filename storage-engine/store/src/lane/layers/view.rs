@@ -1,8 +1,10 @@
 //! Reads of views and deltas: locate each block, read the locations in parallel, and check that nothing has moved.
 
+use std::iter;
+
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use futures_util::future::join_all;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Layers, logical_extent};
 use crate::checksum::{Checksum, Checksummer};
@@ -180,7 +182,7 @@ impl<W: World> Layers<W> {
     ) -> Result<PerBlock<Source>, LaneError> {
         let index = search.index;
         let blocks = search.blocks;
-        let mut sources: PerBlock<_> = smallvec![Source::Absent; blocks.count() as usize];
+        let mut sources: PerBlock<_> = iter::repeat_n(Source::Absent, blocks.count() as usize).collect();
         let mut depth = 0;
         while depth <= search.ancestors.len() && sources.contains(&Source::Absent) {
             let (shard, delta) = search.level(depth);
@@ -357,7 +359,7 @@ impl<W: World> Layers<W> {
                 Ok(self.fetched(blocks, read))
             })
         };
-        let mut parts = SmallVec::<[Fetched<W::Buffer>; 1]>::new();
+        let mut parts = SmallVec::<Fetched<W::Buffer>, 1>::new();
         match spans {
             [span] => parts.push(read(span).await?),
             _ => parts = join_all(spans.iter().map(read)).await.into_iter().collect::<Result<_, _>>()?,
@@ -395,7 +397,7 @@ impl<W: World> Layers<W> {
             RawRead::Unallocated => {
                 return Fetched {
                     buffer: None,
-                    checksums: smallvec![Checksum::UNWRITTEN; blocks.count() as usize],
+                    checksums: iter::repeat_n(Checksum::UNWRITTEN, blocks.count() as usize).collect(),
                 };
             }
             RawRead::Zeroes(extent) => (extent, None),
@@ -417,7 +419,8 @@ impl<W: World> Layers<W> {
     ) -> Vec<Corrupt> {
         assert_eq!(fetched.checksums.len(), sources.len(), "every block that is returned is verified");
         let mut corrupt = Vec::new();
-        let mut data = fetched.buffer.iter_mut().flat_map(|buffer| buffer.chunks_exact_mut(BLOCK_BYTES));
+        let mut data =
+            fetched.buffer.iter_mut().flat_map(|buffer| buffer.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut());
         for ((block, source), checksum) in (search.blocks.first()..).zip(sources).zip(&fetched.checksums) {
             let mut bytes = data.next();
             if !checksum.has_data()
@@ -446,8 +449,8 @@ impl<W: World> Layers<W> {
     }
 }
 
-fn spans(sources: &[Source], gaps: Gaps) -> SmallVec<[Span; 2]> {
-    let mut spans = SmallVec::<[Span; 2]>::new();
+fn spans(sources: &[Source], gaps: Gaps) -> SmallVec<Span, 2> {
+    let mut spans = SmallVec::<Span, 2>::new();
     for (offset, &source) in sources.iter().enumerate() {
         let Source::Stored { depth, location, .. } = source else { continue };
         let is_near = |span: &Span| gaps == Gaps::Included || span.offset + span.count == offset;

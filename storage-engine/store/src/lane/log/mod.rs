@@ -78,7 +78,7 @@ pub(super) struct LogSlot {
 /// The blocks of a read that were not in place when it began.
 pub(super) struct Overlay<D> {
     /// A small read needs no allocation.
-    blocks: SmallVec<[Placement<D>; 1]>,
+    blocks: SmallVec<Placement<D>, 1>,
 }
 
 impl<D: Data> Overlay<D> {

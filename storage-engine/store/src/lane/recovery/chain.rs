@@ -59,7 +59,7 @@ pub(crate) struct Resolution {
 #[derive(Debug, Default)]
 pub(crate) struct Chain {
     /// Oldest first.
-    candidates: SmallVec<[Candidate; 2]>,
+    candidates: SmallVec<Candidate, 2>,
     /// Whether the oldest candidate is committed. It was then durable, so nothing older is acceptable (PROTOCOL S1).
     starts_committed: bool,
 }

@@ -26,7 +26,7 @@ pub(super) enum PendingRecord {
     Write {
         subject: ChangeSubject,
         blocks: Blocks,
-        checksums: SmallVec<[Checksum; 4]>,
+        checksums: SmallVec<Checksum, 4>,
         log_address: Option<u64>,
     },
     /// Gives blocks a checksum that stands for no data.

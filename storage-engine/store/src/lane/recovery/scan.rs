@@ -322,7 +322,7 @@ async fn read_blocks<W: World>(
     while let Some((first, read)) = reads.next().await {
         let (buffer, bad_sectors) = read?;
         unreadable.extend(bad_sectors);
-        for (position, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
+        for (position, bytes) in (first..).zip(buffer.as_chunks::<BLOCK_BYTES>().0) {
             // Most of the ring is outdated, and not worth a CRC.
             let block = if unverified_generation(bytes) >= position {
                 JournalBlock::open(bytes, layout, *device, *lane, layout.journal_block(*lane, position)).ok()

@@ -480,18 +480,18 @@ impl Tables {
     #[inline(always)]
     pub(super) fn copy_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {
         match checksums {
-            [checksum] => WriteChecksums::from_buf_and_len([*checksum; _], 1),
+            [checksum] => WriteChecksums::inline([*checksum]),
             _ => self.copy_many_checksums(checksums),
         }
     }
 
     fn copy_many_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {
         let mut copy = WriteChecksums::new();
-        if checksums.len() > copy.inline_size() {
+        if checksums.len() > WriteChecksums::inline_size() {
             copy = self.spare_checksums.pop().unwrap_or_default();
             copy.clear();
         }
-        copy.extend_from_slice(checksums);
+        copy.extend_from_slice_copy(checksums);
         copy
     }
 

@@ -12,7 +12,7 @@ use crate::lane::layer_types::LayerUpdate;
 use crate::lane::types::{TailKind, TailRecord, Verdict};
 
 /// The checksums of one write, stored inline for up to 16 KiB of data.
-pub(in crate::lane) type WriteChecksums = SmallVec<[Checksum; 4]>;
+pub(in crate::lane) type WriteChecksums = SmallVec<Checksum, 4>;
 
 /// Operation of an uncommitted record.
 #[derive(Debug, Clone)]

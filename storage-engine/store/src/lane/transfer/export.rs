@@ -94,7 +94,7 @@ impl<W: World> Transfers<W> {
                 !checksum.has_data()
                     || checksummer.for_extent(address.extent).verify(address.block, bytes, checksum)
             };
-            let mut all = (blocks.first()..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(&checksums);
+            let mut all = (blocks.first()..).zip(buffer.as_chunks::<BLOCK_BYTES>().0).zip(&checksums);
             if attempts >= READ_ATTEMPTS
                 || all.all(|((block, bytes), checksum)| matches(block, bytes, *checksum))
             {

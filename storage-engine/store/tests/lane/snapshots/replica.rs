@@ -57,7 +57,7 @@ async fn resync_extent(
         if range.indices().any(is_ambiguous) {
             let ours = source.read_delta(shard, delta, index, range).await?.buffer.ok_or("no data")?;
             let theirs = destination.read_delta(shard, delta, index, range).await?.buffer.ok_or("no data")?;
-            let pairs = ours.chunks_exact(BLOCK_BYTES).zip(theirs.chunks_exact(BLOCK_BYTES));
+            let pairs = ours.as_chunks::<BLOCK_BYTES>().0.iter().zip(theirs.as_chunks::<BLOCK_BYTES>().0);
             for (differs, (ours, theirs)) in has_other_data.iter_mut().zip(pairs) {
                 *differs = ours != theirs;
             }
@@ -84,8 +84,9 @@ async fn resync_extent(
                         read.corrupt.is_empty() && read.checksums == wanted[part.indices()],
                         "bad source: {part}"
                     );
-                    let values =
-                        Vec::from_iter(read.buffer.ok_or("no data")?.chunks_exact(BLOCK_BYTES).map(decode));
+                    let buffer = read.buffer.ok_or("no data")?;
+                    let (blocks, _) = buffer.as_chunks::<BLOCK_BYTES>();
+                    let values = Vec::from_iter(blocks.iter().map(|block| decode(block)));
                     write_values(fixture, destination, delta, change, part, &values).await?;
                     copied += u64::from(part.count());
                 }

@@ -37,7 +37,7 @@ async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec
     let mut salvage = Salvage::new(world);
     assert!(salvage.add_device(disk, &superblock).await.is_empty());
     let write = |first: u64, bytes: &[u8]| {
-        image.extend((first..).zip(bytes.chunks_exact(BLOCK_BYTES).map(decode)));
+        image.extend((first..).zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| decode(block))));
         Ok::<_, Infallible>(())
     };
     let Ok(defects) = salvage.read(plan, write).await;

@@ -210,7 +210,9 @@ impl Volume {
         let view = View { shard: self.shard, delta: self.delta(view), ancestors: &self.ancestors };
         Ok(match lane.read_view(view, ExtentIndex(index), blocks, BufferSource::Pool).await? {
             ReadData::Zeroes => vec![0; blocks.count() as usize],
-            ReadData::Buffer(buffer) => buffer.chunks_exact(BLOCK_BYTES).map(decode).collect(),
+            ReadData::Buffer(buffer) => {
+                buffer.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| decode(block)).collect()
+            }
         })
     }
 
@@ -229,7 +231,7 @@ pub(super) async fn write_values(
     values: &[u64],
 ) -> Result<(), LaneError> {
     let mut buffer = fixture.world().spare_buffer(values.len());
-    for (block, value) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(values) {
+    for (block, value) in buffer.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().zip(values) {
         encode(*value, block);
     }
     let checksums: Vec<_> = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();

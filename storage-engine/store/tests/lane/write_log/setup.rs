@@ -211,11 +211,11 @@ impl Setup {
         let ReadData::Buffer(buffer) = self.lane.read(id, range).await? else {
             return Ok(vec![0; range.count() as usize]);
         };
-        let value = |block: &[u8]| {
-            assert!(block == self.crcs.block(block[0]), "the block is one that was written");
+        let value = |block: &[u8; BLOCK_BYTES]| {
+            assert!(block[..] == self.crcs.block(block[0]), "the block is one that was written");
             block[0]
         };
-        Ok(buffer.chunks_exact(BLOCK_BYTES).map(value).collect())
+        Ok(buffer.as_chunks::<BLOCK_BYTES>().0.iter().map(value).collect())
     }
 
     /// Returns the first byte that the device has in place for a block of extent 0.

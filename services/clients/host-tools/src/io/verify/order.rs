@@ -1,7 +1,7 @@
 //! Access order of a pass: sequential, or a random permutation of its I/O units.
 
 use clap::ValueEnum;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 /// Order of a pass.

@@ -2,7 +2,7 @@
 //! check can classify any mismatch.
 
 use ashlar_nvme::digest::crc32c;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 /// Pattern block size: the store's atomic write unit (NVME N8). It must not be torn even if the namespace has smaller
@@ -100,7 +100,7 @@ pub(crate) fn is_unused(bytes: &[u8]) -> bool {
 
 /// Fills `block` with the pattern for `offset` and `generation`.
 pub(crate) fn fill(block: &mut [u8], seed: u64, offset: u64, generation: Generation) {
-    for (index, sector) in block.chunks_exact_mut(SECTOR_BYTES).enumerate() {
+    for (index, sector) in block.as_chunks_mut::<SECTOR_BYTES>().0.iter_mut().enumerate() {
         let at = offset + (index * SECTOR_BYTES) as u64;
         put(sector, 0, &MAGIC);
         put(sector, SEED, &seed.to_le_bytes());
@@ -147,7 +147,7 @@ fn parse_sector(sector: &[u8], seed: u64) -> Sector {
 
 /// Classifies a block that was read from `offset`.
 pub(crate) fn classify(block: &[u8], seed: u64, offset: u64, expect: Expect) -> Verdict {
-    let sectors = || block.chunks_exact(SECTOR_BYTES).map(|sector| parse_sector(sector, seed));
+    let sectors = || block.as_chunks::<SECTOR_BYTES>().0.iter().map(|sector| parse_sector(sector, seed));
     let Some(first) = sectors().next() else { return Verdict::Mismatch(Mismatch::Unreadable) };
     let matches_first = |index: usize, sector: Sector| match (first, sector) {
         (

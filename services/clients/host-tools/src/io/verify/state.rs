@@ -119,8 +119,10 @@ impl State {
         let floors: Vec<u32> = bytes
             .get(HEADER_BYTES..)
             .unwrap_or_default()
-            .chunks_exact(4)
-            .map(|floor| floor.try_into().map(u32::from_le_bytes).unwrap_or_default())
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|floor| u32::from_le_bytes(*floor))
             .collect();
         if floors.len() != blocks(identity) {
             return Err(Failure::new(Exit::Failed, action, "file size does not match its header"));

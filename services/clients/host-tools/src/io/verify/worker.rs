@@ -279,7 +279,7 @@ impl Worker {
     async fn write_unit(&self, unit: u64, generation: Generation) -> Outcome {
         let Span { offset, length: bytes } = self.span(unit);
         let mut buffer = IoBuf::take(bytes as usize).unwrap_or_else(|| IoBuf::heap(bytes as usize));
-        for (index, block) in (0_u64..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+        for (index, block) in (0_u64..).zip(buffer.as_chunks_mut::<BLOCK_BYTES>().0) {
             pattern::fill(block, self.config.seed, offset + index * BLOCK, generation);
         }
         let slba = Lba(offset / self.config.lba_bytes);
@@ -304,7 +304,7 @@ impl Worker {
         let read = current()?.read(slba, bytes as u32).await;
         match read {
             Ok(buffer) => {
-                for (index, block) in (0_u64..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
+                for (index, block) in (0_u64..).zip(buffer.as_chunks::<BLOCK_BYTES>().0) {
                     self.check_block(offset + index * BLOCK, block)?;
                 }
             }
