@@ -157,6 +157,8 @@ pub struct ReplicaReport {
     pub condition: Condition,
     /// Whether the replica's device takes no writes, so that any update would fail (PROTOCOL S35).
     pub is_read_only: bool,
+    /// Whether the replica may have updates only in the cache of a read-only device that fails its flushes.
+    pub has_unflushable_updates: bool,
     /// Commit watermark: all updates up to this version were durable on every replica that was in sync at the time.
     pub committed: Version,
     /// Set during an unfinished resync. Only updates up to this version are known to be present (PROTOCOL R5). See
@@ -175,6 +177,7 @@ impl ReplicaReport {
         Self {
             condition: Condition::Intact,
             is_read_only: false,
+            has_unflushable_updates: false,
             committed: Version::ZERO,
             base: None,
             tail: Vec::new(),

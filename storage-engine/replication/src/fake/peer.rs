@@ -286,6 +286,7 @@ impl Peer<SimWorld> for MemoryPeer {
         let tail = self.tail.borrow();
         Ok(ReplicaReport {
             is_read_only: false,
+            has_unflushable_updates: false,
             condition: self.condition.get(),
             committed,
             base: self.base.get(),

@@ -219,6 +219,8 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             Some(recovered) => recovered.tail.clone(),
             None => Vec::new(),
         };
+        // A read-only lane advances its watermark only in memory, which makes nothing durable.
+        let has_unflushable_updates = self.lane.is_unflushable() && !tail.is_empty();
         tail.retain(|record| record.version > committed);
         // Include updates applied since recovery, because a new primary must see them too (PROTOCOL R8).
         let known: BTreeSet<Version> = tail
@@ -231,6 +233,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(ReplicaReport {
             condition: self.condition(),
             is_read_only: self.lane.is_read_only(),
+            has_unflushable_updates,
             committed,
             base: self.base.get(),
             tail,

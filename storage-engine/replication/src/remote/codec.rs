@@ -112,7 +112,9 @@ impl Codec for PrimaryEpoch {
 impl_codec!(struct Version { epoch, sequence });
 impl_codec!(struct ExtentReport { index, last, is_uncertain });
 impl_codec!(struct TailRecord { extent, version, origin, kind });
-impl_codec!(struct ReplicaReport { condition, is_read_only, committed, base, tail, extents });
+impl_codec!(struct ReplicaReport {
+    condition, is_read_only, has_unflushable_updates, committed, base, tail, extents
+});
 impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization, 3 => Transfer });
 impl_codec!(enum Verdict { 0 => Valid, 1 => NotLanded, 2 => Corrupt });
 impl_codec!(enum Condition { 0 => Intact, 1 => Incomplete, 2 => Damaged });
@@ -355,6 +357,7 @@ mod tests {
         ReplicaReport {
             condition: Condition::Intact,
             is_read_only: false,
+            has_unflushable_updates: false,
             committed: version,
             base: Some(Version::ZERO),
             tail: vec![record(TailKind::Write { blocks, checksums: sums }), record(TailKind::Free)],

@@ -100,6 +100,7 @@ fn responses() -> Vec<(&'static str, Response)> {
     let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::NotLanded)];
     let report = ReplicaReport {
         is_read_only: true,
+        has_unflushable_updates: true,
         condition: Condition::Incomplete,
         committed: VERSION,
         base: None,

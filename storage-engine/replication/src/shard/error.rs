@@ -36,6 +36,12 @@ pub enum ShardError {
     /// are unchanged.
     #[error("shard {shard} has in-sync replicas only on read-only devices")]
     ReadOnly { shard: ShardId },
+    /// A snapshot cannot be sealed, because a power loss could still change it (PROTOCOL S35).
+    #[error(
+        "the last writes to shard {shard} cannot be flushed on its read-only device; replace the device, or add a \
+         replica"
+    )]
+    Unflushable { shard: ShardId },
     /// The comparison of a compare-and-write failed.
     #[error("miscompare at block {block} of extent {extent}")]
     Miscompare {

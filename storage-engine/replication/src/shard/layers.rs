@@ -165,6 +165,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         self.head.seal(layer);
         self.drain_requests().await?;
+        self.check_flushable().await?;
         self.settle().await
     }
 

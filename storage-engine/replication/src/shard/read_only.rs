@@ -26,6 +26,18 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if self.may_be_read_only.get() { self.check_members() } else { Ok(()) }
     }
 
+    /// Fails if a power loss could still change what a read-only replica has, although it accepts flushes.
+    pub(super) async fn check_flushable(self: &Rc<Self>) -> Result<(), ShardError> {
+        for member in self.members.in_sync().iter().filter(|member| member.is_read_only.get()) {
+            let report = self.report(member, &self.watch_lock()).await;
+            let report = report.map_err(|cause| ShardError::Failed { shard: self.id, cause })?;
+            if report.has_unflushable_updates {
+                return Err(ShardError::Unflushable { shard: self.id });
+            }
+        }
+        Ok(())
+    }
+
     #[cold]
     fn check_members(self: &Rc<Self>) -> Result<(), ShardError> {
         let in_sync = self.members.in_sync();

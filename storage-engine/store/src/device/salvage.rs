@@ -98,7 +98,8 @@ impl<W: World> Salvage<W> {
     /// Opens the lanes of a device. Returns those that cannot be opened, whose shards will be missing.
     pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<(u32, OpenError)> {
         let &Superblock { device, layout, pool, .. } = superblock;
-        let slabs = SlabMap::open(&self.world, &disk, device, &layout, Access::ReadOnly).await.map(Arc::new);
+        let access = Access::ReadOnly { is_flushed: false };
+        let slabs = SlabMap::open(&self.world, &disk, device, &layout, access).await.map(Arc::new);
         let config = LaneConfig::default();
         let mut failed = Vec::new();
         for number in 0..layout.lanes() {

@@ -216,7 +216,7 @@ impl<W: World> FlushCoalescer<W> {
                     .await
                     .inspect_err(|_| self.writability.record_refusal(0..0, DiskErrorKind::Other))
             }
-            Access::ReadOnly => Ok(()),
+            Access::ReadOnly { .. } => Ok(()),
         }
     }
 

@@ -34,7 +34,11 @@ pub enum Access {
     ReadWrite,
     /// The lanes keep the result of recovery in memory, and refuse to change any block. Watermarks advance and shards
     /// can be added, retired or deleted, but all that is undone when the lanes close (PROTOCOL S35).
-    ReadOnly,
+    ReadOnly {
+        /// Whether the device was flushed before the lanes were opened. Otherwise recovery may find changes that are
+        /// only in its volatile cache.
+        is_flushed: bool,
+    },
 }
 
 /// The write or flush at which a device has stopped taking writes. The default is a flush.
@@ -151,7 +155,12 @@ impl<W: World> Medium<W> {
     }
 
     pub(super) fn is_read_only(&self) -> bool {
-        self.device.access == Access::ReadOnly
+        self.device.access != Access::ReadWrite
+    }
+
+    /// Returns whether the device may have writes in a volatile cache that this lane cannot flush.
+    pub(super) fn is_unflushable(&self) -> bool {
+        self.device.access == Access::ReadOnly { is_flushed: false } && self.disk.geometry().volatile_cache
     }
 
     /// Tells the other lanes of the device that this one has stopped.

@@ -163,7 +163,10 @@ impl<P: Platform> Lanes<P> {
         let id = superblock.device;
         let layout = superblock.layout;
         let first_core = *cores.first().expect("a valid layout has at least one lane");
-        let access = if device.read_only.is_some() { Access::ReadOnly } else { Access::ReadWrite };
+        let access = match &device.read_only {
+            Some(cause) => Access::ReadOnly { is_flushed: cause.is_flushed },
+            None => Access::ReadWrite,
+        };
         let slabs = self.platform.run_on(first_core, move |core| async move {
             let disk = core.platform.open_disk(&handle)?;
             Ok(SlabMap::open(core.world(), &disk, id, &layout, access).await?)

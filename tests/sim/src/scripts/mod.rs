@@ -172,6 +172,9 @@ scripts! {
     refused_writes::unwritable_metadata_costs_nothing: Setup { lanes: Some(1), ..ONE_SHARD },
     refused_writes::unwritable_superblock_or_catalog_is_reported: ONE_SHARD,
     refused_writes::read_only_drive_is_replaced: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    refused_writes::unflushable_write_gets_no_snapshot:
+        Setup { cache: Cache::Volatile, slabs: FAMILY.slabs, ..ONE_SHARD },
+    refused_writes::read_only_drive_gets_snapshot: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
     refused_writes::read_only_replica_is_reported_once: PAIR,
     refused_writes::read_only_replica_is_rebuilt: Setup { rebuild_after_s: Some(10), ..PAIR },

@@ -162,6 +162,38 @@ pub(super) async fn read_only_drive_is_replaced(h: &Harness) {
     }
 }
 
+/// The only replica's drive stops flushing with a write in its cache. A snapshot of that would not survive a power cut.
+pub(super) async fn unflushable_write_gets_no_snapshot(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let volume = h.volume_id();
+    h.overwrite().await;
+    h.snapshot().await;
+    h.settle().await;
+    let path = h.path(0);
+    h.ensure(path.write(0..1, h.value()).await.is_ok(), "the write failed").await;
+    drive.device.set_refusal(Some(Refusal::WritesAndFlushes));
+    h.ensure(path.flush().await.is_err(), "the flush has succeeded").await;
+    h.wait("a read-only drive", || is_read_only(h, 0, &drive)).await;
+    h.sleep_ms(5_000).await;
+    let snapshot = h.operator.snapshot(&[volume], 0).await;
+    h.ensure(snapshot.is_none(), "a snapshot of an unflushable write is ready (S35)").await;
+    drive.device.set_refusal(None);
+    h.settle().await;
+    h.snapshot().await;
+}
+
+/// A drive that takes no writes but can flush is still good for a snapshot, and so for a backup.
+pub(super) async fn read_only_drive_gets_snapshot(h: &Harness) {
+    let drive = h.drive(0, 0);
+    h.overwrite().await;
+    h.snapshot().await;
+    h.write(0, 0).await;
+    drive.device.set_refusal(Some(Refusal::Flagged));
+    wait_until_readable(h, 0, &drive).await;
+    h.snapshot().await;
+    drive.device.set_refusal(None);
+}
+
 /// A second replica is built from the read-only one, and lets writes resume.
 pub(super) async fn read_only_drive_gets_second_replica(h: &Harness) {
     let [node] = h.roles().await;

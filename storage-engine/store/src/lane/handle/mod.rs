@@ -142,6 +142,12 @@ impl<W: World> Lane<W> {
         self.0.base.device.medium.is_read_only()
     }
 
+    /// Returns whether the lane is read-only, and a power loss may still undo what its recovery found above the commit
+    /// watermarks.
+    pub fn is_unflushable(&self) -> bool {
+        self.0.base.device.medium.is_unflushable()
+    }
+
     /// Changes [`LaneConfig::cache_pages`]. A cache above the new limit shrinks in the background.
     ///
     /// [`LaneConfig::cache_pages`]: crate::lane::LaneConfig::cache_pages

@@ -21,8 +21,9 @@ impl Setup {
         let Fixture { layout, .. } = self.fixture;
         let world = self.fixture.world();
         let disk = self.fixture.open_disk().await;
-        let slabs =
-            SlabMap::open(&world, &disk, DEVICE, &layout, Access::ReadOnly).await.expect("read slab headers");
+        let slabs = SlabMap::open(&world, &disk, DEVICE, &layout, Access::ReadOnly { is_flushed: true })
+            .await
+            .expect("read slab headers");
         let site = LaneLocation { device: DEVICE, layout, lane: 0 };
         self.lane =
             Lane::open(world, disk, site, Arc::new(slabs), LaneConfig::default()).await.expect("open lane");
