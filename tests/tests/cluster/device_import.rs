@@ -38,3 +38,27 @@ fn only_replica_is_served_from_another_node_and_its_old_node_can_return() {
     assert_eq!(fixture.replica_nodes(), [new].into());
     fixture.run(&verify("2", "check"));
 }
+
+#[test]
+#[ignore = "make test-long: waits for a suspended node to be given up"]
+fn replica_whose_node_died_during_a_write_is_resynced_after_an_import() {
+    let mut fixture = Fixture::start("2", &["--allow-any-host"]);
+    let replicas = fixture.replica_nodes();
+    let primary = fixture.primary();
+    let old = *replicas.iter().find(|node| **node != primary).expect("the volume has a second replica");
+    let new = (0..3).find(|node| !replicas.contains(node)).expect("one node has no replica");
+    fixture.node(old).suspend().expect("suspend node");
+    wait_until("the volume is written without the suspended node", || {
+        let write = ["io", "verify", "--volume", "db", "--length", "1m", "--phase", "write"];
+        fixture.node(primary).cli(&write).output().expect("run CLI").status.success()
+    });
+    fixture.node(old).crash().expect("kill node");
+
+    let path = fixture.node(new).directory().join("moved").display().to_string();
+    std::fs::rename(device(fixture.node(old).directory()), &path).expect("move device");
+    // The kernel keeps the device locked briefly, and the node may not count as down yet.
+    wait_until("the device is imported", || {
+        fixture.node(new).cli(&["device", "import", &path]).output().expect("run CLI").status.success()
+    });
+    fixture.run_on(new, &["volume", "wait", "db", "--timeout", "4m"]);
+}

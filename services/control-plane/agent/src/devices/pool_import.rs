@@ -4,8 +4,8 @@
 //!
 //! 1. Read the devices and check the import (`import_plan`).
 //! 2. Write this node into the superblocks. From now on the previous owner rejects the devices.
-//! 3. Commit the new owner, which ends the primary epoch of every volume with an in-sync replica in the pool.
-//! 4. Fence those volumes on the previous owner if it is running, because it may still be granting leases.
+//! 3. Commit the new owner, which ends the primary epoch of every volume with a replica in the pool.
+//! 4. If the previous owner is running, fence the in-sync replicas there, because it may still be granting leases.
 //! 5. Record the pool and attach the devices.
 //!
 //! An interrupted import is completed by repeating it. The previous owner forgets the pool when it sees the new owner.

@@ -25,9 +25,9 @@ pub(super) fn apply(
     pool.name = name.to_owned();
     pool.capacity_bytes = 0;
     pool.cache = None;
-    let affected = state.volumes.iter().filter(|(_, volume)| {
-        volume.all_replicas().any(|replica| replica.pool == id && replica.in_sync.is_some())
-    });
+    // A replica that is out of sync needs a new epoch too. In the same one, its resync would wait for the updates in
+    // flight to the previous owner, which may never answer (PROTOCOL R6).
+    let affected = state.volumes.iter().filter(|(_, volume)| volume.pools().contains(&id));
     for volume in Vec::from_iter(affected.map(|(id, _)| *id)) {
         let Some(record) = state.volumes.get_mut(&volume) else { continue };
         for index in 0..record.segments.len() {
