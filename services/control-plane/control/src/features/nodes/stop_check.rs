@@ -72,7 +72,9 @@ impl Observation {
         let view = self.view();
         let state = &self.state;
         let mut moving = Vec::new();
-        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()) {
+        // A pinned volume has no other node to switch over to (CONTROL C75).
+        let is_movable = |volume: &Volume| !volume.is_trashed() && volume.pinned_node().is_none();
+        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_movable(volume)) {
             let Some(primary) = volume.primary else { continue };
             let open_epoch = view.report(primary.node).and_then(|report| report.volumes.get(&id)?.open_epoch);
             let has_replica = || volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(node));

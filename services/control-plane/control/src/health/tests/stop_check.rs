@@ -140,3 +140,18 @@ fn one_blocked_portal_of_three_is_reported() {
     volume(&mut seen).spec.replica_count = 3;
     expect(&seen, VolumeHealth::Healthy, &["no path to node n2 at 10.0.0.2:4420, so a second failover"]);
 }
+
+#[test]
+fn maintenance_waits_for_no_switchover_of_a_pinned_volume() {
+    let node = NodeId(id(1));
+    let mut seen = healthy();
+    seen.state.nodes.get_mut(&node).expect("node exists").maintenance = Some(String::new());
+    let waiting = seen.plan_maintenance(node, String::new()).expect_err("the node is still the primary");
+    assert_eq!(waiting, ["the switchover is not complete for volume v1"]);
+
+    let pinned = volume(&mut seen);
+    pinned.spec.node = Some("n1".to_owned());
+    pinned.spec.replica_count = 1;
+    pinned.segments.get_mut(0).expect("segment exists").replicas.remove(&ReplicaId(id(12)));
+    assert_eq!(seen.plan_maintenance(node, String::new()), Ok(None));
+}
