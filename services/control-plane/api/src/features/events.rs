@@ -175,6 +175,7 @@ fn read_batch(state: &State, scope: &Scope, mut next: u64) -> Option<Batch> {
 fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
     match kind {
         EventKind::Volume { volume, .. }
+        | EventKind::Access { volume, .. }
         | EventKind::Snapshot { volume, .. }
         | EventKind::Integrity { volume, .. }
         | EventKind::Primary { volume, .. }
@@ -227,7 +228,6 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::Created => EventType::VolumeCreated,
         VolumeChange::Resized => EventType::VolumeResized,
         VolumeChange::Renamed => EventType::VolumeRenamed,
-        VolumeChange::HostsChanged => EventType::VolumeHostsChanged,
         VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
         VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,
@@ -259,6 +259,7 @@ fn integrity_event_type(change: IntegrityEvent) -> EventType {
 fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
     match kind {
         EventKind::Volume { change, .. } => volume_event_type(*change),
+        EventKind::Access { .. } => EventType::VolumeHostsChanged,
         EventKind::Snapshot { change, .. } => match change {
             state::SnapshotEvent::Created => EventType::SnapshotCreated,
             state::SnapshotEvent::Aborted(_) => EventType::SnapshotAborted,

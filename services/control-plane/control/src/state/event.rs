@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::health::{ConditionKey, IncidentNotice};
+use crate::hosts::ANY_HOST;
 use crate::ids::{DeviceId, VolumeId};
 use crate::integrity::IntegrityEvent;
 use crate::nodes::SchedulingState;
@@ -52,6 +53,15 @@ pub enum EventKind {
         volume: VolumeRef,
         /// The type of change.
         change: VolumeChange,
+    },
+    /// Hosts gained or lost access to a volume.
+    Access {
+        volume: VolumeRef,
+        change: AccessChange,
+        /// The name of the first host's attachment, its redacted NQN, or `*` for any host.
+        host: String,
+        /// The number of other hosts.
+        others: u32,
     },
     /// A snapshot changed.
     Snapshot {
@@ -185,8 +195,6 @@ pub enum VolumeChange {
     Resized,
     /// The volume has a new name.
     Renamed,
-    /// The list of allowed hosts changed.
-    HostsChanged,
     /// The desired replica count changed.
     ReplicaCountChanged,
     FailureDomainChanged,
@@ -218,6 +226,16 @@ pub enum VolumeChange {
     Restored,
     /// The clone no longer depends on its ancestors.
     Flattened,
+}
+
+/// What happened to the access of hosts to a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccessChange {
+    /// By a grant or an attach.
+    Granted,
+    /// By a revocation or a detach.
+    Ended,
 }
 
 /// Snapshot event types.
@@ -391,7 +409,6 @@ impl VolumeChange {
             Self::Created => "was created",
             Self::Resized => "was resized",
             Self::Renamed => "was renamed",
-            Self::HostsChanged => "has a new list of allowed hosts",
             Self::ReplicaCountChanged => "has a new replica count",
             Self::FailureDomainChanged => "has a new failure domain",
             Self::ClassChanged => "has a new pool class",
@@ -418,6 +435,18 @@ impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Volume { volume, change } => write!(f, "volume {} {}", volume.name, change.description()),
+            Self::Access { volume, change, host, others } => {
+                let change = match change {
+                    AccessChange::Granted => "now allows",
+                    AccessChange::Ended => "no longer allows",
+                };
+                write!(f, "volume {} {change} ", volume.name)?;
+                match host.as_str() {
+                    ANY_HOST => f.write_str("any host")?,
+                    host => write!(f, "host {host}")?,
+                }
+                if *others > 0 { write!(f, " and {others} more") } else { Ok(()) }
+            }
             Self::Snapshot { volume, snapshot, change } => {
                 write!(f, "snapshot {snapshot} of volume {} {change}", volume.name)
             }

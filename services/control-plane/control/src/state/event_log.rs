@@ -30,6 +30,7 @@ impl EventKind {
     pub fn owner(&self) -> Option<&str> {
         let name = match self {
             Self::Volume { volume, .. }
+            | Self::Access { volume, .. }
             | Self::Snapshot { volume, .. }
             | Self::Integrity { volume, .. }
             | Self::Primary { volume, .. }

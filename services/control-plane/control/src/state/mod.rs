@@ -40,8 +40,8 @@ use crate::trash::TrashSettings;
 use crate::volumes::{Replica, Segment, Tombstone, Volume};
 
 pub use event::{
-    ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,
-    ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
+    AccessChange, ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange,
+    PrimaryChangeCause, ReplicaChange, SnapshotEvent, VolumeChange, VolumeRef,
 };
 pub use list::List;
 pub(crate) use outcome::invalid;

@@ -123,6 +123,7 @@ mod tests {
     use crate::hosts::queries::admission;
     use crate::hosts::{ANY_HOST, HostCommand, KeyType};
     use crate::ids::VolumeId;
+    use crate::state::EventKind;
     use crate::{Command, Entry, apply};
 
     fn volume(number: u128) -> VolumeId {
@@ -189,6 +190,26 @@ mod tests {
         let host = attachment.to_string();
         apply_ok(state, Command::Host(HostCommand::Revoke { volume: volume(1), host: host.clone() }));
         Command::Host(HostCommand::CompleteRevocation { volume: volume(1), host })
+    }
+
+    #[test]
+    fn events_name_the_host_without_its_whole_nqn() {
+        let mut state = cluster_with_hosts();
+        let earlier = state.events.len();
+        attach_as(&mut state, "a", Exclusive).expect("attach");
+        let completion = revoke(&mut state, "a");
+        apply_ok(&mut state, completion);
+        let nqn = "nqn.2014-08.org.nvmexpress:uuid:8329ea62-dee9-8004-916a-b36cca7c3201";
+        grant(&mut state, nqn.to_owned()).expect("grant");
+        let events = state.events.values().skip(earlier).map(|event| &event.kind);
+        let texts = events.filter(|kind| matches!(kind, EventKind::Access { .. })).map(ToString::to_string);
+        let name = &state.volumes[&volume(1)].name;
+        let expected = [
+            format!("volume {name} now allows host a"),
+            format!("volume {name} no longer allows host a"),
+            format!("volume {name} now allows host nqn.2014-08.org.nvmexpress:uuid:8329ea62…"),
+        ];
+        assert_eq!(Vec::from_iter(texts), expected);
     }
 
     #[test]

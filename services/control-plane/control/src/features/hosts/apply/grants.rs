@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_nvme::redact_host_nqn;
+
 use super::{attachments, bindings, keys};
 use crate::hosts::queries::admission;
 use crate::hosts::{GrantHost, Grants, HostAttachment, HostBinding};
 use crate::ids::VolumeId;
 use crate::projects::QualifiedName;
-use crate::state::{Rejection, State, VolumeChange};
+use crate::state::{AccessChange, EventKind, Rejection, State, VolumeRef};
 use crate::volumes::{self, Volume};
 
 /// Maximum number of hosts per volume. Nodes keep the NQNs in memory and check them on every connect.
@@ -31,13 +33,34 @@ fn change(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Grants)) -> 
             grant.is_read_only = false;
         }
     }
+    let events = [
+        access_event(id, volume, AccessChange::Ended, &volume.grants, &grants),
+        access_event(id, volume, AccessChange::Granted, &grants, &volume.grants),
+    ];
     let before = std::mem::replace(&mut volumes::find_mut(state, id)?.grants, grants);
     if has_other_hosts {
-        state.record_volume_event(id, VolumeChange::HostsChanged);
+        for event in events.into_iter().flatten() {
+            state.record_event(event);
+        }
         update_key_versions(state, id);
         release(state, before.keyed_hosts().map(|(nqn, _)| nqn));
     }
     Ok(())
+}
+
+/// Returns the event for the hosts that are in `with` but not in `without`, if there are any.
+fn access_event(
+    id: VolumeId,
+    volume: &Volume,
+    change: AccessChange,
+    with: &Grants,
+    without: &Grants,
+) -> Option<EventKind> {
+    let mut hosts = with.hosts().filter(|nqn| !without.lists(nqn));
+    let nqn = hosts.next()?;
+    // Viewers can read events, and a whole NQN is a credential.
+    let host = HostAttachment::parse(nqn).map_or_else(|| redact_host_nqn(nqn), |host| host.name.to_owned());
+    Some(EventKind::Access { volume: VolumeRef::new(id, volume), change, host, others: hosts.count() as u32 })
 }
 
 /// Checks that a volume can have these grants.

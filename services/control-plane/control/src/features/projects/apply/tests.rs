@@ -395,7 +395,7 @@ fn project_displaces_its_own_events() {
         |state: &State| state.events.values().filter(|event| event.kind.owner() != Some("a")).count();
     let before = state.clone();
     for _ in 0..EVENTS_MAX {
-        state.record_volume_event(volume(1), VolumeChange::HostsChanged);
+        state.record_volume_event(volume(1), VolumeChange::Resized);
         state.revision.advance();
     }
     assert!(state.events.len() <= EVENTS_MAX);
