@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ashlar_nvme::Nqn;
+use ashlar_nvme::holder::{BootRole, Holder};
+use ashlar_nvme::{HostId, Nqn};
 
 use crate::keys::{DhchapKey, TlsKey};
 
@@ -47,6 +48,8 @@ pub struct SecurityPolicy {
     pub hosts: BTreeMap<Nqn, Arc<HostKeys>>,
     /// The only addresses from which these hosts may connect, in canonical form. Other hosts may use any.
     pub addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
+    /// The hosts of which only one boot may connect, with that boot once it is known.
+    pub holders: BTreeMap<Nqn, Option<Holder>>,
 }
 
 /// A key from which a TLS PSK is derived.
@@ -117,6 +120,16 @@ impl SecurityPolicy {
     /// Returns the TLS keys of `host`, the current one first.
     pub fn tls_keys(&self, host: &Nqn) -> &[TlsKey] {
         self.hosts.get(host).map_or(&[], |keys| &keys.tls)
+    }
+
+    /// Returns whether the boot with this identifier has lost the attachment `host` to another.
+    pub fn is_fenced(&self, host: &Nqn, id: HostId) -> bool {
+        matches!(self.holders.get(host), Some(Some(holder)) if holder.role_of(id) == BootRole::Fenced)
+    }
+
+    /// Returns whether `host` is not limited to one boot, or this is the identifier of that boot.
+    pub fn admits_boot(&self, host: &Nqn, id: HostId) -> bool {
+        self.holders.get(host).is_none_or(|holder| holder.as_ref().is_some_and(|holder| holder.boot.id == id))
     }
 
     /// Returns whether `host` must use TLS.

@@ -9,6 +9,7 @@
 //! - [`fabrics`], [`registers`]: Connect, properties, Disconnect
 //! - [`identify`], [`log`], [`feature`], [`event`]: data structures of the admin commands
 //! - [`reservation`]: persistent reservations and their state machine
+//! - [`holder`]: the boot that may use an exclusive attachment
 //! - [`pdu`], [`digest`]: NVMe/TCP
 //!
 //! Decoding never panics, whatever the input.
@@ -20,6 +21,7 @@ pub mod digest;
 pub mod event;
 pub mod fabrics;
 pub mod feature;
+pub mod holder;
 pub mod identify;
 pub mod ids;
 pub mod log;

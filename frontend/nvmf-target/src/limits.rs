@@ -80,6 +80,13 @@ pub const UNAUTHENTICATED_COMMANDS_MAX: u16 = 16;
 /// this node, and Linux does not retry a rejected Connect.
 pub const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
+/// How long a Connect waits for its boot to become the holder of an exclusive attachment, which takes one commit. It is
+/// short because Linux connects one controller at a time.
+pub(crate) const HOLDER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which such a Connect is checked again.
+pub(crate) const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Timeout for progress on a partially received PDU or on data requested by R2T.
 pub const RECEIVE_PROGRESS: Duration = Duration::from_secs(30);
 

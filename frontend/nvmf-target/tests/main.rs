@@ -8,6 +8,7 @@ mod transport_allocations;
 mod transport_authentication;
 mod transport_cancel;
 mod transport_exhaustion;
+mod transport_holders;
 mod transport_io;
 mod transport_lifecycle;
 mod transport_limits;

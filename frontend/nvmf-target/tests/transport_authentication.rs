@@ -233,6 +233,32 @@ fn valid_key_is_useless_from_another_address() {
     fixture.stop();
 }
 
+/// Authenticates an admin queue, and expects its first command to fail with a status that lets the host retry.
+fn expect_busy_after_authentication(fixture: &Fixture, keys: &DhchapKeys) {
+    let (mut admin, _) = challenged(fixture, 0, DYNAMIC_CNTLID);
+    authenticate(&mut admin, keys).expect("authenticate");
+    let response = admin.property_get(property::CC, false);
+    assert_eq!((response.status(), response.dnr()), (status::CONNECT_CONTROLLER_BUSY, false));
+}
+
+#[test]
+fn boot_that_is_not_the_holder_gets_an_error_after_its_authentication() {
+    let (fixture, keys) = secure(Fixture::start(1));
+    let holders = [(parties().host, None)].into();
+    set_policy(&fixture, parties().subsystem, SecurityPolicy { holders, ..policy(&[&keys]) });
+    expect_busy_after_authentication(&fixture, &keys);
+    fixture.stop();
+}
+
+#[test]
+fn controller_over_the_limit_gets_an_error_after_its_authentication() {
+    let (fixture, keys) = secure(Fixture::limited(Limits { controllers_per_host: 1, ..limits() }));
+    let first = enabled_controller(&fixture, &keys);
+    expect_busy_after_authentication(&fixture, &keys);
+    drop(first);
+    fixture.stop();
+}
+
 #[test]
 fn silent_host_is_disconnected() {
     let limits = Limits { authentication_timeout: Duration::from_millis(50), ..limits() };

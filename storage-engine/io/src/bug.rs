@@ -549,6 +549,10 @@ bugs! {
     AttachDespiteOtherHost = "C60",
     /// A host's credential attaches a volume that it does not name.
     AttachOutsideCredential = "C60",
+    /// A boot that has lost an exclusive attachment can take it over again.
+    FencedBootReturns = "C89",
+    /// The absence of an attachment's holder is counted while the cluster has no quorum.
+    CountAbsenceInOutage = "C89",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// The dropouts of a node are not counted.

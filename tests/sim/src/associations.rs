@@ -9,9 +9,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{ConnectedHosts, Export};
+use ashlar_agent::{ConnectedHosts, Export, RefusedBoot};
 use ashlar_control::ids::VolumeId;
 use ashlar_io::Instant;
+use ashlar_io::sync::Notify;
+use ashlar_nvme::HostId;
+use ashlar_nvme::holder::Boot;
 use ashlar_sim::network::Network;
 
 /// Time after which the target ends an association without traffic (NVME N7).
@@ -51,6 +54,8 @@ pub(crate) struct Workload {
 pub(crate) struct Host {
     /// A workload may keep its NQN when it moves, so several hosts can have the same one.
     pub(crate) nqn: String,
+    /// Its Host Identifier, if it uses an exclusive attachment.
+    pub(crate) boot: Option<HostId>,
     /// `None` for a separate machine that uses every volume.
     pub(crate) workload: Option<Workload>,
     pub(crate) state: Cell<HostState>,
@@ -67,6 +72,11 @@ impl Host {
         Self { nqn, ..Self::default() }
     }
 
+    /// Returns one boot of a host that has an exclusive attachment.
+    pub(crate) fn with_boot(nqn: String, boot: HostId) -> Self {
+        Self { nqn, boot: Some(boot), has_discovery: Cell::new(true), ..Self::default() }
+    }
+
     /// Returns a host that connects to new paths, as the CSI plugin and `ashlar volume attach` make it do.
     pub(crate) fn for_workload(nqn: String, workload: Workload) -> Self {
         Self { nqn, workload: Some(workload), has_discovery: Cell::new(true), ..Self::default() }
@@ -75,6 +85,14 @@ impl Host {
     /// Returns the storage node's machine on which the host runs, or has run.
     pub(crate) fn machine(&self) -> Option<usize> {
         self.workload.as_ref().map(|workload| workload.machine)
+    }
+
+    /// Returns the host's boot if an export admits only another one.
+    pub(crate) fn refused_boot(&self, export: &Export) -> Option<Boot> {
+        let id = self.boot?;
+        let holder = export.admission.holders.get(&self.nqn)?;
+        let is_holder = holder.as_ref().is_some_and(|holder| holder.boot.id == id);
+        (!is_holder).then_some(Boot { id, address: SEPARATE_HOST_IP })
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -106,11 +124,18 @@ struct Association {
 pub(crate) struct Associations {
     machine: usize,
     open: BTreeMap<(VolumeId, usize), Association>,
+    /// The latest refusal of each host that is not the holder of its attachment.
+    refused: BTreeMap<(VolumeId, usize), RefusedBoot>,
+    pub(crate) has_refused: Rc<Notify>,
 }
 
 impl Associations {
     pub(crate) fn new(machine: usize) -> Self {
-        Self { machine, open: BTreeMap::new() }
+        Self { machine, open: BTreeMap::new(), refused: BTreeMap::new(), has_refused: Rc::default() }
+    }
+
+    pub(crate) fn take_refused(&mut self) -> Vec<RefusedBoot> {
+        std::mem::take(&mut self.refused).into_values().collect()
     }
 
     /// Lets hosts connect, expires silent ones and returns the rest. `advertised` returns the machines that discovery
@@ -135,6 +160,13 @@ impl Associations {
                 // A simulated volume allows either all hosts or none.
                 if export.admission.hosts.is_empty() {
                     self.open.remove(&(id, index));
+                } else if let Some(boot) = host.refused_boot(export) {
+                    self.open.remove(&(id, index));
+                    if host.reaches(id, self.machine) {
+                        self.refused
+                            .insert((id, index), RefusedBoot { volume: id, host: host.nqn.clone(), boot });
+                        self.has_refused.notify_one();
+                    }
                 } else if host.reaches(id, self.machine) {
                     let new = Association { last_traffic: now, polls: 0 };
                     let association = self.open.entry((id, index)).or_insert(new);

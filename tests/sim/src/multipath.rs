@@ -50,7 +50,8 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<VolumePath> {
         for process in cluster.machines().iter().filter_map(|machine| machine.process()) {
             let node = &process.environment;
             for (&id, export) in node.exports.borrow().iter() {
-                if !export.admission.hosts.is_empty() && host.reaches(id, node.machine) {
+                let is_admitted = !export.admission.hosts.is_empty() && host.refused_boot(export).is_none();
+                if is_admitted && host.reaches(id, node.machine) {
                     working.push(VolumePath { volume: id, host: index, machine: node.machine });
                     if export.is_primary {
                         served.insert(id);

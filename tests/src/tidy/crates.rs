@@ -153,7 +153,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-reactor",
         ],
     ),
-    ("ashlar-attach", &["ashlar-proto"]),
+    ("ashlar-attach", &["ashlar-nvme", "ashlar-proto"]),
     ("ashlar-proxmox", &["ashlar-attach", "ashlar-client", "ashlar-proto"]),
     ("ashlar-csi", &["ashlar-attach", "ashlar-client", "ashlar-proto", "ashlar-telemetry"]),
     // The CLI inspects offline devices through the store, and decodes their backups of the node state.

@@ -137,6 +137,9 @@ pub fn check_admin(
         let Some(subsystem) = inventory.subsystems.get(&identity.subsystem) else {
             return Err(if inventory.is_incomplete { ConnectRejection::BUSY } else { unknown });
         };
+        if subsystem.security.is_fenced(&identity.host, identity.host_id) {
+            return Err(ConnectRejection::status(Status::CONNECT_INVALID_HOST));
+        }
         let permission = subsystem.hosts.permission(&identity.host);
         (ControllerKind::Io, permission.ok_or(ConnectRejection::status(Status::CONNECT_INVALID_HOST))?)
     };

@@ -269,6 +269,7 @@ impl Controller {
     pub fn access(&self) -> Access {
         let allowed = |subsystem: Arc<Subsystem>| {
             subsystem.hosts.permission(&self.shared.host_nqn) == Some(self.shared.permission)
+                && subsystem.security.admits_boot(&self.shared.host_nqn, self.shared.host_id)
         };
         if self.is_discovery() || self.subsystem().is_some_and(allowed) {
             Access::Granted

@@ -28,6 +28,7 @@ use crate::target::black_hole::BlockedPath;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
 use crate::target::metrics::{CoreCounts, CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
+use crate::target::refused_boots::RefusedBoot;
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
 use crate::target::shares::ConnectionShortage;
 use crate::target::watchdog::run_watchdog;
@@ -496,6 +497,12 @@ impl<F: OpenBackend> Target<F> {
     /// Returns the paths that drop data (NVME N18). Wakes no core.
     pub fn black_holes(&self) -> Vec<BlockedPath> {
         self.shared.black_holes.lock().current(ashlar_reactor::clock::read())
+    }
+
+    /// Waits until a boot has been refused an exclusive attachment, and returns all since the last call. Only one task
+    /// may wait at a time.
+    pub async fn refused_boots(&self) -> BTreeSet<RefusedBoot> {
+        self.shared.refused_boots.take().await
     }
 
     /// Returns why connections have recently been refused, if it was for lack of them (NVME N27). Wakes no core.

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ashlar_auth::Credentials;
-use ashlar_nvme::Nqn;
+use ashlar_nvme::{HostId, Nqn};
 
 use crate::controller::{ControllerKind, ControllerShared};
 use crate::limits::{CONTROLLERS_PER_SUBSYSTEM, DISCOVERY_CONTROLLERS_PER_PEER, Limits};
@@ -39,8 +39,8 @@ type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
 
 #[derive(Default)]
 pub(crate) struct HostTable {
-    /// The number of controllers in each subsystem.
-    controllers: RefCell<HashMap<HostSlot, HashMap<Nqn, usize>>>,
+    /// The Host Identifier of each controller, by subsystem. A controller counts until its commands have finished.
+    controllers: RefCell<HashMap<HostSlot, HashMap<Nqn, Vec<HostId>>>>,
     /// Number of anonymous discovery controllers from all addresses.
     discovery_total: Cell<usize>,
     paths: RefCell<HostPaths>,
@@ -48,11 +48,11 @@ pub(crate) struct HostTable {
 
 impl HostTable {
     /// Counts a new controller, or returns false if that would exceed a limit.
-    pub(crate) fn acquire_slot(&self, slot: &HostSlot, subsystem: &Nqn, limits: &Limits) -> bool {
+    pub(crate) fn acquire_slot(&self, slot: &HostSlot, subsystem: &Nqn, id: HostId, limits: &Limits) -> bool {
         let mut controllers = self.controllers.borrow_mut();
-        let counts = controllers.get(slot);
-        let count: usize = counts.map_or(0, |counts| counts.values().sum());
-        let in_subsystem = counts.and_then(|counts| counts.get(subsystem)).copied().unwrap_or(0);
+        let subsystems = controllers.get(slot);
+        let count: usize = subsystems.map_or(0, |subsystems| subsystems.values().map(Vec::len).sum());
+        let in_subsystem = subsystems.and_then(|subsystems| subsystems.get(subsystem)).map_or(0, Vec::len);
         match slot {
             HostSlot::Host { .. } => {
                 if count >= limits.controllers_per_host || in_subsystem >= CONTROLLERS_PER_SUBSYSTEM {
@@ -68,19 +68,28 @@ impl HostTable {
                 self.discovery_total.update(|total| total + 1);
             }
         }
-        controllers.entry(slot.clone()).or_default().insert(subsystem.clone(), in_subsystem + 1);
+        controllers.entry(slot.clone()).or_default().entry(subsystem.clone()).or_default().push(id);
         true
     }
 
-    pub(crate) fn release_slot(&self, slot: &HostSlot, subsystem: &Nqn) {
+    /// Returns whether a host still has a controller with another identifier than `id`.
+    pub(crate) fn has_other_boot(&self, host: &Nqn, subsystem: &Nqn, id: HostId) -> bool {
+        let controllers = self.controllers.borrow();
+        let slots = [false, true].map(|is_anonymous| HostSlot::Host { nqn: host.clone(), is_anonymous });
+        let mut ids = slots.iter().filter_map(|slot| controllers.get(slot)?.get(subsystem)).flatten();
+        ids.any(|other| *other != id)
+    }
+
+    pub(crate) fn release_slot(&self, slot: &HostSlot, subsystem: &Nqn, id: HostId) {
         let mut controllers = self.controllers.borrow_mut();
-        let Some(counts) = controllers.get_mut(slot) else { return };
-        let Some(count) = counts.get_mut(subsystem) else { return };
-        *count -= 1;
-        if *count == 0 {
-            counts.remove(subsystem);
+        let Some(subsystems) = controllers.get_mut(slot) else { return };
+        let Some(ids) = subsystems.get_mut(subsystem) else { return };
+        let Some(index) = ids.iter().position(|counted| *counted == id) else { return };
+        ids.swap_remove(index);
+        if ids.is_empty() {
+            subsystems.remove(subsystem);
         }
-        if counts.is_empty() {
+        if subsystems.is_empty() {
             controllers.remove(slot);
         }
         if let HostSlot::Discovery(_) = slot {
@@ -115,20 +124,22 @@ impl HostTable {
 mod tests {
     use super::*;
 
+    const ID: HostId = HostId([1; 16]);
+
     #[test]
     fn host_leaves_controller_ids_to_the_other_hosts_of_a_subsystem() {
         let [host, other_host, subsystem, other_subsystem] = ["a", "b", "c", "d"]
             .map(|name| Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN"));
         let [host, other_host] = [host, other_host].map(|nqn| HostSlot::Host { nqn, is_anonymous: true });
         let table = HostTable::default();
-        let acquire = |slot, subsystem| table.acquire_slot(slot, subsystem, &Limits::default());
+        let acquire = |slot, subsystem| table.acquire_slot(slot, subsystem, ID, &Limits::default());
         for _ in 0..CONTROLLERS_PER_SUBSYSTEM {
             assert!(acquire(&host, &subsystem));
         }
         assert!(!acquire(&host, &subsystem));
         assert!(acquire(&other_host, &subsystem));
         assert!(acquire(&host, &other_subsystem));
-        table.release_slot(&host, &subsystem);
+        table.release_slot(&host, &subsystem, ID);
         assert!(acquire(&host, &subsystem));
     }
 
@@ -139,7 +150,7 @@ mod tests {
         let mut counts = [0; 5];
         for (last_byte, count) in (0..).zip(&mut counts) {
             let address = HostSlot::Discovery([10, 0, 0, last_byte].into());
-            while table.acquire_slot(&address, &Nqn::discovery(), &limits) {
+            while table.acquire_slot(&address, &Nqn::discovery(), ID, &limits) {
                 *count += 1;
             }
         }

@@ -17,6 +17,7 @@
 //! | `reservations` | enforcement of reservations on all cores | control threads, data core |
 //! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
 //! | `black_hole` | detection of paths that drop large packets | data core |
+//! | `refused_boots` | the boots that have tried to use an exclusive attachment | accepting core, control thread |
 //! | `metrics` | per-core counters | written by one core, read by any thread |
 
 pub(crate) mod association;
@@ -30,6 +31,7 @@ pub(crate) mod health;
 pub(crate) mod hosts;
 pub(crate) mod metrics;
 pub(crate) mod namespaces;
+mod refused_boots;
 pub(crate) mod remote_queues;
 pub(crate) mod reservations;
 pub(crate) mod shared;
@@ -43,4 +45,5 @@ pub use black_hole::{BlockedPath, Direction};
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;
 pub use metrics::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics, Operation};
+pub use refused_boots::RefusedBoot;
 pub use shares::ConnectionShortage;

@@ -19,6 +19,7 @@ use crate::limits::{Limits, SHORTAGE_HOLD_DOWN};
 use crate::target::authentication::AuthenticationCounts;
 use crate::target::black_hole::BlackHoles;
 use crate::target::metrics::CoreQueues;
+use crate::target::refused_boots::RefusedBoots;
 use crate::target::shares::ConnectionShortage;
 
 /// The core that accepts connections.
@@ -37,6 +38,7 @@ pub(crate) struct TargetShared {
     pub(crate) authentication: AuthenticationCounts,
     /// Data cores never wait for this lock. They repeat their findings with the next sample.
     pub(crate) black_holes: Mutex<BlackHoles>,
+    pub(crate) refused_boots: RefusedBoots,
     /// The last refusal for lack of connections. Data cores never wait for this lock either.
     shortage: Mutex<Option<(Instant, ConnectionShortage)>>,
     /// Range of controller IDs to allocate: start in the low 16 bits, exclusive end in the high 16 bits.
@@ -60,6 +62,7 @@ impl TargetShared {
             workers,
             authentication: AuthenticationCounts::default(),
             black_holes: Mutex::default(),
+            refused_boots: RefusedBoots::default(),
             shortage: Mutex::default(),
             connection_generation: AtomicU64::new(0),
             connection_watcher: AtomicWaker::new(),

@@ -35,7 +35,7 @@ pub(crate) async fn tear_down<F: OpenBackend>(state: &CoreState<F>, association:
     let admin = association.admin();
     let slot = HostSlot::new(controller.kind, &controller.host_nqn, admin.peer, &admin.credentials.borrow());
     let release = move |remote_state: Rc<CoreState<F>>| async move {
-        remote_state.hosts.release_slot(&slot, &controller.subsystem);
+        remote_state.hosts.release_slot(&slot, &controller.subsystem, controller.host_id);
         remote_state.hosts.remove_path(&controller);
     };
     let _stopped = state.shared.run_on(ACCEPT_CORE, release).await;

@@ -5,6 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_auth::dhchap::{Authenticated, Authenticator, Event, Failure, Parties};
 use ashlar_nvme::fabrics::{self, AuthenticationCommand, ConnectResponse};
@@ -51,15 +52,8 @@ pub(super) async fn authenticate<F: OpenBackend>(
 ) -> Option<Success> {
     let Challenge { parties, cntlid, request } = challenge;
     let PendingConnection { stream, params, connect, surplus, peer, .. } = pending;
-    let mut exchange = Exchange {
-        core: &state.context,
-        input: Input { stream, bytes: std::mem::take(surplus) },
-        params: *params,
-        connect,
-        peer: *peer,
-        commands: 0,
-        failure: None,
-    };
+    let input = Input { stream, bytes: std::mem::take(surplus) };
+    let mut exchange = Exchange::new(&state.context, input, *params, connect, *peer);
     let transaction =
         timeout(state.shared.limits.authentication_timeout, exchange.run(parties.clone(), cntlid, request));
     // An idle peer must not prevent the core from stopping.
@@ -73,7 +67,10 @@ pub(super) async fn authenticate<F: OpenBackend>(
             if let Some(key) = authenticated.generated.clone() {
                 state.acceptors.generated_keys.borrow_mut().insert(parties, key, ashlar_reactor::now());
                 if stream.as_plaintext().is_some() {
-                    let closed = timeout(state.shared.limits.connect_timeout, exchange.wait_for_close());
+                    let closed = timeout(
+                        state.shared.limits.connect_timeout,
+                        exchange.wait_for_close(Status::AUTHENTICATION_REQUIRED),
+                    );
                     let _ = first(closed, ashlar_reactor::stop_requested()).await;
                     stream.shut_down();
                     return None;
@@ -92,7 +89,8 @@ pub(super) async fn authenticate<F: OpenBackend>(
     None
 }
 
-struct Exchange<'a> {
+/// The commands of a connection that is not a queue.
+pub(super) struct Exchange<'a> {
     core: &'a CoreContext,
     input: Input<'a>,
     params: ConnectionParams,
@@ -103,7 +101,26 @@ struct Exchange<'a> {
     failure: Option<Failure>,
 }
 
-impl Exchange<'_> {
+impl<'a> Exchange<'a> {
+    pub(super) fn new(
+        core: &'a CoreContext,
+        input: Input<'a>,
+        params: ConnectionParams,
+        connect: &'a Connect,
+        peer: SocketAddr,
+    ) -> Self {
+        Self { core, input, params, connect, peer, commands: 0, failure: None }
+    }
+
+    /// Refuses a host that has authenticated with `commands` commands, by failing its next ones for up to `limit`. If
+    /// the connection were only closed, Linux would wait a minute for the response to the first, and connect no other
+    /// controller meanwhile.
+    pub(super) async fn refuse(mut self, commands: u16, limit: Duration) {
+        self.commands = commands;
+        let refusals = self.wait_for_close(Status::CONNECT_CONTROLLER_BUSY);
+        let _ = first(timeout(limit, refusals), ashlar_reactor::stop_requested()).await;
+    }
+
     async fn run(
         &mut self,
         parties: Parties,
@@ -156,10 +173,10 @@ impl Exchange<'_> {
     }
 
     /// Refuses commands until the host disconnects. Closing first would make Linux start its error recovery.
-    async fn wait_for_close(&mut self) -> Result<(), HandshakeError> {
+    async fn wait_for_close(&mut self, status: Status) -> Result<(), HandshakeError> {
         while self.commands < UNAUTHENTICATED_COMMANDS_MAX {
             let cid = self.input.capsule(&self.params.rules).await?.sqe.command_id();
-            let cqe = Cqe::new(cid, self.advance_sqhd(), Status::AUTHENTICATION_REQUIRED);
+            let cqe = Cqe::new(cid, self.advance_sqhd(), status);
             handshake::respond(self.input.stream, self.params.framing, &[], cqe).await?;
         }
         Ok(())

@@ -25,6 +25,7 @@ mod error_reports;
 pub(crate) mod gather_pool;
 mod generated_keys;
 pub(crate) mod handshake;
+mod holders;
 mod host_data;
 pub(crate) mod log_limiter;
 mod outbox;

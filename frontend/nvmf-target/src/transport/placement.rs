@@ -25,12 +25,14 @@ use crate::target::remote_queues::RemoteQueues;
 use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
 use crate::target::shares::{Charge, Claim, ConnectionShortage};
+use crate::transport::authentication::{self, Exchange};
 use crate::transport::binding::TCP_BINDING;
-use crate::transport::handshake::{self, Connect, ConnectionParams, HandshakeError};
+use crate::transport::handshake::{self, Connect, ConnectionParams, HandshakeError, Input};
+use crate::transport::holders;
 use crate::transport::pending_connection::PendingConnection;
 use crate::transport::queue::{Queue, QueueParts, QueueRole};
 use crate::transport::screening::{self, Screened};
-use crate::transport::{authentication, tasks};
+use crate::transport::tasks;
 
 /// The connection state sent to the destination core.
 struct Handoff {
@@ -97,11 +99,18 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         pending.credentials.dhchap = Some(success.authenticated.key);
         answered = Some(Answered { cntlid, commands: success.commands });
     }
-    let charged = charge(state, &pending, admin.as_ref());
-    let PendingConnection { stream, credentials, params, connect, surplus, local, peer, slot, .. } = pending;
+    let is_admitted = match &admin {
+        Some(admission) => holders::admit(state, admission, pending.peer.ip()).await,
+        None => true,
+    };
+    let charged = if is_admitted { charge(state, &pending, admin.as_ref()) } else { None };
+    let PendingConnection { stream, credentials, params, surplus, local, peer, slot, .. } = pending;
+    // A refusal after the authentication answers the commands that have arrived since.
+    let unanswered = if answered.is_some() { surplus.clone() } else { Vec::new() };
     let (stream, rejection) = match charged {
         Some(charge) => match stream.detach() {
             Ok(socket) => {
+                let connect = pending.connect;
                 let handoff =
                     Handoff { socket, params, connect, surplus, local, peer, credentials, answered, charge };
                 let placed = match admin {
@@ -117,11 +126,12 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         None => (Some(stream), ConnectRejection::BUSY),
     };
     let error = rejected(rejection);
-    if let Some(stream) = stream {
-        // Once Connect has been answered, only closing the connection can make the host retry.
-        let error = if answered.is_some() { HandshakeError::Disconnected } else { error };
-        handshake::reject(&stream, error).await;
-    }
+    let Some(stream) = stream else { return };
+    let Some(answered) = answered else { return handshake::reject(&stream, error).await };
+    let input = Input { stream: &stream, bytes: unanswered };
+    let exchange = Exchange::new(&state.context, input, params, &connect, peer);
+    exchange.refuse(answered.commands, state.shared.limits.connect_timeout).await;
+    stream.shut_down();
 }
 
 /// Charges a connection to the shares of its project and host, unless one is used up. The host must have authenticated
@@ -154,7 +164,8 @@ async fn place_admin<F: OpenBackend>(
 ) -> Result<(), PlacementError> {
     let host = HostSlot::new(admission.kind, &admission.host_nqn, handoff.peer, &handoff.credentials);
     let subsystem = admission.subsystem.clone();
-    if !state.hosts.acquire_slot(&host, &subsystem, &state.shared.limits) {
+    let host_id = admission.host_id;
+    if !state.hosts.acquire_slot(&host, &subsystem, host_id, &state.shared.limits) {
         let shortage = ConnectionShortage::Controllers(handoff.peer.ip());
         state.shared.record_shortage(ashlar_reactor::now(), shortage);
         return Err(PlacementError::new(handoff.socket, ConnectRejection::BUSY));
@@ -176,7 +187,7 @@ async fn place_admin<F: OpenBackend>(
     };
     if outcome.is_err() {
         counts.unassign(QueueKind::Admin, core);
-        state.hosts.release_slot(&host, &subsystem);
+        state.hosts.release_slot(&host, &subsystem, host_id);
     }
     outcome
 }

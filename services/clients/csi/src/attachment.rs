@@ -105,6 +105,8 @@ impl Attachment {
             volume: volume_id,
             host_nqn: self.host_nqn(),
             host_id: self.id.to_string(),
+            // To Kubernetes, a worker that is recreated under its old name is the same node, and keeps its volumes.
+            machine: self.node.clone(),
             io_queues,
             keys,
             uses_tls: requires_tls(volume),

@@ -162,7 +162,7 @@ impl<N: Node> Storage<N> {
         let request = GetAttachmentRequest {
             name: volume.name.clone(),
             host_nqn: self.node.host_nqn()?,
-            include_usage: false,
+            ..GetAttachmentRequest::default()
         };
         let response =
             self.call(async |channel| AttachmentServiceClient::new(channel).get_attachment(request).await);

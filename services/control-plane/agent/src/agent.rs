@@ -33,12 +33,14 @@ use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace, changed_ranges, view_usage};
 use crate::history::transfers::{DataRequest, transfer};
+use crate::holders::Holders;
 use crate::monitors::blocked_links::BlockedLinks;
 use crate::monitors::corruption_log::CorruptionMonitor;
 use crate::monitors::damage_notices::send_damage_notices;
 use crate::monitors::gray_monitor::GrayMonitor;
 use crate::monitors::host_paths::HostPaths;
 use crate::monitors::isolation::IsolationMonitor;
+use crate::monitors::refused_boots::forward_refused_boots;
 use crate::monitors::symptoms::SymptomMonitor;
 use crate::monitors::writers::WriterMonitor;
 use crate::node::failures::{FailureLog, Task};
@@ -96,7 +98,8 @@ impl<E: Environment> Agent<E> {
         let isolation = Rc::new(IsolationMonitor::new(&node, &volumes));
         let blocked_links = Rc::new(BlockedLinks::new(&node, &dispatched));
         let histories = Rc::new(HistoryStore::new(&node, &volumes));
-        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories));
+        let holders = Rc::new(Holders::new(&node, &dispatched, &volumes, &reporter));
+        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories, &holders));
         let keys = Rc::new(MasterKeys::new(&node, &dispatched, &volumes, &reporter));
         let reservations = Rc::new(ReservationExecutor::new(&node, &volumes));
         let reconcilers = Rc::new(ReconcilerParts {
@@ -119,6 +122,8 @@ impl<E: Environment> Agent<E> {
         node.spawn(SymptomMonitor::new(&node, &dispatched, &volumes, &reporter, &isolation).run());
         node.spawn(Rc::clone(&host_paths).run(Rc::clone(&failures)));
         node.spawn(WriterMonitor::new(&node, &dispatched, &volumes, &calls).run(Rc::clone(&host_paths)));
+        node.spawn(holders.run());
+        node.spawn(forward_refused_boots(Rc::clone(&node), Rc::clone(&dispatched), Rc::clone(&calls)));
         node.spawn(isolation.run());
         node.spawn(Rc::clone(&reporter).submit_updates());
         node.spawn(Rc::clone(&reporter).poll());

@@ -6,6 +6,7 @@ use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::revision::HistoryRevision;
 use ashlar_control::snapshots::AbortCause;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
+use ashlar_nvme::holder::Boot;
 use ashlar_store::ExtentIndex;
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +56,8 @@ pub(crate) enum Operation {
     FindDamage { volume: VolumeId },
     /// Succeed if the recipient serves the volume, and `loss` is the epoch of its latest loss of writes.
     ConfirmServing { volume: VolumeId, loss: Option<PrimaryEpoch> },
+    /// Make a boot the holder of the attachment `host` if it may be, in a volume whose primary the recipient is.
+    ConsiderBoot { volume: VolumeId, host: String, boot: Boot },
     /// Succeed at once, which shows that the recipient is running and reachable.
     Ping,
 }
@@ -67,6 +70,7 @@ impl Operation {
             | Self::StoreKey { .. }
             | Self::Cut { .. }
             | Self::ConfirmServing { .. }
+            | Self::ConsiderBoot { .. }
             | Self::Ping => SHORT_TIMEOUT,
             Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
@@ -109,6 +113,7 @@ mod tests {
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
             r#"{"find_damage":{"volume":ID}}"#,
             r#"{"confirm_serving":{"volume":ID,"loss":2}}"#,
+            r#"{"consider_boot":{"volume":ID,"host":"a","boot":{"id":ID,"address":"10.0.0.1"}}}"#,
             r#""ping""#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);

@@ -16,6 +16,7 @@ use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Outcome, Rejection, State};
 use ashlar_control::volumes::{BlockSize, WriteCache};
 use ashlar_io::SegmentIndex;
+use ashlar_nvme::holder::Boot;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::data_core::HostController;
 use ashlar_volume::{OpenedReplicas, Platform};
@@ -85,6 +86,15 @@ pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeMap<String, BTreeSet<IpAddr
 
 /// The controllers that have I/O queues on this node, with the NQNs of their hosts, by volume.
 pub type ConnectedControllers = Rc<BTreeMap<VolumeId, BTreeMap<HostController, String>>>;
+
+/// A boot that has the NQN and the keys of an exclusive attachment, but is not its holder.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedBoot {
+    pub volume: VolumeId,
+    /// The attachment's NQN.
+    pub host: String,
+    pub boot: Boot,
+}
 
 /// See the [module documentation](self). All methods are called on the control thread.
 pub trait Environment: 'static {
@@ -176,6 +186,9 @@ pub trait Environment: 'static {
     /// Waits until the connected hosts may differ from `known`, or one has another controller. Only one task may
     /// wait at a time.
     fn wait_for_connection_change(&self, known: &ConnectedHosts) -> impl Future<Output = ()>;
+
+    /// Waits until the target refuses a boot, and returns all since the last call. Only one task may wait at a time.
+    fn refused_boots(&self) -> impl Future<Output = Vec<RefusedBoot>>;
 
     /// Returns the hosts whose path to this node drops data (NVME N18), for each volume that has any.
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>>;

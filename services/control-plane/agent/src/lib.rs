@@ -22,6 +22,7 @@
 //! | `reservations` | NVMe reservation commands |
 //! | `encryption` | master keys and their rotation; unlocking volumes |
 //! | `calls` | requests between the agents of a cluster |
+//! | `holders` | which boot holds an exclusive attachment |
 //! | `session` | access to an open volume in one primary epoch |
 //! | `monitors` | connected hosts, symptoms, isolation, gray failures and corruption |
 //! | `devices` | registration; adding, draining and importing devices; shard moves |
@@ -41,6 +42,7 @@ mod environment;
 mod error;
 mod handle;
 mod history;
+mod holders;
 mod integrity;
 mod monitors;
 mod node;
@@ -61,7 +63,7 @@ pub use devices::import_plan::ImportOptions;
 pub use devices::registration::NodeInfo;
 pub use environment::{
     ConnectedControllers, ConnectedHosts, ControlError, Environment, Export, ExportError, OpenScope,
-    RemoteReplicas, VersionedState,
+    RefusedBoot, RemoteReplicas, VersionedState,
 };
 pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;

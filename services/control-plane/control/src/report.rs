@@ -4,6 +4,7 @@
 //! and missing ones take their default, so adding a field needs no feature level.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -271,6 +272,9 @@ pub struct VolumeReport {
     /// The hosts whose path to this node drops data (NVME N18), by NQN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub black_holes: BTreeMap<String, BlackHole>,
+    /// The address of a second system that has recently been refused an exclusive attachment (CONTROL C89).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused_system: Option<IpAddr>,
     /// Hours for which the periodic scrub has been due on this node, from [`SCRUB_DELAY_H_MIN`] on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_delay_h: Option<u32>,

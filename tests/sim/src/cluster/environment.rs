@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ashlar_agent::{
     AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
-    ExportError, OpenScope, RemoteReplicas, VersionedState,
+    ExportError, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::Entropy;
 use ashlar_control::ids::{NodeId, VolumeId};
@@ -270,6 +270,12 @@ impl Environment for SimEnvironment {
 
     /// Simulated hosts connect only when they are polled.
     async fn wait_for_connection_change(&self, _: &ConnectedHosts) {}
+
+    async fn refused_boots(&self) -> Vec<RefusedBoot> {
+        let has_refused = Rc::clone(&self.associations.borrow().has_refused);
+        has_refused.notified().await;
+        self.associations.borrow_mut().take_refused()
+    }
 
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         BTreeMap::new()

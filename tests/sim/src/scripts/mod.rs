@@ -16,6 +16,7 @@ mod flush;
 mod gray;
 mod halt;
 mod health;
+mod holders;
 mod import;
 mod incidents;
 mod integrity;
@@ -264,6 +265,10 @@ scripts! {
     operations::replace_leader: BUSY_TRIPLE,
     operations::drain_drive: BUSY_PAIR,
     operations::address_changes: BUSY_TRIPLE,
+    holders::new_boot_takes_over_from_an_absent_holder: PAIR,
+    holders::outage_does_not_count_toward_a_takeover: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
+    holders::holder_that_returns_without_a_quorum_stays: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
+    holders::flapping_standby_does_not_delay_a_takeover: PAIR,
     paths::path_survives_restore: PAIR,
     paths::host_loses_link: BUSY_TRIPLE,
     paths::blocked_standby_is_reported: PAIR,

@@ -233,6 +233,14 @@ impl Host for FakeHost {
         Ok(current.collect())
     }
 
+    fn machine_identity(&self) -> String {
+        "machine".to_owned()
+    }
+
+    fn boot_id(&self) -> io::Result<String> {
+        Ok("boot".to_owned())
+    }
+
     fn has_multipath(&self) -> bool {
         !self.state().multipath_disabled
     }
@@ -302,7 +310,7 @@ impl Host for FakeHost {
     }
 
     async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
-        let ConnectParams { volume, host_nqn, host_id: _, io_queues, keys, uses_tls } = params.clone();
+        let ConnectParams { volume, host_nqn, io_queues, keys, uses_tls, .. } = params.clone();
         assert_eq!(
             uses_tls,
             self.state().volume.spec().required_security.is_some_and(|required| required.tls)

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION, Usage, mountinfo, users,
+    NO_AUTHENTICATION, Usage, boot_host_id, mountinfo, users,
 };
 use crate::locks::OperationLocks;
 
@@ -26,6 +26,9 @@ const FABRICS: &str = "/dev/nvme-fabrics";
 
 /// A random UUID that the kernel generates at each boot. All containers see the same one.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// The ID of the installation (machine-id(5)), and the UUID of the mainboard or virtual machine.
+const MACHINE_IDENTITY_FILES: [&str; 2] = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"];
 
 /// The parent of all NVMe-oF controllers in sysfs.
 const FABRICS_CONTROLLERS: &str = "/sys/devices/virtual/nvme-fabrics/ctl";
@@ -72,15 +75,6 @@ pub struct Linux {
     connecting: OperationLocks,
     /// Cached, because the kernel takes long to list its symbols.
     has_authentication_code: OnceLock<bool>,
-}
-
-/// Returns the Host Identifier of an attachment for this boot, by which the cluster tells a host that reconnects from
-/// one that has rebooted (NVME N16). It is derived, because Linux requires the same one on all paths with one host NQN,
-/// even if different processes connect them.
-fn boot_host_id(attachment_id: &str) -> io::Result<Uuid> {
-    let boot =
-        fs::read_to_string(BOOT_ID).map_err(|error| io::Error::other(format!("{BOOT_ID}: {error}")))?;
-    Ok(Uuid::new_v5(&Uuid::NAMESPACE_OID, format!("{attachment_id}/{}", boot.trim()).as_bytes()))
 }
 
 /// Runs blocking work that can hang on an unreachable volume. On timeout, its thread is abandoned.
@@ -214,6 +208,18 @@ impl Host for Linux {
             .collect())
     }
 
+    fn machine_identity(&self) -> String {
+        MACHINE_IDENTITY_FILES
+            .map(|path| fs::read_to_string(path).unwrap_or_default().trim().to_owned())
+            .join("/")
+    }
+
+    fn boot_id(&self) -> io::Result<String> {
+        let text =
+            fs::read_to_string(BOOT_ID).map_err(|error| io::Error::other(format!("{BOOT_ID}: {error}")))?;
+        Ok(text.trim().to_owned())
+    }
+
     fn has_multipath(&self) -> bool {
         // The parameter is absent if the kernel was built without multipath support.
         attribute(Path::new(PARAMETERS), "multipath").as_deref() == Some("Y")
@@ -342,8 +348,8 @@ impl Host for Linux {
     }
 
     async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
-        let ConnectParams { volume, host_nqn: nqn, host_id, io_queues, keys, uses_tls } = params;
-        let id = boot_host_id(host_id)?;
+        let ConnectParams { volume, host_nqn: nqn, host_id, machine, io_queues, keys, uses_tls } = params;
+        let id = boot_host_id(self, host_id, machine)?;
         let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{volume}");
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
         let mut options = format!(

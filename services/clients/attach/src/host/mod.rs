@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ashlar_nvme::HostId;
 use ashlar_proto::v1::HostKeys;
 use uuid::Uuid;
 
@@ -27,6 +28,12 @@ pub(crate) const NO_AUTHENTICATION: &str = "the kernel does not support DH-HMAC-
 pub trait Host: Debug + Send + Sync + 'static {
     /// Lists the NVMe controllers of Ashlar volumes, including those that this program did not connect.
     fn controllers(&self) -> io::Result<Vec<Controller>>;
+
+    /// Returns the machine ID and the firmware UUID, as far as this host has them. A copy of it should differ in one.
+    fn machine_identity(&self) -> String;
+
+    /// Returns an identifier that changes at each boot.
+    fn boot_id(&self) -> io::Result<String>;
 
     /// Returns whether native NVMe multipath is enabled. Without it, each path is a separate block device.
     fn has_multipath(&self) -> bool;
@@ -136,11 +143,20 @@ pub struct ConnectParams {
     pub host_nqn: String,
     /// The UUID of the attachment, from which the Host Identifier of each boot is derived.
     pub host_id: String,
+    /// What identifies the machine across boots. Only a boot with the same value can take an attachment over.
+    pub machine: String,
     pub io_queues: u32,
     /// The attachment's keys, if it must authenticate.
     pub keys: Option<HostKeys>,
     /// Whether to derive a TLS key from the authentication (secure concatenation).
     pub uses_tls: bool,
+}
+
+/// Returns the Host Identifier of an attachment for this boot. By it, the cluster tells a host that reconnects from one
+/// that has rebooted or is a copy (NVME N16, CONTROL C89). It is derived, because Linux requires the same one on all
+/// paths with one host NQN, even if different processes connect them.
+pub(crate) fn boot_host_id(host: &impl Host, attachment_id: &str, machine: &str) -> io::Result<Uuid> {
+    Ok(HostId::for_boot(attachment_id, machine, &host.boot_id()?).into())
 }
 
 /// A block device.

@@ -333,7 +333,8 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         self.apply_link(&record).await?;
         self.install_service(&request.program).await?;
         let mut warnings = self.connect_every_path(&record).await?;
-        let disk = paths::connect_volume(&self.host, &record.connect_params(), &record.addresses).await?;
+        let params = record.connect_params(&self.host);
+        let disk = paths::connect_volume(&self.host, &params, &record.addresses).await?;
         self.wait_for_links(&record, &disk).await?;
         if !self.has_systemd() {
             warnings
@@ -363,7 +364,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
 
     /// Returns a warning for each path that could not be connected.
     async fn connect_every_path(&self, record: &Record) -> Result<Vec<String>, Status> {
-        let params = record.connect_params();
+        let params = record.connect_params(&self.host);
         let mut errors = Vec::new();
         for attempt in 0..CONNECT_ATTEMPTS {
             if attempt > 0 {
@@ -438,7 +439,12 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     /// Fails if the volume has data, which a probe of its two ends would miss.
     async fn check_unwritten(&self, record: &Record) -> Result<(), Status> {
         let name = resource_name(record.volume);
-        let request = GetAttachmentRequest { name, host_nqn: record.host_nqn.clone(), include_usage: true };
+        let request = GetAttachmentRequest {
+            name,
+            host_nqn: record.host_nqn.clone(),
+            include_usage: true,
+            ..GetAttachmentRequest::default()
+        };
         let attachment = self.cluster.get(&record.api, request).await?.attachment;
         match attachment.and_then(|attachment| attachment.volume?.used_bytes) {
             Some(0) => Ok(()),

@@ -143,6 +143,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             name: resource_name(volume),
             host_nqn: host_nqn.to_owned(),
             include_usage: false,
+            boot_host_id: String::new(),
         };
         match self.cluster.get(api, request).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),

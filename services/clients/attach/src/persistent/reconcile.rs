@@ -128,7 +128,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
 
         let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
         let mut problems = Vec::new();
-        let mut params = record.connect_params();
+        let mut params = record.connect_params(&self.host);
         let desired;
         let mut obsolete;
         match standing {
@@ -152,7 +152,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                         .push("the cluster has lost or revoked its keys; detach and attach it".to_owned());
                 }
                 let updated = self.updated(record, &attachment)?;
-                params = updated.connect_params();
+                params = updated.connect_params(&self.host);
                 desired = updated.addresses;
                 obsolete = paths::obsolete(&controllers, &desired);
             }

@@ -24,7 +24,7 @@ use tempfile::NamedTempFile;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::host::ConnectParams;
+use crate::host::{ConnectParams, Host};
 use crate::io_error;
 
 /// Shortest prefix that identifies a volume by its ID.
@@ -104,7 +104,7 @@ impl Record {
         }
     }
 
-    pub(super) fn connect_params(&self) -> ConnectParams {
+    pub(super) fn connect_params(&self, host: &impl Host) -> ConnectParams {
         // One queue per CPU, like `nvme connect`.
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         let keys = self.keys.clone().map(|keys| HostKeys {
@@ -116,6 +116,7 @@ impl Record {
             volume: self.volume,
             host_nqn: self.nqn.clone(),
             host_id: self.host_id.clone(),
+            machine: host.machine_identity(),
             io_queues: u32::try_from(cpus).unwrap_or(u32::MAX),
             keys,
             uses_tls: self.uses_tls,

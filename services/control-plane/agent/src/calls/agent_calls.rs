@@ -18,6 +18,7 @@ use crate::calls::peer_timeout::peer_timeout;
 use crate::conversions::store_layer;
 use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
+use crate::holders::Holders;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::{enter_cluster, require_complete_backup, save_records};
 use crate::session::Session;
@@ -27,6 +28,7 @@ pub(crate) struct AgentCalls<E: Environment> {
     node: Rc<LocalNode<E>>,
     volumes: Rc<VolumeTable>,
     histories: Rc<HistoryStore<E>>,
+    holders: Rc<Holders<E>>,
 }
 
 impl<E: Environment> AgentCalls<E> {
@@ -34,8 +36,14 @@ impl<E: Environment> AgentCalls<E> {
         node: &Rc<LocalNode<E>>,
         volumes: &Rc<VolumeTable>,
         histories: &Rc<HistoryStore<E>>,
+        holders: &Rc<Holders<E>>,
     ) -> Self {
-        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), histories: Rc::clone(histories) }
+        Self {
+            node: Rc::clone(node),
+            volumes: Rc::clone(volumes),
+            histories: Rc::clone(histories),
+            holders: Rc::clone(holders),
+        }
     }
 
     /// Implements [`crate::Agent::serve_agent`].
@@ -75,6 +83,7 @@ impl<E: Environment> AgentCalls<E> {
                     && self.volumes.get(volume).is_some_and(|slot| slot.survivors().loss() == loss);
                 if is_serving { Ok(()) } else { Err(AgentError::NotPrimary) }
             }
+            Operation::ConsiderBoot { volume, host, boot } => self.holders.consider(volume, host, boot).await,
             Operation::Ping => Ok(()),
         }
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `host_paths` | `HostPaths`: reports the connected hosts |
 //! | `writers` | `WriterMonitor`: records which hosts would have to be told of a loss of writes |
+//! | `refused_boots` | tells primaries which boots have tried to use an exclusive attachment |
 //! | `symptoms` | `SymptomMonitor`: finds suspended, fenced and blocked volumes on the data cores |
 //! | `isolation` | `IsolationMonitor`: withdraws the paths of a primary that is cut off from the cluster |
 //! | `gray_monitor` | `GrayMonitor`: measures the node for gray failure detection |
@@ -17,5 +18,6 @@ pub(crate) mod damage_notices;
 pub(crate) mod gray_monitor;
 pub(crate) mod host_paths;
 pub(crate) mod isolation;
+pub(crate) mod refused_boots;
 pub(crate) mod symptoms;
 pub(crate) mod writers;

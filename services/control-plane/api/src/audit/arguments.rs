@@ -82,6 +82,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
         Treatment::Withheld,
         &[
             "access_key_id",
+            "boot_host_id",
             "ca_certificates",
             "controller_key",
             "encryption_key",

@@ -228,6 +228,7 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::Created => EventType::VolumeCreated,
         VolumeChange::Resized => EventType::VolumeResized,
         VolumeChange::Renamed => EventType::VolumeRenamed,
+        VolumeChange::HolderReplaced => EventType::VolumeHostsChanged,
         VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
         VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,

@@ -120,6 +120,9 @@ kinds! {
     /// A host has access to a volume, but cannot connect: its keys were lost in a restore, or it lacks a key that the
     /// volume requires.
     HostKeysMissing: Warning,
+    /// In the last 30 s, a second system has tried to use an exclusive attachment, and was refused. Either it is a copy
+    /// of the host, or the host's machine ID or firmware UUID has changed.
+    AttachmentConflict: Warning,
     /// A node's keyring file lacks a master key that is in use. The node cannot serve the volumes of that key, at the
     /// latest after its next restart.
     MasterKeyMissing: Warning,
@@ -227,6 +230,7 @@ impl Kind {
             | Self::HostPathUnreliable
             | Self::HostStandbyMissing
             | Self::HostKeysMissing
+            | Self::AttachmentConflict
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
             | Self::RebuildSlow

@@ -195,6 +195,8 @@ pub enum VolumeChange {
     Resized,
     /// The volume has a new name.
     Renamed,
+    /// A new boot has taken over an exclusive attachment.
+    HolderReplaced,
     /// The desired replica count changed.
     ReplicaCountChanged,
     FailureDomainChanged,
@@ -409,6 +411,7 @@ impl VolumeChange {
             Self::Created => "was created",
             Self::Resized => "was resized",
             Self::Renamed => "was renamed",
+            Self::HolderReplaced => "was taken over by a new boot of its host",
             Self::ReplicaCountChanged => "has a new replica count",
             Self::FailureDomainChanged => "has a new failure domain",
             Self::ClassChanged => "has a new pool class",

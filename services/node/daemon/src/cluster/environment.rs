@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_agent::{
     AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
-    ExportError, OpenScope, RemoteReplicas, VersionedState,
+    ExportError, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::{Entropy, SystemEntropy};
 use ashlar_control::Command;
@@ -223,6 +223,10 @@ impl Environment for NodeEnvironment {
 
     async fn wait_for_connection_change(&self, known: &ConnectedHosts) {
         self.exports.wait_for_connection_change(known).await
+    }
+
+    async fn refused_boots(&self) -> Vec<RefusedBoot> {
+        self.exports.refused_boots().await
     }
 
     fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ashlar_agent::{ConnectedControllers, ConnectedHosts, Export, ReservationClient};
+use ashlar_agent::{ConnectedControllers, ConnectedHosts, Export, RefusedBoot, ReservationClient};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::projects::QualifiedName;
 use ashlar_control::report::BlackHole;
@@ -167,6 +167,20 @@ impl Exports {
             }
         }
         volumes
+    }
+
+    pub(super) async fn refused_boots(&self) -> Vec<RefusedBoot> {
+        let mut refusals = Vec::new();
+        for refusal in self.target.refused_boots().await {
+            if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&refusal.subsystem) {
+                refusals.push(RefusedBoot {
+                    volume: *id,
+                    host: refusal.host.to_string(),
+                    boot: refusal.boot,
+                });
+            }
+        }
+        refusals
     }
 
     pub(super) async fn connected(&self) -> ConnectedHosts {

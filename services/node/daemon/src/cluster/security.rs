@@ -1,7 +1,6 @@
 //! Converts the cluster's host keys and bindings to the security policies of the NVMe-oF target (CONTROL C24, C71).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_agent::Export;
@@ -78,13 +77,15 @@ pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>
             Permission::ReadWrite
         }
     };
-    let addresses = parse_addresses(&admission.addresses);
-    (host_access(&allowed, permission), Arc::new(SecurityPolicy { authentication, tls, hosts, addresses }))
+    let addresses = parse_nqns(&admission.addresses);
+    let holders = parse_nqns(&admission.holders);
+    let policy = SecurityPolicy { authentication, tls, hosts, addresses, holders };
+    (host_access(&allowed, permission), Arc::new(policy))
 }
 
 /// A host whose NQN is invalid cannot connect at all.
-fn parse_addresses(bound: &BTreeMap<String, BTreeSet<IpAddr>>) -> BTreeMap<Nqn, BTreeSet<IpAddr>> {
-    bound.iter().filter_map(|(nqn, addresses)| Some((Nqn::parse(nqn).ok()?, addresses.clone()))).collect()
+fn parse_nqns<T: Clone>(hosts: &BTreeMap<String, T>) -> BTreeMap<Nqn, T> {
+    hosts.iter().filter_map(|(nqn, value)| Some((Nqn::parse(nqn).ok()?, value.clone()))).collect()
 }
 
 /// Gives the discovery controller the keys and addresses of all hosts. Call [`Self::update`] before adding discovery
@@ -182,11 +183,12 @@ fn discovery_policy(
         }
     }
     let bound = state.known_volumes().flat_map(|(_, volume)| volume.bound_addresses()).collect();
-    Ok(SecurityPolicy { hosts, addresses: parse_addresses(&bound), ..Default::default() })
+    Ok(SecurityPolicy { hosts, addresses: parse_nqns(&bound), ..Default::default() })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
 
     use ashlar_auth::Credentials;
     use ashlar_control::hosts::{Keys, Registration};

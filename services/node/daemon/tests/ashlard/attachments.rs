@@ -3,22 +3,25 @@
 use std::path::PathBuf;
 
 use ashlar_api::roles::METHODS;
+use ashlar_nvme::HostId;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    AttachVolumeRequest, Attachment, CreateCredentialRequest, CredentialRole, DetachVolumeRequest,
-    GetAttachmentRequest, RecordFormatRequest, RevokeHostRequest, UpdateVolumeRequest, Volume,
+    AttachVolumeRequest, Attachment, AttachmentHolder, BootRole, CreateCredentialRequest, CredentialRole,
+    DetachVolumeRequest, GetAttachmentRequest, RecordFormatRequest, RevokeHostRequest, UpdateVolumeRequest,
+    Volume,
 };
 use prost_types::FieldMask;
 use tonic::Status;
+use uuid::Uuid;
 
 use crate::cluster::Member;
 use crate::credentials::{call, create_db, register, single_node, with_credential};
 use crate::devices::api;
 use crate::replication::eventually;
-use crate::volumes::{can_connect, temp_dir};
+use crate::volumes::{can_connect, can_connect_as, temp_dir};
 
 const DB: &str = "volumes/db";
 
@@ -46,7 +49,7 @@ async fn attach(channel: Channel, name: &str, host: &str) -> Result<Attachment, 
 }
 
 async fn get(channel: Channel, host: &str) -> Result<Attachment, Status> {
-    let request = GetAttachmentRequest { name: DB.to_owned(), host_nqn: own_nqn(host), include_usage: false };
+    let request = GetAttachmentRequest { name: DB.to_owned(), host_nqn: own_nqn(host), ..Default::default() };
     let response = AttachmentServiceClient::new(channel).get_attachment(request).await?;
     Ok(response.into_inner().attachment.unwrap_or_default())
 }
@@ -112,6 +115,49 @@ fn one_of_two_racing_hosts_attaches_and_can_be_fenced() {
         detach(channel.clone(), hosts[loser]).await.expect("detach");
         assert_eq!(reason(get(channel, hosts[loser]).await), Some(Reason::NoSuchResource));
     });
+}
+
+#[test]
+fn only_the_first_boot_connects_and_the_others_learn_who_holds_the_attachment() {
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    create_db(&member, Vec::new());
+    let file = credential_for(&member, "a");
+    let attachment = with_credential(&file, async |channel| attach(channel, DB, "a").await).expect("attach");
+    assert_eq!(attachment.holder, None);
+    let nqn: &'static str = attachment.nqn.leak();
+    let subsystem = attachment.volume.unwrap_or_default().subsystem_nqn;
+    let portal = member.daemon.as_ref().expect("daemon is running").portals()[0];
+    let first = HostId::for_boot(nqn, "original", "1");
+    eventually(
+        "the first boot is admitted",
+        || can_connect_as(nqn, first, &subsystem, portal),
+        |connected| *connected,
+    );
+
+    for (id, role) in [
+        (HostId::for_boot(nqn, "original", "2"), BootRole::Successor),
+        (HostId::for_boot(nqn, "copy", "3"), BootRole::OtherMachine),
+        (first, BootRole::Holder),
+    ] {
+        assert_eq!(can_connect_as(nqn, id, &subsystem, portal), role == BootRole::Holder, "{role:?}");
+        let request = GetAttachmentRequest {
+            name: DB.to_owned(),
+            host_nqn: own_nqn("a"),
+            boot_host_id: Uuid::from(id).to_string(),
+            ..Default::default()
+        };
+        let response = with_credential(&file, async |channel| {
+            AttachmentServiceClient::new(channel).get_attachment(request).await
+        });
+        let expected = AttachmentHolder {
+            host_name: "a".to_owned(),
+            address: portal.ip().to_string(),
+            caller_role: role.into(),
+        };
+        let attachment = response.expect("get attachment").into_inner().attachment;
+        assert_eq!(attachment.and_then(|attachment| attachment.holder), Some(expected));
+    }
 }
 
 #[test]

@@ -99,9 +99,14 @@ pub(crate) fn rejection_dnr(host: &'static str, subsystem: &str, portal: SocketA
 
 /// Returns whether `host` can connect to the subsystem.
 pub(crate) fn can_connect(host: &'static str, subsystem: &str, portal: SocketAddr) -> bool {
+    can_connect_as(host, HostId([8; 16]), subsystem, portal)
+}
+
+/// Like [`can_connect`], with a given Host Identifier.
+pub(crate) fn can_connect_as(host: &'static str, id: HostId, subsystem: &str, portal: SocketAddr) -> bool {
     let volume = nqn(subsystem);
     on_core(move || async move {
-        let config = HostConfig::new(nqn(host), HostId([8; 16]));
+        let config = HostConfig::new(nqn(host), id);
         let Ok(controller) = Controller::connect(portal, &volume, &config).await else { return false };
         controller.shut_down().await.is_ok()
     })

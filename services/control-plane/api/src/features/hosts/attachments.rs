@@ -6,12 +6,13 @@ use ashlar_control::hosts::{HostAttachment, HostCommand, KeySet, NewAttachment, 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::State;
 use ashlar_control::{Command, pki};
-use ashlar_nvme::Nqn;
+use ashlar_nvme::holder::BootRole;
+use ashlar_nvme::{HostId, Nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_server::AttachmentService;
 use ashlar_proto::v1::{
-    AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, DetachVolumeResponse,
-    GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin, VolumeSpec,
+    self, AttachVolumeRequest, AttachVolumeResponse, Attachment, AttachmentHolder, DetachVolumeRequest,
+    DetachVolumeResponse, GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin, VolumeSpec,
 };
 use ashlar_workflows as workflows;
 use ashlar_workflows::lookup::{
@@ -168,6 +169,33 @@ fn visible_part(volume: Volume, nqn: &str) -> Volume {
     }
 }
 
+fn parse_boot(text: &str) -> Result<Option<HostId>, Status> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let id =
+        Uuid::try_parse(text).map_err(|_| Reason::InvalidField.status("boot_host_id: expected a UUID"))?;
+    Ok(Some(id.into()))
+}
+
+/// Omits the holder's identifier, with which a copy of the host could pose as the holder.
+fn describe_holder(state: &State, listed: &Listed, caller: Option<HostId>) -> Option<AttachmentHolder> {
+    let grant = state.known_volume(listed.volume)?.grants.get(&listed.attachment.to_string())?;
+    let holder = grant.holder.as_ref()?;
+    let caller_role = match caller.map(|id| holder.role_of(id)) {
+        None => v1::BootRole::Unspecified,
+        Some(BootRole::Holder) => v1::BootRole::Holder,
+        Some(BootRole::Successor) => v1::BootRole::Successor,
+        Some(BootRole::Fenced) => v1::BootRole::Fenced,
+        Some(BootRole::OtherMachine) => v1::BootRole::OtherMachine,
+    };
+    Some(AttachmentHolder {
+        host_name: listed.attachment.name.clone(),
+        address: holder.boot.address.to_string(),
+        caller_role: caller_role.into(),
+    })
+}
+
 async fn describe_attachment(api: &Api, state: &State, listed: &Listed) -> Result<Attachment, Status> {
     let nqn = listed.attachment.to_string();
     let mut volume =
@@ -184,6 +212,7 @@ async fn describe_attachment(api: &Api, state: &State, listed: &Listed) -> Resul
         read_only,
         connected: volume.connected_host_nqns.contains(&nqn),
         volume: Some(visible_part(volume, &nqn)),
+        holder: describe_holder(state, listed, None),
         nqn,
     })
 }
@@ -263,7 +292,8 @@ impl AttachmentService for Api {
         &self,
         request: Request<GetAttachmentRequest>,
     ) -> Result<Response<GetAttachmentResponse>, Status> {
-        let GetAttachmentRequest { name, host_nqn, include_usage } = request.get_ref();
+        let GetAttachmentRequest { name, host_nqn, include_usage, boot_host_id } = request.get_ref();
+        let caller = parse_boot(boot_host_id)?;
         let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
         let mut quorum_error = None;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
@@ -287,7 +317,7 @@ impl AttachmentService for Api {
             describe_attachment(self, &state, &listed).await?
         };
         Ok(Response::new(GetAttachmentResponse {
-            attachment: Some(attachment),
+            attachment: Some(Attachment { holder: describe_holder(&state, &listed, caller), ..attachment }),
             stale: quorum_error.is_some(),
             api_addresses: state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
             ca_certificate: pki::ca_bundle(&state),

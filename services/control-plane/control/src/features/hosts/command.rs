@@ -1,9 +1,12 @@
 //! The commands that change hosts, their keys and their access to volumes.
 
+use ashlar_nvme::HostId;
+use ashlar_nvme::holder::Boot;
 use serde::{Deserialize, Serialize};
 
 use super::{HostBinding, HostChange, KeySet};
 use crate::ids::VolumeId;
+use crate::snapshots::Proposer;
 
 /// A change to hosts, their keys and their access to volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +25,8 @@ pub enum HostCommand {
         /// Keys for an attachment that has none or has lost them. Ignored otherwise, and if empty.
         keys: KeySet,
     },
+    /// Makes a boot the only one that may use an exclusive attachment, and fences the previous one (CONTROL C89).
+    SetHolder(SetHolder),
     /// Adds or renews a host's registration, and removes those that have expired.
     Register {
         /// The host's CSI node ID, qualified with its project.
@@ -54,6 +59,7 @@ impl HostCommand {
             Self::Grant { .. }
             | Self::Attach { .. }
             | Self::Bind { .. }
+            | Self::SetHolder { .. }
             | Self::Register { .. }
             | Self::Revoke { .. }
             | Self::CompleteRevocation { .. } => true,
@@ -77,6 +83,18 @@ pub struct NewAttachment {
     pub keys: KeySet,
     /// The name of the host credential that must permit it, or `None` for an administrator.
     pub credential: Option<String>,
+}
+
+/// A primary's choice of the holder of an exclusive attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetHolder {
+    pub proposer: Proposer,
+    /// The attachment's NQN.
+    pub host: String,
+    pub boot: Boot,
+    /// The holder that the primary has found absent, if there was any. Of two racing boots, only one replaces it.
+    pub previous: Option<HostId>,
 }
 
 /// Gives a host access to a volume. Repeating it has no effect.

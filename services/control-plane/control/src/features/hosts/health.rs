@@ -1,9 +1,9 @@
-//! Conditions of a volume's host paths and keys (CONTROL C16–C18, C24).
+//! Conditions of a volume's host paths and keys (CONTROL C16–C18, C24, C89).
 
 use ashlar_nvme::redact_host_nqn;
 
-use super::Keys;
 use super::queries::admission;
+use super::{HostAttachment, Keys};
 use crate::failover::{self, Connectivity, MissingStandby, PathState};
 use crate::health::{Condition, Kind, Object};
 use crate::ids::VolumeId;
@@ -16,6 +16,7 @@ pub(crate) fn check_health(view: ClusterView<'_>, id: VolumeId, volume: &Volume,
     check_black_holes(view, id, volume, found);
     check_keys(view, id, volume, found);
     check_standbys(view, id, volume, found);
+    check_holder(view, id, volume, found);
     let stranded = failover::stranded_hosts(view, id);
     let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
@@ -41,6 +42,32 @@ fn check_standbys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &
         format!("host {host}{more} has no path to node {name} {portals}, so {failover} can stall its I/O");
     let remedy = format!("check that no firewall blocks that port, and run `{command}` on the host");
     found.push(Kind::HostStandbyMissing.on(Object::Volume(id), cause, remedy));
+}
+
+fn check_holder(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    let report = volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&id));
+    let Some(refused) = report.and_then(|report| report.refused_system) else { return };
+    let mut held = volume.grants.active().filter_map(|(nqn, grant)| Some((nqn, grant.holder.as_ref()?)));
+    let Some((nqn, holder)) = held.next() else { return };
+    let name = volume.bare_name();
+    let (host, remedy) = match HostAttachment::parse(nqn) {
+        Some(HostAttachment { name: host, .. }) => {
+            let remedy = format!(
+                "if the refused system is a copy, run `ashlar volume detach {name}` on it; if it replaces the holder, \
+                 run `ashlar volume revoke {name} {host}` on a node, and attach the volume again"
+            );
+            (host, remedy)
+        }
+        None => {
+            (redact_host_nqn(nqn), "shut down one of the two workers that have this node name".to_owned())
+        }
+    };
+    let cause = format!(
+        "a second system at {refused} has a copy of the attachment of host {host}, and is refused; the holder has \
+         connected from {}",
+        holder.boot.address
+    );
+    found.push(Kind::AttachmentConflict.on(Object::Volume(id), cause, remedy));
 }
 
 fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {

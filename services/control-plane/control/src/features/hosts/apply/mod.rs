@@ -3,6 +3,7 @@
 mod attachments;
 mod bindings;
 pub(super) mod grants;
+mod holders;
 pub(super) mod keys;
 pub(super) mod registry;
 
@@ -18,6 +19,7 @@ pub(crate) fn apply(state: &mut State, command: &HostCommand) -> Result<(), Reje
         HostCommand::Bind { volume, host, binding, keys } => {
             atomically(state, |next| bindings::bind(next, *volume, host, binding, keys))
         }
+        HostCommand::SetHolder(request) => holders::set_holder(state, request),
         HostCommand::Register { name } => registry::register(state, name),
         HostCommand::Change { nqn, change } => keys::change(state, nqn, change),
         HostCommand::Revoke { volume, host } => grants::revoke(state, *volume, host),

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ashlar_nvme::holder::Holder;
 use ashlar_nvme::redact_host_nqn;
 
-use crate::hosts::{Host, HostBinding, KeyVersion, Keys, Mechanism, Registration};
+use crate::hosts::{Host, HostBinding, KeyVersion, Keys, Mechanism, Registration, Sharing};
 use crate::state::{State, VolumeKey};
 use crate::volumes::Volume;
 
@@ -21,6 +22,8 @@ pub struct Admission {
     pub keys: BTreeMap<String, Host>,
     /// The entries of `hosts` that may connect only from these addresses, which may be none.
     pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The exclusive attachments, with their holders. One that has none admits no boot yet.
+    pub holders: BTreeMap<String, Option<Holder>>,
     /// The mechanisms that every host must use.
     pub required: BTreeSet<Mechanism>,
 }
@@ -101,7 +104,9 @@ pub fn admission(state: &State, volume: &Volume, applied: Option<&Admission>) ->
             }
         }
     }
-    Admission { hosts, keys, addresses, required: volume.spec.required_security.clone() }
+    let exclusive = volume.grants.active().filter(|(nqn, _)| Sharing::of(nqn) == Sharing::Exclusive);
+    let holders = exclusive.map(|(nqn, grant)| (nqn.clone(), grant.holder.clone())).collect();
+    Admission { hosts, keys, addresses, holders, required: volume.spec.required_security.clone() }
 }
 
 /// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_nvme::holder::Holder;
 use serde::{Deserialize, Serialize};
 
 use crate::hosts::{HostBinding, KeyVersion};
@@ -36,6 +37,9 @@ pub struct Grant {
     /// From where an attachment of the CSI plugin may connect. Other hosts may use any address (CONTROL C71).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub binding: Option<HostBinding>,
+    /// The boot that may use an exclusive attachment, from its first connection on (CONTROL C89).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder: Option<Holder>,
 }
 
 impl GrantState {
