@@ -250,6 +250,7 @@ impl Operator {
             is_encrypted: (self.cluster.keys.are_used() && random.one_in(5)).then_some(false),
             name: format!("v{}", random.below(100_000)),
             bytes: Some(random.between(1, 4) * EXTENT_BYTES),
+            padding_bytes: 0,
             segment_bytes: 2 * EXTENT_BYTES,
             shards: 2,
             hosts: [ANY_HOST.to_owned()].into(),

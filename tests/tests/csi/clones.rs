@@ -19,15 +19,15 @@ use crate::csi::worker::{Claim, IPV4, Step, Worker, cluster, detach, settle, wai
 
 const MIB: i64 = 1 << 20;
 
-fn of_snapshot(id: &str) -> Type {
+pub(crate) fn of_snapshot(id: &str) -> Type {
     Type::Snapshot(SnapshotSource { snapshot_id: id.to_owned() })
 }
 
-fn of_volume(id: &str) -> Type {
+pub(crate) fn of_volume(id: &str) -> Type {
     Type::Volume(VolumeSource { volume_id: id.to_owned() })
 }
 
-fn clone_request(name: &str, source: Type, required_bytes: i64) -> CreateVolumeRequest {
+pub(crate) fn clone_request(name: &str, source: Type, required_bytes: i64) -> CreateVolumeRequest {
     CreateVolumeRequest {
         volume_content_source: Some(VolumeContentSource { r#type: Some(source) }),
         capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),

@@ -7,6 +7,7 @@ mod crashes;
 mod fixture;
 mod isolation;
 mod pods;
+mod sizes;
 mod snapshots;
 mod status_codes;
 mod topology;

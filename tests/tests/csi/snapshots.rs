@@ -91,7 +91,11 @@ fn snapshots_are_idempotent_listed_and_outlive_their_volume() {
     assert_eq!(list(&plugin, &one, ""), all[1..2]);
 }
 
-fn create_group(plugin: &Plugin, name: &str, volumes: &[&str]) -> Result<VolumeGroupSnapshot, Code> {
+pub(crate) fn create_group(
+    plugin: &Plugin,
+    name: &str,
+    volumes: &[&str],
+) -> Result<VolumeGroupSnapshot, Code> {
     let source_volume_ids = volumes.iter().map(|id| (*id).to_owned()).collect();
     let request =
         CreateVolumeGroupSnapshotRequest { name: name.to_owned(), source_volume_ids, ..Default::default() };

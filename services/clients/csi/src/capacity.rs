@@ -1,4 +1,7 @@
 //! Converts CSI capacity ranges to volume sizes.
+//!
+//! Volumes are rounded up, but Kubernetes gets the size that was requested. The provisioner refuses a claim that is
+//! smaller than its snapshot, so with the rounded size, a claim of `1G` could not be restored into another of `1G`.
 
 use tonic::Status;
 
@@ -45,17 +48,17 @@ pub(crate) fn bounds(range: Option<CapacityRange>) -> Result<Bounds, Status> {
 /// else to a whole block.
 pub(crate) fn size(range: Option<CapacityRange>, min_bytes: u64) -> Result<u64, Status> {
     let Bounds { min, max } = bounds(range)?;
-    let requested = min.unwrap_or(DEFAULT_SIZE.min(max.unwrap_or(DEFAULT_SIZE))).max(min_bytes);
+    let wanted = min.unwrap_or(DEFAULT_SIZE.min(max.unwrap_or(DEFAULT_SIZE))).max(min_bytes);
     let max = max.unwrap_or(SIZE_MAX).min(SIZE_MAX);
     for unit in [MIB, BLOCK] {
-        if let Some(rounded_up) = requested.checked_next_multiple_of(unit)
+        if let Some(rounded_up) = wanted.checked_next_multiple_of(unit)
             && rounded_up <= max
         {
             return Ok(rounded_up);
         }
     }
     // With no lower bound, an unaligned limit can be rounded down.
-    let rounded_down = requested - requested % BLOCK;
+    let rounded_down = wanted - wanted % BLOCK;
     if min.is_none() && (1..=max).contains(&rounded_down) {
         return Ok(rounded_down);
     }
@@ -75,6 +78,11 @@ pub(crate) fn clone_size(range: Option<CapacityRange>, source_bytes: u64) -> Res
         Bounds { min: Some(min), .. } if min > source_bytes => size(range, source_bytes),
         _ => Ok(source_bytes),
     }
+}
+
+/// Returns the size that was requested for a volume, snapshot or backup.
+pub(crate) fn requested(size_bytes: u64, padding_bytes: u64) -> u64 {
+    size_bytes.saturating_sub(padding_bytes)
 }
 
 /// Converts a size or count to the signed type that CSI uses.

@@ -127,6 +127,9 @@ pub struct Manifest {
     pub created_ms: u64,
     /// Size of the volume in bytes.
     pub size_bytes: u64,
+    /// The part of that which rounding has added to the requested size. Backups of version 0.5 do not record it.
+    #[serde(default)]
+    pub padding_bytes: u64,
     /// Logical block size in bytes.
     pub block_size: u32,
     /// Whether the volume was encrypted at rest. The backup does not depend on its key.
@@ -159,6 +162,7 @@ impl Manifest {
         let mut texts = self.filesystem.iter().chain(&self.schedule).chain([&self.head.digest.0]);
         let label_bytes: usize = self.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
         self.created_ms <= TIME_MS_MAX
+            && (self.padding_bytes == 0 || self.padding_bytes < self.size_bytes)
             && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
             && self.labels.len() <= LABELS_MAX
             && label_bytes <= LABEL_BYTES_MAX

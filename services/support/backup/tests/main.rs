@@ -74,6 +74,7 @@ fn manifest(head: &Link) -> Manifest {
         group_size: 1,
         created_ms: 1_800_000_000_000,
         size_bytes: (BLOCKS * BLOCK_BYTES) as u64,
+        padding_bytes: 0,
         block_size: 512,
         encrypted: false,
         replica_count: 2,
@@ -343,7 +344,8 @@ async fn forged_manifest_with_oversized_fields_is_an_error() {
     let target = open(directory.path(), None).await;
     let [full, _] = put_sample(&target).await;
     let long = Manifest { filesystem: Some("x".repeat(1 << 20)), ..manifest(&full) };
-    for forged in [long, Manifest { created_ms: u64::MAX, ..manifest(&full) }] {
+    let padded = Manifest { padding_bytes: u64::MAX, ..manifest(&full) };
+    for forged in [long, padded, Manifest { created_ms: u64::MAX, ..manifest(&full) }] {
         target.put_manifest(&backup(1), forged).await.expect("store manifest");
         assert!(matches!(restore(&target, 1).await, Err(BackupError::Altered(_))));
     }

@@ -24,7 +24,8 @@ pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [V
     let volume_mode = label(PVC_VOLUME_MODE_LABEL).unwrap_or(guess);
     let access_modes = Vec::from_iter(label(PVC_ACCESS_MODES_LABEL).unwrap_or("ReadWriteOnce").split('.'));
     let name = format!("ashlar-{}", volume.uid);
-    let size = volume.size_bytes.to_string();
+    // A claim cannot shrink, so with the rounded size, its original manifest could not be applied again.
+    let size = volume.size_bytes.saturating_sub(volume.padding_bytes).to_string();
     let mut csi = json!({ "driver": DRIVER, "volumeHandle": volume.uid });
     if volume_mode == "Filesystem" && !volume.filesystem.is_empty() {
         csi["fsType"] = json!(volume.filesystem);
@@ -79,7 +80,8 @@ mod tests {
         let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let volume = Volume {
             uid: "1234".to_owned(),
-            size_bytes: 1 << 30,
+            size_bytes: 954 << 20,
+            padding_bytes: 341_504,
             filesystem: filesystem.to_owned(),
             spec: Some(VolumeSpec { labels, ..VolumeSpec::default() }),
             ..Volume::default()
@@ -99,6 +101,7 @@ mod tests {
         assert_eq!(volume["spec"]["claimRef"], claim["metadata"]);
         assert_eq!(volume["metadata"]["name"], claim["spec"]["volumeName"]);
         assert_eq!(volume["spec"]["capacity"], claim["spec"]["resources"]["requests"]);
+        assert_eq!(volume["spec"]["capacity"]["storage"], "1000000000");
         assert_eq!(volume["spec"]["csi"], json!({ "driver": DRIVER, "volumeHandle": "1234" }));
     }
 

@@ -127,6 +127,7 @@ async fn describe(repository: &Repository<ObjectBucket>, name: BackupName) -> Re
             state: BackupState::Complete.into(),
             create_time: Some((UNIX_EPOCH + Duration::from_millis(manifest.created_ms)).into()),
             size_bytes: manifest.size_bytes,
+            padding_bytes: manifest.padding_bytes,
             stored_bytes: manifest.stored_bytes,
             restore_bytes: manifest.chain_bytes,
             full: manifest.full,

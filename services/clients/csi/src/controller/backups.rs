@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::Controller;
 use super::names::snapshot_name;
-use crate::capacity::signed;
+use crate::capacity::{requested, signed};
 use crate::cluster::optional;
 use crate::fields::required;
 
@@ -39,7 +39,7 @@ pub(super) fn backup_to_csi(backup: Backup) -> Result<csi::Snapshot, Status> {
     }
     Ok(csi::Snapshot {
         ready_to_use: backup.state() == BackupState::Complete,
-        size_bytes: signed(backup.size_bytes),
+        size_bytes: signed(requested(backup.size_bytes, backup.padding_bytes)),
         snapshot_id: backup.name,
         source_volume_id: backup.volume_uid,
         creation_time: backup.create_time,

@@ -37,6 +37,25 @@ impl<'a> ContentSource<'a> {
     }
 }
 
+/// The size of a source or a clone.
+#[derive(Debug, Clone, Copy)]
+struct Size {
+    bytes: u64,
+    /// The part of `bytes` that was not requested.
+    padding_bytes: u64,
+}
+
+impl Size {
+    /// Returns the size of a clone. Its claim can be smaller than a source that was expanded outside Kubernetes, and
+    /// that difference is not padding.
+    fn of_clone(self, range: Option<CapacityRange>, min_bytes: u64) -> Result<Self, Status> {
+        let bytes = capacity::clone_size(range, self.bytes.max(min_bytes))?;
+        let claimed_bytes = capacity::bounds(range)?.min.unwrap_or(0);
+        let requested_bytes = capacity::requested(self.bytes, self.padding_bytes).max(claimed_bytes);
+        Ok(Self { bytes, padding_bytes: bytes - requested_bytes })
+    }
+}
+
 /// Returns whether a volume's contents came from another volume, as opposed to a revert.
 pub(super) fn is_clone(volume: &Volume) -> bool {
     volume.origin.as_ref().is_some_and(|origin| origin.volume_uid != volume.uid)
@@ -53,12 +72,13 @@ impl Controller {
         min_bytes: u64,
     ) -> Result<Volume, Status> {
         let existing = optional(self.cluster.volume_by_name(&request.display_name).await)?;
-        let size_bytes = match &existing {
+        let size = match &existing {
             // The source may have been expanded or deleted since the first call.
-            Some(existing) => existing.size_bytes,
-            None => capacity::clone_size(range, self.source_bytes(source).await?.max(min_bytes))?,
+            Some(existing) => Size { bytes: existing.size_bytes, padding_bytes: existing.padding_bytes },
+            None => self.source_size(source).await?.of_clone(range, min_bytes)?,
         };
-        let volume = CreateVolumeRequest { size_bytes, ..request };
+        let volume =
+            CreateVolumeRequest { size_bytes: size.bytes, padding_bytes: size.padding_bytes, ..request };
         let source = match source {
             ContentSource::Backup(id) => return self.restore(id, volume, existing).await,
             ContentSource::Snapshot(id) => id.to_string(),
@@ -67,11 +87,20 @@ impl Controller {
         self.cluster.clone_volume(CloneVolumeRequest { source, volume: Some(volume), read_only: false }).await
     }
 
-    async fn source_bytes(&self, source: ContentSource<'_>) -> Result<u64, Status> {
+    async fn source_size(&self, source: ContentSource<'_>) -> Result<Size, Status> {
         Ok(match source {
-            ContentSource::Backup(id) => self.cluster.backup(id.to_owned()).await?.size_bytes,
-            ContentSource::Snapshot(id) => self.cluster.snapshot(id).await?.size_bytes,
-            ContentSource::Volume(uid) => self.cluster.volume(&uid.to_string()).await?.size_bytes,
+            ContentSource::Backup(id) => {
+                let backup = self.cluster.backup(id.to_owned()).await?;
+                Size { bytes: backup.size_bytes, padding_bytes: backup.padding_bytes }
+            }
+            ContentSource::Snapshot(id) => {
+                let snapshot = self.cluster.snapshot(id).await?;
+                Size { bytes: snapshot.size_bytes, padding_bytes: snapshot.padding_bytes }
+            }
+            ContentSource::Volume(uid) => {
+                let volume = self.cluster.volume(&uid.to_string()).await?;
+                Size { bytes: volume.size_bytes, padding_bytes: volume.padding_bytes }
+            }
         })
     }
 }

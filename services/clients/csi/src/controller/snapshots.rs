@@ -11,7 +11,7 @@ use super::Controller;
 use super::backups::{backup_to_csi, is_backup};
 use super::list::restart_on_invalid_token;
 use super::names::snapshot_name;
-use crate::capacity::signed;
+use crate::capacity::{requested, signed};
 use crate::cluster::optional;
 use crate::fields::{non_negative, required};
 use crate::snapshot_id::SnapshotId;
@@ -25,7 +25,7 @@ fn is_ready(snapshot: &Snapshot) -> bool {
 pub(super) fn to_csi_snapshot(snapshot: Snapshot) -> csi::Snapshot {
     csi::Snapshot {
         ready_to_use: is_ready(&snapshot),
-        size_bytes: signed(snapshot.size_bytes),
+        size_bytes: signed(requested(snapshot.size_bytes, snapshot.padding_bytes)),
         snapshot_id: snapshot.name,
         source_volume_id: snapshot.volume_uid,
         creation_time: snapshot.create_time,

@@ -12,7 +12,7 @@ use super::clones::{ContentSource, is_clone};
 use super::names::volume_name;
 use crate::access;
 use crate::attachment::Attachment;
-use crate::capacity::{self, Bounds, bounds, signed};
+use crate::capacity::{self, Bounds, bounds, requested, signed};
 use crate::cluster::optional;
 use crate::condition::condition;
 use crate::fields::required;
@@ -35,7 +35,7 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Converts a volume to its CSI representation.
 pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     csi::Volume {
-        capacity_bytes: signed(volume.size_bytes),
+        capacity_bytes: signed(requested(volume.size_bytes, volume.padding_bytes)),
         volume_id: volume.uid.clone(),
         volume_context: HashMap::new(),
         content_source: None,
@@ -70,6 +70,7 @@ impl Controller {
         let name = required("name", &request.name)?;
         let min_bytes = access::check(&request.volume_capabilities)?;
         let settings = VolumeParameters::parse(&request.parameters)?.modified(&request.mutable_parameters)?;
+        let Bounds { min, max } = bounds(request.capacity_range)?;
         let size_bytes = capacity::size(request.capacity_range, min_bytes)?;
         let source = request.volume_content_source.as_ref().map(ContentSource::parse).transpose()?;
         if source.is_none() && request.volume_capabilities.iter().all(access::is_shared_filesystem) {
@@ -101,6 +102,7 @@ impl Controller {
         let create_request = v1::CreateVolumeRequest {
             display_name: display_name.clone(),
             size_bytes,
+            padding_bytes: size_bytes - min.unwrap_or(size_bytes),
             spec: Some(spec),
             host_nqns: Vec::new(),
             allow_any_host: false,
@@ -119,7 +121,6 @@ impl Controller {
         };
         drop(spread_turn);
         let is_compatible = is_compatible && volume.spec().pinned_node == pinned_node;
-        let Bounds { min, max } = bounds(request.capacity_range)?;
         let sizes = min.unwrap_or(0).max(min_bytes)..=max.unwrap_or(u64::MAX);
         if !is_compatible || !sizes.contains(&volume.size_bytes) {
             return Err(Status::already_exists(format!(
@@ -134,7 +135,9 @@ impl Controller {
         let _ = tokio::time::timeout(OPEN_TIMEOUT, self.wait_until_normal(&volume.uid)).await;
         let volume_context = settings.connection.context();
         let content_source = request.volume_content_source;
-        let volume = csi::Volume { volume_context, content_source, ..to_csi_volume(&volume) };
+        let mut volume = csi::Volume { volume_context, content_source, ..to_csi_volume(&volume) };
+        // An existing volume may need its padding to meet the request, and the provisioner deletes a smaller one.
+        volume.capacity_bytes = volume.capacity_bytes.max(signed(min.unwrap_or(0)));
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 
@@ -181,8 +184,13 @@ impl Controller {
             );
             return Err(Status::out_of_range(reason));
         }
-        if min.is_some_and(|min| volume.size_bytes < min) {
-            let desired = Volume { size_bytes: capacity::size(range, 0)?, ..Volume::default() };
+        if let Some(min) = min
+            && requested(volume.size_bytes, volume.padding_bytes) < min
+        {
+            // If the padding covers the request, only the reported size grows.
+            let size_bytes =
+                if volume.size_bytes < min { capacity::size(range, 0)? } else { volume.size_bytes };
+            let desired = Volume { size_bytes, padding_bytes: size_bytes - min, ..Volume::default() };
             volume = self.cluster.update(id, desired, &["size_bytes"]).await?;
         }
         let kind = request.volume_capability.and_then(|capability| capability.access_type);

@@ -222,6 +222,7 @@ mod tests {
         Volume {
             name: "db".to_owned(),
             bytes: 2,
+            padding_bytes: 0,
             segment_bytes: 1,
             shards: 3,
             spec: Default::default(),

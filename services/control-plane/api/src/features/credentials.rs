@@ -367,6 +367,7 @@ mod tests {
             volume,
             name: "db".to_owned(),
             bytes: VOLUME_BYTES,
+            padding_bytes: 0,
             spec: VolumeSpec { replica_count: 1, ..VolumeSpec::default() },
             hosts: BTreeSet::new(),
             source: VolumeSource::Independent(IndependentSource::empty(VOLUME_BYTES, 1)),

@@ -80,6 +80,7 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         volume,
         name: format!("v{number}"),
         bytes: SEGMENT_BYTES,
+        padding_bytes: 0,
         spec: VolumeSpec { domain: FailureDomain::Topology("zone".to_owned()), ..VolumeSpec::default() },
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 1)),

@@ -72,6 +72,7 @@ fn create(number: usize, segments: usize) -> Entry {
         volume: VolumeId(id(3, number)),
         name: format!("volume-{number}"),
         bytes: SEGMENT_BYTES * segments as u64,
+        padding_bytes: 0,
         spec: VolumeSpec { replica_count: 3, ..VolumeSpec::default() },
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(SEGMENT_BYTES, 4)),

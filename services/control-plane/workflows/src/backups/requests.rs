@@ -31,6 +31,7 @@ use crate::scope::Scope;
 use crate::snapshots::catalog::{Entry, Selector};
 use crate::snapshots::{resolve_group, take_snapshot};
 use crate::volumes::copies::CopyRequest;
+use crate::volumes::spec::round_size;
 
 fn check_name(name: &str) -> Result<(), Status> {
     check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
@@ -213,14 +214,17 @@ pub async fn restore_backup(
     let bytes = source.goal.bytes;
     let block_size = inherited.block_size.bytes();
     // A setting of 0 selects the backup's value.
-    let is_too_small = settings.size_bytes != 0 && settings.size_bytes < bytes;
+    let is_too_small = settings.size_bytes != 0 && round_size(settings.size_bytes) < bytes;
     let has_other_block_size = ![0, block_size].contains(&settings.spec().block_size);
     if is_too_small || has_other_block_size {
         return Err(Reason::InvalidField.status(format!(
             "backup {name} needs a volume of at least {bytes} bytes, with a block size of {block_size}"
         )));
     }
-    settings.size_bytes = settings.size_bytes.max(bytes);
+    if settings.size_bytes == 0 {
+        settings.size_bytes = bytes;
+        settings.padding_bytes = source.goal.padding_bytes;
+    }
     // These describe one claim or one restore, and not the data.
     let mut labels = inherited.labels.clone();
     for key in PVC_LABELS.into_iter().chain([RESTORED_FROM_LABEL]) {

@@ -45,6 +45,7 @@ pub(super) fn restore_goal(name: &BackupName, manifest: Manifest) -> RestoreGoal
         head: recorded_link(manifest.head),
         chain_bytes: manifest.chain_bytes,
         bytes: manifest.size_bytes,
+        padding_bytes: manifest.padding_bytes,
         created_ms: manifest.created_ms,
         interval_s: manifest.interval_s,
         filesystem: manifest.filesystem,
@@ -219,7 +220,11 @@ pub(super) async fn reach_goal<C: DataClient>(
     let epoch = job.epoch;
     let target = job.restore.target.clone();
     if goal.bytes > job.volume_bytes {
-        let patch = VolumePatch { bytes: Some(goal.bytes), ..VolumePatch::default() };
+        let patch = VolumePatch {
+            bytes: Some(goal.bytes),
+            padding_bytes: Some(goal.padding_bytes),
+            ..VolumePatch::default()
+        };
         execute(client, Request::UpdateVolume { volume, patch }).await?;
         job.volume_bytes = goal.bytes;
     }

@@ -107,6 +107,7 @@ fn recorded_goal(state: &State, series: &SeriesRef, number: u64) -> Option<Resto
         head: chain.head.clone(),
         chain_bytes: chain.stored_bytes,
         bytes: backup.bytes,
+        padding_bytes: backup.padding_bytes,
         created_ms: backup.created_ms,
         interval_s: None,
         filesystem: None,

@@ -409,6 +409,7 @@ async fn publish<C: DataClient>(
         group_size: backup.group_size,
         created_ms: backup.created_ms,
         size_bytes: backup.bytes,
+        padding_bytes: backup.padding_bytes,
         block_size: block_size.bytes(),
         encrypted: is_encrypted,
         replica_count,

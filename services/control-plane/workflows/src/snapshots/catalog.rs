@@ -235,6 +235,7 @@ fn entry_to_proto(entry: &Entry<'_>, clones: &BTreeMap<Ancestor, Vec<String>>) -
         state: state.into(),
         create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
         size_bytes: snapshot.bytes,
+        padding_bytes: snapshot.padding_bytes,
         group_size: snapshot.group_size,
         policy: snapshot.policy.clone().unwrap_or_default(),
         filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),

@@ -121,6 +121,7 @@ pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<Ne
         name: parse_name(project, name)?,
         // Protobuf sends an omitted size as 0.
         bytes: (request.size_bytes > 0).then(|| round_size(request.size_bytes)),
+        padding_bytes: total_padding(request.size_bytes, request.padding_bytes)?,
         spec: parse_spec(request.spec.unwrap_or_default())?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
         source: Source::Empty,
@@ -147,8 +148,12 @@ pub fn validate_update(
         let field = mask_field(path);
         match path.as_str() {
             "display_name" | "project" => patch.name = Some(parse_new_name(before, desired, mask)?),
-            "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
-            "size_bytes" => patch.bytes = Some(round_size(desired.size_bytes)),
+            "size_bytes" => {
+                let bytes = round_size(desired.size_bytes);
+                let padding_bytes = total_padding(desired.size_bytes, desired.padding_bytes)?;
+                patch.bytes = (bytes != before.size_bytes).then_some(bytes);
+                patch.padding_bytes = Some(padding_bytes);
+            }
             "host_nqns" => nqns = &desired.host_nqns,
             "allow_any_host" => allows_any_host = desired.allow_any_host,
             _ if field == "labels" => labels.clone_from(&desired.spec().labels),
@@ -228,8 +233,16 @@ pub(crate) fn parse_name(project: &str, text: &str) -> Result<String, Status> {
 }
 
 /// Rounds a volume size up to whole blocks. A size that would overflow is rejected later, as too large.
-fn round_size(bytes: u64) -> u64 {
+pub(crate) fn round_size(bytes: u64) -> u64 {
     bytes.checked_next_multiple_of(ashlar_io::BLOCK_BYTES as u64).unwrap_or(bytes)
+}
+
+/// Adds the padding of [`round_size`] to that which the client has included in `size_bytes`.
+fn total_padding(size_bytes: u64, padding_bytes: u64) -> Result<u64, Status> {
+    if padding_bytes > 0 && padding_bytes >= size_bytes {
+        return Err(invalid(format!("invalid padding_bytes {padding_bytes}: expected less than size_bytes")));
+    }
+    Ok(round_size(size_bytes) - size_bytes + padding_bytes)
 }
 
 /// Parses the name of a pool class or a node. An empty string means any.

@@ -215,6 +215,7 @@ pub(super) fn to_proto(state: &State, id: VolumeId, volume: &volumes::Volume) ->
         display_name: bare_name(&volume.display_name(id)),
         project: volume.project().to_owned(),
         size_bytes: volume.bytes,
+        padding_bytes: volume.padding_bytes,
         health: VolumeHealth::Unknown.into(),
         primary_epoch: volume.primary_epoch.0,
         replicas: replicas.into_values().collect(),

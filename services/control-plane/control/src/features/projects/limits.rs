@@ -59,7 +59,9 @@ fn demand(command: &Command) -> Demand {
     }
 }
 
-fn patch_demand(VolumePatch { name, bytes, hosts, spec, basis: _ }: &VolumePatch) -> Demand {
+fn patch_demand(
+    VolumePatch { name, bytes, padding_bytes: _, hosts, spec, basis: _ }: &VolumePatch,
+) -> Demand {
     if name.is_some() || bytes.is_some() || spec.replica_count.is_some() || spec.has_thick_snapshots.is_some()
     {
         Demand::Space

@@ -54,6 +54,7 @@ fn cluster() -> State {
             volume,
             name: format!("v{number}"),
             bytes: SEGMENT_BYTES * SEGMENTS_PER_VOLUME as u64,
+            padding_bytes: 0,
             spec: VolumeSpec {
                 replica_count: ZONES as u32,
                 domain: FailureDomain::Topology("zone".to_owned()),

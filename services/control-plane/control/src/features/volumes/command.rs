@@ -75,6 +75,9 @@ pub struct CreateVolume {
     pub name: String,
     /// A positive multiple of 4096.
     pub bytes: u64,
+    /// See [`Volume::padding_bytes`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub padding_bytes: u64,
     pub spec: VolumeSpec,
     /// NQNs of the hosts that may connect.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -151,6 +154,9 @@ pub struct VolumePatch {
     /// A larger size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
+    /// See [`Volume::padding_bytes`]. A larger size without this has no padding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub padding_bytes: Option<u64>,
     /// NQNs of all hosts that may connect. Those that lose access start their revocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosts: Option<BTreeSet<String>>,

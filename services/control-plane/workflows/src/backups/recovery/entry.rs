@@ -63,6 +63,7 @@ pub(super) fn settings(
         }
     };
     request.size_bytes = manifest.size_bytes;
+    request.padding_bytes = manifest.padding_bytes;
     request.spec_mut().block_size = manifest.block_size;
     // A target cannot override the default of a cluster that encrypts.
     request.encrypted = manifest.encrypted.then_some(true);

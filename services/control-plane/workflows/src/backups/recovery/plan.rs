@@ -150,7 +150,8 @@ impl<C: DataClient> Planner<'_, C> {
         simulate_project(self.client, &mut state, &wanted.display_name)?;
         for spec in placements(self.state, wanted.spec()) {
             let settings = CreateVolumeRequest { spec: Some(spec), ..wanted.clone() };
-            let smallest = CreateVolumeRequest { size_bytes: EXTENT_BYTES, ..settings.clone() };
+            let smallest =
+                CreateVolumeRequest { size_bytes: EXTENT_BYTES, padding_bytes: 0, ..settings.clone() };
             let new = validate_create(&Scope::Cluster, smallest)?;
             let request = Request::CreateVolume { volume, new };
             match simulate(self.client, &mut state.clone(), &request, &[]).await {

@@ -163,6 +163,7 @@ pub(super) fn start(
     }
     let created_ms = source.created_ms;
     let bytes = source.bytes;
+    let padding_bytes = source.padding_bytes;
     let name = name.clone();
     if state.backups.all_of(&series).next().is_none() {
         // A collection may have deleted its record, or be about to.
@@ -175,6 +176,7 @@ pub(super) fn start(
             snapshot,
             created_ms,
             bytes,
+            padding_bytes,
             group_size,
             policy: policy.cloned(),
             upload: None,

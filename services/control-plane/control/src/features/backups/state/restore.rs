@@ -77,6 +77,9 @@ pub struct RestoreGoal {
     pub chain_bytes: u64,
     /// The size of its volume.
     pub bytes: u64,
+    /// See [`Volume::padding_bytes`](crate::volumes::Volume::padding_bytes).
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    pub padding_bytes: u64,
     /// Time of its snapshot, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Seconds until the next backup is due, if a policy backs up the source.

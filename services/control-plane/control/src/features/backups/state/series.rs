@@ -216,6 +216,9 @@ pub struct VolumeBackup {
     pub created_ms: u64,
     /// Size of the snapshot in bytes.
     pub bytes: u64,
+    /// See [`Volume::padding_bytes`](crate::volumes::Volume::padding_bytes).
+    #[serde(default, skip_serializing_if = "crate::state::is_default")]
+    pub padding_bytes: u64,
     /// Number of volumes in the request.
     pub group_size: u32,
     /// The policy that made the backup and will delete it.

@@ -225,6 +225,7 @@ fn project_over_its_quota_gets_one_pending_backup_per_volume_and_target() {
         snapshot: source,
         created_ms: 0,
         bytes: SEGMENT_BYTES,
+        padding_bytes: 0,
         group_size: 1,
         policy: None,
         upload: None,

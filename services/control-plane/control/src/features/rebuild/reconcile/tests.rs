@@ -288,6 +288,7 @@ fn rebuilds_without_source_do_not_block_others() {
         volume: VolumeId(id(volume)),
         name: "other".to_owned(),
         bytes: template.bytes,
+        padding_bytes: 0,
         spec: template.spec,
         hosts: BTreeSet::new(),
         source: VolumeSource::Independent(IndependentSource::empty(template.bytes, 1)),

@@ -142,6 +142,7 @@ pub(super) fn create(
             state: SnapshotState::Pending,
             created_ms: state.now_ms,
             bytes: volume.bytes,
+            padding_bytes: volume.padding_bytes,
             group_size: group.len() as u32,
             format: volume.format.clone(),
             policy: policy.cloned(),
@@ -195,8 +196,10 @@ pub(super) fn seal(
         }
         // Hosts may have written to space that was added between the request and the cut.
         let bytes = volume.bytes;
+        let padding_bytes = volume.padding_bytes;
         if let Some(snapshot) = snapshot_mut(volume, layer) {
             snapshot.bytes = bytes;
+            snapshot.padding_bytes = padding_bytes;
         }
         if let Some(cut) = &mut volume.history.cut {
             match stage {

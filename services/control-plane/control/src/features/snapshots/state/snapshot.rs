@@ -68,6 +68,9 @@ pub struct Snapshot {
     pub created_ms: u64,
     /// Size in bytes. Final once the snapshot is ready.
     pub bytes: u64,
+    /// See [`Volume::padding_bytes`](crate::volumes::Volume::padding_bytes).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub padding_bytes: u64,
     /// Number of volumes in the request.
     pub group_size: u32,
     /// The volume's file system at the time of the request.

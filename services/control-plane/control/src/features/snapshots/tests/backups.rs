@@ -198,6 +198,7 @@ fn restore_in_place(model: &mut Model, previous: SnapshotRef, segments: u64) -> 
         head: run(),
         chain_bytes: 0,
         bytes: segments * SEGMENT_BYTES,
+        padding_bytes: 0,
         created_ms: 0,
         interval_s: None,
         filesystem: Some("xfs".to_owned()),

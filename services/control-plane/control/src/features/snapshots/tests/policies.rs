@@ -325,6 +325,7 @@ fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
         head,
         chain_bytes: 0,
         bytes: 0,
+        padding_bytes: 0,
         created_ms: 0,
         interval_s: None,
         filesystem: None,

@@ -23,8 +23,9 @@ pub(super) fn create(state: &mut State, request: &CreateVolume) -> Result<(), Re
         VolumeSource::Independent(source) => create_independent(state, request, source)?,
         VolumeSource::Snapshot(source) => snapshots::create_clone(state, request, *source)?,
     }
-    // Unlike later grants, these are accepted while the contents are incomplete. No node admits the hosts until then.
     let volume = find_mut(state, id)?;
+    volume.padding_bytes = request.padding_bytes;
+    // Unlike later grants, these are accepted while the contents are incomplete. No node admits the hosts until then.
     for nqn in &request.hosts {
         volume.grants.add(nqn);
     }

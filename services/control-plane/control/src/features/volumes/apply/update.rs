@@ -12,7 +12,7 @@ use crate::{failover, hosts, nodes, policies, snapshots};
 
 pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Rejection> {
     let id = request.volume;
-    let VolumePatch { name, bytes, hosts, spec, basis } = &request.patch;
+    let VolumePatch { name, bytes, padding_bytes, hosts, spec, basis } = &request.patch;
     if let Some(basis) = basis
         && let Some(volume) = state.volumes.get(&id)
         && !basis.matches(volume)
@@ -33,6 +33,9 @@ pub(super) fn update(state: &mut State, request: &UpdateVolume) -> Result<(), Re
     // The new segments were placed for the new settings.
     if let Some(bytes) = bytes {
         grow(state, id, *bytes, &request.new_segments)?;
+    }
+    if let Some(padding_bytes) = padding_bytes {
+        find_mut(state, id)?.padding_bytes = *padding_bytes;
     }
     Ok(())
 }
@@ -97,6 +100,7 @@ fn grow(state: &mut State, id: VolumeId, bytes: u64, new: &[Vec<Placement>]) -> 
     let last = volume.segments.len().saturating_sub(1) as u64;
     let before = volume.segment_space(last);
     volume.bytes = bytes;
+    volume.padding_bytes = 0;
     let growth = volume.segment_space(last) - before;
     for replica in volume.segments.last().into_iter().flat_map(|segment| segment.replicas.values()) {
         demand.add(replica.pool, growth);

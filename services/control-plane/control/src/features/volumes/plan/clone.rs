@@ -51,6 +51,7 @@ pub(super) fn plan(
         volume: id,
         name: request.name.clone(),
         bytes,
+        padding_bytes: if request.bytes.is_some() { request.padding_bytes } else { taken.padding_bytes },
         spec: VolumeSpec { write_cache, ..spec },
         hosts: request.hosts.clone(),
         source: VolumeSource::Snapshot(CloneSource { snapshot, copy, access }),

@@ -22,6 +22,8 @@ pub struct NewVolume {
     pub name: String,
     /// Only a clone can omit its size, and then has that of its snapshot.
     pub bytes: Option<u64>,
+    /// See [`Volume::padding_bytes`]. Ignored without `bytes`.
+    pub padding_bytes: u64,
     /// The settings that are given. The others are inherited from the source, or get their defaults:
     ///
     /// - The failure domain is `device` if all replicas must be on one node.
@@ -110,6 +112,7 @@ pub(crate) fn plan_create(
         volume: id,
         name: request.name.clone(),
         bytes,
+        padding_bytes: request.padding_bytes,
         spec: VolumeSpec { write_cache, ..spec },
         hosts: request.hosts.clone(),
         source: VolumeSource::Independent(source),

@@ -31,6 +31,10 @@ pub struct Volume {
     pub name: String,
     /// Size in bytes; it only grows.
     pub bytes: u64,
+    /// The part of `bytes` that rounding has added to the requested size. It is only reported: Kubernetes refuses to
+    /// restore a snapshot into a claim that is smaller than the snapshot.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub padding_bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
     pub segment_bytes: u64,
     /// Number of shards per segment.
@@ -135,6 +139,7 @@ impl Volume {
         Self {
             name,
             bytes,
+            padding_bytes: 0,
             segment_bytes,
             shards,
             spec,
@@ -162,6 +167,7 @@ impl Volume {
         Self {
             name: self.name.clone(),
             bytes: self.bytes,
+            padding_bytes: self.padding_bytes,
             segment_bytes: self.segment_bytes,
             shards: self.shards,
             spec: self.spec.clone(),

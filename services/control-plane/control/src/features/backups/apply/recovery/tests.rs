@@ -54,6 +54,7 @@ fn stored_series(term: u64) -> AdoptedSeries {
         snapshot: SnapshotRef { volume: VolumeId(id(1)), snapshot: SnapshotId(id(0)) },
         created_ms: 0,
         bytes: 4096,
+        padding_bytes: 0,
         group_size: 1,
         policy: None,
         upload: None,
