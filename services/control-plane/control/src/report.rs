@@ -401,6 +401,11 @@ impl Reports {
         }
     }
 
+    /// Discards a node's report, because it may be outdated.
+    pub fn forget_node(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
     /// Returns a number that changes when a [`VolumeReport`] changes, or a report becomes stale or fresh.
     pub(crate) fn revision(&self) -> ReportsRevision {
         self.revision

@@ -74,7 +74,8 @@ fn remote_node(state: &State, id: NodeId, node: &ashlar_control::nodes::Node) ->
         uid: device.to_string(),
         pool: state.pools.get(&registered.pool).map(|pool| pool.name.clone()).unwrap_or_default(),
         path: registered.path.clone(),
-        reason: format!("node {} is unreachable", node.name),
+        // A node that is only busy misses the timeout too.
+        reason: format!("node {} did not respond", node.name),
         ..Device::default()
     });
     RemoteNode { id, name: node.name.clone(), address: state.address(id), registered: registered.collect() }
@@ -270,7 +271,7 @@ async fn removal_refusal(api: &Api, device: DeviceId, error: &AgentError) -> Sta
     Status::with_details(status.code(), message, status.details().to_vec().into())
 }
 
-/// Lists another node's devices, falling back to the registered ones if the node is unreachable.
+/// Lists another node's devices, falling back to the registered ones if the node does not respond in time.
 async fn list_remote(plane: &ControlPlane, remote: RemoteNode, timeouts: &NodeTimeouts) -> Vec<Device> {
     let RemoteNode { id, name, address, registered } = remote;
     let call = async {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_agent::VolumeSelection;
 use ashlar_control::health::Observation;
-use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::rebalance::Localities;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Primary;
@@ -25,7 +25,7 @@ use crate::convert::to_status;
 use crate::features::health::set_conditions;
 use crate::features::rebalance::locality;
 
-/// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
+/// Timeout for querying a primary. After it, the health of the primary's volumes is unknown, unless its node is down.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn id_of(uid: &str) -> VolumeId {
@@ -101,10 +101,8 @@ async fn observe_volumes(api: &Api, mut observation: Observation, volumes: &mut 
     // The responses are newer than the observation.
     for ((primary, uids), response) in by_primary.iter().zip(responses) {
         match response {
-            Some(reported) => details.extend(reported.into_iter().map(|volume| (volume.uid.clone(), volume))),
-            None => {
-                observation.live_nodes.remove(&primary.node);
-            }
+            Ok(reported) => details.extend(reported.into_iter().map(|volume| (volume.uid.clone(), volume))),
+            Err(error) => error.record(&mut observation, primary.node),
         }
         for uid in uids.iter().filter(|uid| !details.contains_key(*uid)) {
             observation.reports.forget_volume(primary.node, id_of(uid));
@@ -142,34 +140,60 @@ pub(super) async fn check_no_connected_hosts(api: &Api, id: VolumeId) -> Result<
     }
     // The message omits the NQNs, which are enough to gain access.
     let cause = match query_primary(api, &state, primary, vec![id.to_string()], PRIMARY_TIMEOUT).await {
-        Some(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
+        Ok(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
             return Ok(());
         }
-        Some(_) => format!(
+        Ok(_) => format!(
             "hosts are connected; run `ashlar volume detach {}` or `nvme disconnect` on those that \
              `ashlar host list` shows",
             state.volume_name(id)
         ),
-        None => "the primary did not respond, so hosts may be connected; try again".to_owned(),
+        Err(_) => "the primary did not respond, so hosts may be connected; try again".to_owned(),
     };
     Err(Reason::VolumeInUse.status(format!("{cause}, or pass `--force`")))
 }
 
-/// Returns a primary's report on `volumes`, or `None` if it does not respond.
+/// Why a primary has not described its volumes.
+#[derive(Debug, Clone, Copy)]
+enum QueryError {
+    /// The node refused the connection or the call.
+    Failed,
+    /// The node may be down, or only busy.
+    TimedOut,
+}
+
+impl QueryError {
+    /// Adds what the error shows about `node` to an observation from before the query.
+    fn record(self, observation: &mut Observation, node: NodeId) {
+        match self {
+            // The leader's failure detector tells which, and has not declared the node down.
+            Self::TimedOut if observation.has_leader() => observation.reports.forget_node(node),
+            Self::TimedOut | Self::Failed => {
+                observation.live_nodes.remove(&node);
+            }
+        }
+    }
+}
+
+/// Returns a primary's report on `volumes`.
 async fn query_primary(
     api: &Api,
     state: &State,
     primary: Primary,
     volumes: Vec<String>,
     timeout: Duration,
-) -> Option<Vec<Volume>> {
+) -> Result<Vec<Volume>, QueryError> {
     if primary == api.agent.local() {
-        return report_volumes(api, volumes).await.ok();
+        return report_volumes(api, volumes).await.map_err(|_| QueryError::Failed);
     }
-    let mut client = ReplicaServiceClient::new(api.plane.channel(&state.address(primary.node)?)?);
+    let channel = state.address(primary.node).and_then(|address| api.plane.channel(&address));
+    let mut client = ReplicaServiceClient::new(channel.ok_or(QueryError::Failed)?);
     let call = client.describe(api.plane.peer_request(DescribeRequest { volumes }));
-    let Ok(Ok(response)) = tokio::time::timeout(timeout, call).await else { return None };
-    Some(response.into_inner().volumes)
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner().volumes),
+        Ok(Err(_)) => Err(QueryError::Failed),
+        Err(_) => Err(QueryError::TimedOut),
+    }
 }
 
 /// Reports on those of the volumes `ids` that this node is the primary of.

@@ -334,3 +334,10 @@ fn black_hole_names_the_host_and_the_node() {
     expect(&black_hole(2, PathState::Connected), VolumeHealth::Healthy, &expected);
     expect(&black_hole(1, PathState::Disconnected), VolumeHealth::Healthy, &[]);
 }
+
+#[test]
+fn volume_is_unknown_once_the_report_of_its_live_primary_is_discarded() {
+    let mut seen = healthy();
+    seen.reports.forget_node(NodeId(id(1)));
+    assert_eq!(VolumeHealth::from_conditions(&seen.volume_checker()(VOLUME)), VolumeHealth::Unknown);
+}
