@@ -101,7 +101,7 @@ $(for sidecar in provisioner attacher resizer registrar livenessProbe; do echo "
 END
 }
 
-primary() { api node-1 volume list | awk '$1 == "db" { print $NF }'; }
+primary() { api node-1 volume show db | sed -n 's/^db: primary is //p'; }
 
 # Kills ashlard on a node, and keeps it from starting again.
 crash_storage_node() {

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_proto::names::ATTACHMENT_NQN_PREFIX;
+use ashlar_proto::names::{ATTACHMENT_NQN_PREFIX, parse_csi_host_nqn};
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use prost_types::Timestamp;
 
@@ -14,6 +14,11 @@ pub fn host_name(nqn: &str) -> &str {
         Some((name, _)) => name,
         None => nqn,
     }
+}
+
+/// Like [`host_name`], but a Kubernetes worker has the name of its node, which commands do not accept.
+pub fn machine_name(nqn: &str) -> &str {
+    parse_csi_host_nqn(nqn).map_or_else(|| host_name(nqn), |parts| parts.node_id)
 }
 
 /// Lists the hosts that have access to a volume, or says `any` or `none`.

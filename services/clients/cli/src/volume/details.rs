@@ -42,6 +42,7 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &
     let lines = [
         ("ID", volume.uid.clone()),
         ("NQN", volume.subsystem_nqn.clone()),
+        ("replicas", format!("{} in sync", describe::volume::replica_counts(volume))),
         ("block size", format!("{} bytes", volume.spec().block_size)),
         ("write cache", describe::spec::write_cache(volume.spec()).to_owned()),
         ("used", volume.used_bytes.map_or_else(unknown, used)),
@@ -84,6 +85,14 @@ fn hosts(volume: &Volume) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn degraded_volume_shows_how_many_replicas_it_should_have() {
+        let mut volume = Volume { in_sync_replica_count: 1, ..Volume::default() };
+        volume.spec.get_or_insert_default().replica_count = 3;
+        volume.set_health(VolumeHealth::Degraded);
+        assert!(render(&volume, None, "idle").contains("1/3 in sync"));
+    }
 
     #[test]
     fn what_cannot_be_observed_is_shown_as_unknown() {

@@ -1,6 +1,6 @@
 //! `ashlar volume list`: one row per volume.
 
-use ashlar_client::describe::volume::{activity, claim};
+use ashlar_client::describe::volume::{activity, claim, hosts, replica_counts};
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
@@ -41,6 +41,7 @@ fn render(volumes: &[Volume], naming: &Naming) -> String {
     if has_claims {
         columns.push(Column::Text("claim"));
     }
+    columns.push(Column::Text("hosts"));
     if has_projects {
         columns.insert(0, Column::Text("project"));
     }
@@ -54,21 +55,26 @@ fn render(volumes: &[Volume], naming: &Naming) -> String {
                 Some(activity) => format!("{} ({activity})", health_name(volume.health())),
                 None => health_name(volume.health()).to_owned(),
             },
-            volume.spec().replica_count.to_string(),
-            volume.primary_node.clone(),
+            replica_counts(volume),
+            or_none(volume.primary_node.clone()),
         ];
         if has_encryption {
             cells.push(yes_or_no(volume.encrypted).to_owned());
         }
         if has_claims {
-            cells.push(claim(volume).unwrap_or_default());
+            cells.push(or_none(claim(volume).unwrap_or_default()));
         }
+        cells.push(or_none(hosts(volume).join(", ")));
         if has_projects {
             cells.insert(0, volume.project.clone());
         }
         rows.add_row(cells);
     }
     render_table(&rows)
+}
+
+fn or_none(cell: String) -> String {
+    if cell.is_empty() { "-".to_owned() } else { cell }
 }
 
 #[cfg(test)]
@@ -106,12 +112,13 @@ mod tests {
             subsystem_nqn: "nqn".to_owned(),
             primary_node: node.to_owned(),
             spec: Some(VolumeSpec { replica_count: 2, ..VolumeSpec::default() }),
+            in_sync_replica_count: 1,
             used_bytes: (name == "db").then_some(12 << 20),
             ..Volume::default()
         };
         let text = render(&[volume("db", "b"), volume("log", "node-c")]);
         assert_eq!(text.lines().count(), 3, "{text}");
-        for expected in ["db", "1 GiB", "12 MiB", " ? ", "degraded", " 2 ", "node-c"] {
+        for expected in ["db", "1 GiB", "12 MiB", " ? ", "degraded", " 1/2 ", "node-c"] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
     }

@@ -5,7 +5,7 @@ use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_proto::readiness::Readiness;
-use ashlar_proto::v1::{PopulationType, Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use clap::{Args, ValueEnum};
 
 use crate::wait::{WaitArgs, Waiter};
@@ -53,20 +53,14 @@ fn is_incomplete(volume: &Volume) -> bool {
     volume.population.as_ref().is_some_and(|population| population.r#type() != PopulationType::Standby)
 }
 
-/// Returns the number of pools whose replicas are all in sync.
-fn in_sync(volume: &Volume) -> usize {
-    let is_in_sync = |replica: &&Replica| replica.segments_offline + replica.segments_resyncing == 0;
-    volume.replicas.iter().filter(is_in_sync).count()
-}
-
 fn describe(volume: &Volume) -> String {
-    let total = volume.replicas.len().max(volume.spec().replica_count as usize);
+    let total = volume.spec().replica_count;
     let detail = match volume.reason.as_str() {
         "" if is_incomplete(volume) => "its import or restore has not finished".to_owned(),
         "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {
             "its replicas are still being added, moved or removed".to_owned()
         }
-        "" => format!("{} of {total} replicas in sync", in_sync(volume)),
+        "" => format!("{} of {total} replicas in sync", volume.in_sync_replica_count),
         reason => reason.to_owned(),
     };
     format!("volume {} is {} ({detail})", volume.display_name, health_name(volume.health()))

@@ -1,18 +1,47 @@
 //! The states of a volume, its replicas and its snapshots.
 
+use std::collections::BTreeMap;
+
 use ashlar_proto::v1::{
     GetIoStatisticsResponse, IoRates, LocalityState, PopulationType, Replica, Snapshot, SnapshotState,
-    TrashSettings, Volume,
+    TrashSettings, Volume, VolumeHealth,
 };
 use ashlar_proto::volume_claim;
 
 use super::spec;
-use crate::display::format_interval;
+use crate::display::{format_interval, machine_name};
 
 /// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
 pub fn claim(volume: &Volume) -> Option<String> {
     let claim = volume_claim(|key| volume.spec().labels.get(key).cloned())?;
     Some(format!("{}/{}", claim.namespace, claim.name))
+}
+
+/// Returns whether a primary reports that it serves a volume. If not, the volume's connections, load and replica states
+/// are missing or outdated.
+pub fn is_served(volume: &Volume) -> bool {
+    matches!(volume.health(), VolumeHealth::Healthy | VolumeHealth::Resyncing | VolumeHealth::Degraded)
+}
+
+/// Names the hosts that are connected to a volume or have access to it. A Kubernetes worker has the name of its node.
+pub fn hosts(volume: &Volume) -> Vec<String> {
+    let mut hosts = BTreeMap::<&str, bool>::new();
+    for nqn in volume.host_nqns.iter().chain(&volume.connected_host_nqns) {
+        *hosts.entry(machine_name(nqn)).or_default() |= volume.connected_host_nqns.contains(nqn);
+    }
+    let describe = |(name, is_connected): (&str, bool)| {
+        if is_connected || !is_served(volume) { name.to_owned() } else { format!("{name} (not connected)") }
+    };
+    hosts.into_iter().map(describe).collect()
+}
+
+/// Returns the replicas that are in sync and those that are desired, such as `1/2`.
+pub fn replica_counts(volume: &Volume) -> String {
+    let desired = volume.spec().replica_count;
+    match volume.health() {
+        VolumeHealth::Unspecified | VolumeHealth::Unknown => format!("?/{desired}"),
+        _ => format!("{}/{desired}", volume.in_sync_replica_count),
+    }
 }
 
 /// Returns what keeps hosts from a volume, if anything does.
@@ -122,6 +151,25 @@ pub fn lost_reservation(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hosts_are_named_once_and_marked_only_if_known_to_be_disconnected() {
+        let attached =
+            "nqn.2026-01.io.ashlar:host.web1.0123456789abcdef.8329ea62-dee9-8004-916a-b36cca7c3201";
+        // A viewer gets redacted NQNs.
+        let [old_pod, new_pod] =
+            ["1", "2"].map(|id| format!("nqn.2026-01.io.ashlar:csi.worker.example.{id}…"));
+        let mut volume = Volume {
+            health: VolumeHealth::Healthy.into(),
+            host_nqns: vec![attached.to_owned(), new_pod.clone(), old_pod],
+            connected_host_nqns: vec![new_pod, "nqn.2026-01.com.example:any".to_owned()],
+            ..Volume::default()
+        };
+        assert_eq!(hosts(&volume), ["nqn.2026-01.com.example:any", "web1 (not connected)", "worker.example"]);
+        volume.set_health(VolumeHealth::Unknown);
+        volume.connected_host_nqns.clear();
+        assert_eq!(hosts(&volume), ["web1", "worker.example"]);
+    }
 
     #[test]
     fn in_sync_replica_on_failed_storage_is_shown_as_unavailable() {

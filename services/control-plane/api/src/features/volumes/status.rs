@@ -8,7 +8,7 @@ use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::rebalance::Localities;
 use ashlar_control::state::State;
-use ashlar_control::volumes::Primary;
+use ashlar_control::volumes::{Primary, in_sync_replica_count};
 use ashlar_proto::control::v1::DescribeRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::reason::Reason;
@@ -121,7 +121,12 @@ async fn observe_volumes(api: &Api, mut observation: Observation, volumes: &mut 
         if let Some(reported) = details.remove(&volume.uid) {
             merge(volume, reported);
         }
-        explain_in_sync_replicas(state, volume, &observation.unavailable_pools(&conditions));
+        let unavailable = observation.unavailable_pools(&conditions);
+        explain_in_sync_replicas(state, volume, &unavailable);
+        if let Some(record) = state.volumes.get(&id) {
+            volume.in_sync_replica_count =
+                in_sync_replica_count(observation.view(), record, |pool| unavailable.contains_key(&pool));
+        }
         for host in observation.stranded_host_nqns(id) {
             if !volume.connected_host_nqns.contains(&host) {
                 volume.connected_host_nqns.push(host);

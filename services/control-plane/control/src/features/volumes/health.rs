@@ -539,9 +539,10 @@ impl<'a> VolumeCheck<'a> {
         let mut pools = BTreeSet::new();
         for segment in &self.volume.segments {
             let usable =
-                segment.replicas.values().filter(|replica| self.is_live_and_in_sync(replica)).count();
+                segment.replicas.values().filter(|replica| is_live_and_in_sync(self.view, replica)).count();
             if usable < desired {
-                let unusable = segment.replicas.values().filter(|replica| !self.is_live_and_in_sync(replica));
+                let unusable =
+                    segment.replicas.values().filter(|replica| !is_live_and_in_sync(self.view, replica));
                 let others = unusable.map(|replica| replica.pool);
                 fewest = fewest.min(usable);
                 // The replicas beyond those that can be placed now follow when the flatten ends.
@@ -570,12 +571,23 @@ impl<'a> VolumeCheck<'a> {
         }
         Some(condition)
     }
+}
 
-    /// Without a quorum, the in-sync set still lists the replicas of nodes that are down.
-    fn is_live_and_in_sync(&self, replica: &Replica) -> bool {
-        let state = self.view.state;
-        let node = state.node_of(replica.pool).filter(|node| self.view.is_live(*node));
-        node.and_then(|node| state.nodes.get(&node))
-            .is_some_and(|node| replica.in_sync == Some(node.instance))
-    }
+/// Without a quorum, the in-sync set still lists the replicas of nodes that are down.
+fn is_live_and_in_sync(view: ClusterView<'_>, replica: &Replica) -> bool {
+    let node = view.state.node_of(replica.pool).filter(|node| view.is_live(*node));
+    node.and_then(|node| view.state.nodes.get(&node))
+        .is_some_and(|node| replica.in_sync == Some(node.instance))
+}
+
+/// Returns the number of usable replicas in the segment that has the fewest. The last in-sync replica stays in sync
+/// when its device fails, so `is_unavailable` must report such pools.
+pub fn in_sync_replica_count(
+    view: ClusterView<'_>,
+    volume: &Volume,
+    is_unavailable: impl Fn(PoolId) -> bool,
+) -> u32 {
+    let is_usable = |replica: &&Replica| is_live_and_in_sync(view, replica) && !is_unavailable(replica.pool);
+    let counts = volume.segments.iter().map(|segment| segment.replicas.values().filter(is_usable).count());
+    counts.min().unwrap_or(0) as u32
 }

@@ -20,7 +20,7 @@ pub use command::{
     VolumeCommand, VolumePatch, VolumeSource,
 };
 pub(crate) use health::check_health;
-pub use health::{VolumeHealth, adoption_condition};
+pub use health::{VolumeHealth, adoption_condition, in_sync_replica_count};
 pub use plan::clone::layout_copy;
 pub(crate) use plan::create::plan_create;
 pub use plan::create::{NewVolume, Source, available_for_defaults, capacity};
