@@ -25,6 +25,7 @@ mod linux_paths;
 mod linux_reservations;
 mod linux_snapshots;
 mod linux_write_loss;
+mod listings;
 mod maintenance;
 mod metrics;
 mod multipath;

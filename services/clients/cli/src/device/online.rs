@@ -10,7 +10,7 @@ use ashlar_client::api::ApiArgs;
 use ashlar_client::describe;
 use ashlar_client::devices::{Replacement, add_device, remove_device};
 use ashlar_client::exit::{Exit, Failure, Outcome};
-use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::output::{self, Column, Format, Table, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::device_path::DevicePath;
 use ashlar_proto::short_id;
@@ -21,7 +21,6 @@ use ashlar_proto::v1::{
 };
 use ashlar_store::format::Superblock;
 use clap::Args;
-use comfy_table::Table;
 use uuid::Uuid;
 
 use super::summary::tearing_note;

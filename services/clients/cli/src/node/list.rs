@@ -27,7 +27,6 @@ pub(super) fn render(nodes: &[Node]) -> String {
         if has_fallbacks {
             first.push(node.cluster_addresses.join(" "));
         }
-        let blank = vec![String::new(); first.len()];
         let mut pools = node.pools.iter().map(|pool| {
             [
                 pool.display_name.clone(),
@@ -35,9 +34,9 @@ pub(super) fn render(nodes: &[Node]) -> String {
                 format_bytes(pool.provisioned_bytes),
             ]
         });
-        rows.add_row(first.into_iter().chain(pools.next().unwrap_or_default()));
+        rows.add_row(first.iter().cloned().chain(pools.next().unwrap_or_default()));
         for pool in pools {
-            rows.add_row(blank.iter().cloned().chain(pool));
+            rows.add_row(first.iter().cloned().chain(pool));
         }
     }
     render_table(&rows)
@@ -88,8 +87,9 @@ mod tests {
         };
         let text = render(&[node("a", vec![pool("fast"), pool("slow")]), node("b", Vec::new())]);
         assert_eq!(text.lines().count(), 4, "{text}");
-        for expected in ["cordoned", "10.0.0.1:4420", "slow", "1 TiB", "1 GiB"] {
-            assert!(text.contains(expected), "{expected} in {text}");
+        let second_pool = text.lines().nth(2).expect("the table has four lines");
+        for expected in [" a ", "cordoned", "10.0.0.1:4420", "slow", "1 TiB", "1 GiB"] {
+            assert!(second_pool.contains(expected), "{expected} in {text}");
         }
     }
 }

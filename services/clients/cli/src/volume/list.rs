@@ -4,7 +4,7 @@ use ashlar_client::describe::volume::{activity, claim, hosts, replica_counts};
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
 use ashlar_client::naming::Naming;
-use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
+use ashlar_client::output::{Column, Format, NONE, render_table, table, yes_or_no};
 use ashlar_client::requests::all_volumes_with_usage;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{ListVolumesResponse, Volume};
@@ -74,7 +74,7 @@ fn render(volumes: &[Volume], naming: &Naming) -> String {
 }
 
 fn or_none(cell: String) -> String {
-    if cell.is_empty() { "-".to_owned() } else { cell }
+    if cell.is_empty() { NONE.to_owned() } else { cell }
 }
 
 #[cfg(test)]

@@ -1,108 +1,153 @@
 //! Fits tables and text to the terminal width without truncating, and without splitting names that fit on a line.
 //!
-//! Columns that do not fit are printed below each row:
+//! If a table is too wide, its typical cells decide the layout. An unusually wide cell then affects only its own row,
+//! which continues on the next line:
 //!
 //! ```text
-//! device                                  used   free
-//! 47c4e13d-648a-4739-83f5-b6323569d949   1 GiB  3 GiB
-//!   pool: a/fast, path: /dev/disk/by-id/nvme-…
+//! volume   size  health
+//! db      1 GiB  healthy
+//! vm-100-disk-0-1555fc095403
+//!         8 GiB  degraded
+//! ```
+//!
+//! If even the typical cells do not fit, the last columns are printed below each row:
+//!
+//! ```text
+//! device                                 used   free
+//! 47c4e13d-648a-4739-83f5-b6323569d949  1 GiB  3 GiB
+//!   path: /dev/disk/by-id/nvme-…
 //! ```
 
-use comfy_table::{ColumnConstraint, Row, Table, Width};
+use super::{Column, NONE, Table};
 
 /// Indentation of continuation lines.
 const INDENT: &str = "  ";
 
+/// Spaces before the first column.
+const MARGIN: usize = 1;
+
+/// Spaces between two columns.
+const GAP: usize = 2;
+
 /// Minimum readable width of a column with wrapped text.
 const WRAP_WIDTH_MIN: usize = 24;
 
+/// The position of a column in a line.
+struct Slot {
+    start: usize,
+    width: usize,
+}
+
 /// Renders `table` in at most `width` columns, without trailing whitespace.
 pub(super) fn fit_table(table: &Table, width: usize) -> String {
-    let mut table = table.clone();
-    table.set_width(u16::try_from(width).unwrap_or(u16::MAX));
-    let natural: Vec<usize> = table.column_max_content_widths().into_iter().map(usize::from).collect();
-    let paddings: Vec<usize> =
-        table.column_iter().map(|column| usize::from(column.padding_width())).collect();
-    let total = |widths: &[usize]| widths.iter().chain(&paddings).sum::<usize>();
-    if total(&natural) <= width {
-        return trimmed(&table.to_string());
+    let mut widths = typical_widths(table);
+    while widths.len() > 1 && line_width(&widths) > width {
+        widths.pop();
     }
-    let minimum: Vec<usize> = natural
-        .iter()
-        .enumerate()
-        .map(|(index, natural)| longest_word(&table, index).max(WRAP_WIDTH_MIN).min(*natural))
-        .collect();
-    if total(&minimum) <= width {
-        for (column, minimum) in table.column_iter_mut().zip(minimum) {
-            // An identifier is never wrapped.
-            if matches!(column.constraint(), Some(ColumnConstraint::ContentWidth)) {
-                continue;
-            }
-            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(
-                u16::try_from(minimum).unwrap_or(u16::MAX),
-            )));
-        }
-        return trimmed(&table.to_string());
+    widen(&mut widths, &table.rows, width);
+
+    let mut slots = Vec::new();
+    let mut start = MARGIN;
+    for width in widths {
+        slots.push(Slot { start, width });
+        start += width + GAP;
     }
-    let mut table_width = total(&natural);
-    let mut widest: Vec<usize> = (1..natural.len()).collect();
-    widest.sort_by_key(|index| natural.get(*index));
-    let mut below = Vec::new();
-    while table_width > width
-        && let Some(index) = widest.pop()
-    {
-        table_width -= natural.get(index).copied().unwrap_or(0) + paddings.get(index).copied().unwrap_or(0);
-        below.push(index);
-        if let Some(column) = table.column_mut(index) {
-            column.set_constraint(ColumnConstraint::Hidden);
-        }
-    }
-    below.sort_unstable();
-    render_with_columns_below(&table, &below, table_width > width, width)
+    let header =
+        Vec::from_iter(table.columns.iter().take(slots.len()).map(|column| column.header().to_owned()));
+    let rows = std::iter::once(&header).chain(&table.rows);
+    rows.map(|row| render_row(row, &table.columns, &slots, width)).collect()
 }
 
-/// Renders each row, followed by its cells in the hidden columns `below`. With `first_only`, the first column is the
-/// only visible one, and is still too wide.
-fn render_with_columns_below(table: &Table, below: &[usize], first_only: bool, width: usize) -> String {
-    let rendered = table.to_string();
-    let mut rendered = rendered.lines();
+/// Returns the least width of each column that holds its header and half of its cells.
+fn typical_widths(table: &Table) -> Vec<usize> {
+    let mut widths = Vec::new();
+    for (index, &column) in table.columns.iter().enumerate() {
+        let cells = table.rows.iter().filter_map(|row| row.get(index));
+        let mut needed = Vec::from_iter(cells.map(|cell| least_width(cell, column)));
+        needed.sort_unstable();
+        let median = needed.get(needed.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+        widths.push(median.max(text_width(column.header())));
+    }
+    widths
+}
+
+/// Returns the width that a cell needs to be readable.
+fn least_width(cell: &str, column: Column) -> usize {
+    match column {
+        Column::Id(_) | Column::Number(_) => text_width(cell),
+        Column::Text(_) => {
+            let longest_word = cell.split(' ').map(text_width).max().unwrap_or(0);
+            (INDENT.len() + longest_word).max(WRAP_WIDTH_MIN).min(text_width(cell))
+        }
+    }
+}
+
+/// Uses the rest of a line to fit whole rows, the narrowest first, and then single cells of the other rows.
+fn widen(widths: &mut Vec<usize>, rows: &[Vec<String>], limit: usize) {
+    let mut demands = Vec::new();
+    for row in rows {
+        demands.push(Vec::from_iter(row.iter().take(widths.len()).map(|cell| text_width(cell)).enumerate()));
+    }
+    demands.sort_by_key(|row| row.iter().map(|(_, width)| width).sum::<usize>());
+    let mut cells = demands.concat();
+    cells.sort_by_key(|(index, width)| width.saturating_sub(widths.get(*index).copied().unwrap_or(0)));
+    for demand in demands.iter().map(Vec::as_slice).chain(cells.chunks(1)) {
+        let mut wider = widths.clone();
+        for &(index, needed) in demand {
+            if let Some(width) = wider.get_mut(index) {
+                *width = needed.max(*width);
+            }
+        }
+        if line_width(&wider) <= limit {
+            *widths = wider;
+        }
+    }
+}
+
+fn line_width(widths: &[usize]) -> usize {
+    MARGIN + widths.iter().sum::<usize>() + GAP * widths.len().saturating_sub(1)
+}
+
+/// Renders each cell under its header, on a new line if the previous cell is in the way. Cells that cannot be shown
+/// there follow with their header as a label.
+fn render_row(row: &[String], columns: &[Column], slots: &[Slot], width: usize) -> String {
     let mut text = String::new();
-    // Wrap an overlong first column here, because this loop expects one rendered table line per row.
-    let mut render_row = |row: &Row| {
-        if first_only {
-            wrap(&format!(" {}", cell(row, 0)), width)
-        } else {
-            trimmed(rendered.next().unwrap_or_default())
+    let mut used = 0;
+    let mut below = Vec::new();
+    for (index, (cell, &column)) in row.iter().zip(columns).enumerate() {
+        if cell.is_empty() {
+            continue;
         }
-    };
-    let mut names: Vec<String> = Vec::new();
-    if let Some(header) = table.header() {
-        text.push_str(&render_row(header));
-        names.extend(header.cell_iter().map(|cell| cell.content()));
-    }
-    for row in table.row_iter() {
-        text.push_str(&render_row(row));
-        let mut rest = Vec::new();
-        for &index in below {
-            let value = cell(row, index);
-            if !value.is_empty() {
-                rest.push(format!("{}: {value}", names.get(index).map_or("", String::as_str)));
+        // The first column identifies the row, so it stays even if it must be split.
+        let slot = slots.get(index);
+        let slot = slot.filter(|slot| index == 0 || slot.start + least_width(cell, column) <= width);
+        let Some(slot) = slot else {
+            if cell != NONE {
+                below.push(format!("{}: {cell}", column.header()));
             }
-        }
-        if !rest.is_empty() {
-            text.push_str(&wrap(&format!("{INDENT} {}", rest.join(", ")), width));
+            continue;
+        };
+        for part in wrap(cell, width.saturating_sub(slot.start)).lines() {
+            let padding = if matches!(column, Column::Number(_)) {
+                slot.width.saturating_sub(text_width(part))
+            } else {
+                0
+            };
+            let start = slot.start + padding;
+            if used > 0 && used + GAP > start {
+                text.push('\n');
+                used = 0;
+            }
+            text.push_str(&" ".repeat(start - used));
+            text.push_str(part);
+            used = start + text_width(part);
         }
     }
-    text
-}
-
-fn cell(row: &Row, index: usize) -> String {
-    row.cell_iter().nth(index).map(comfy_table::Cell::content).unwrap_or_default()
-}
-
-fn longest_word(table: &Table, index: usize) -> usize {
-    let cells = table.column_cells_with_header_iter(index).flatten().map(comfy_table::Cell::content);
-    cells.flat_map(|text| text.split(' ').map(text_width).max()).max().unwrap_or(0)
+    text.push('\n');
+    if !below.is_empty() {
+        text.push_str(&wrap(&format!("{INDENT} {}", below.join(", ")), width));
+    }
+    trimmed(&text)
 }
 
 fn text_width(text: &str) -> usize {
@@ -150,7 +195,7 @@ pub fn wrap(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::{Column, table};
+    use crate::output::table;
 
     const WIDTH: usize = 80;
 
@@ -164,13 +209,49 @@ mod tests {
         let path = format!("/dev/disk/by-id/{}", "x".repeat(40));
         let mut wide = table(&[Column::Id("device"), Column::Number("used"), Column::Text("path")]);
         wide.add_row([id, "1 GiB", &path]);
-        wide.add_row([id, "12 GiB", ""]);
+        wide.add_row([id, "12 GiB", &path]);
+        wide.add_row([id, "123 GiB", ""]);
         let text = fit_table(&wide, WIDTH);
         assert_fits(&text);
         let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
         assert_eq!(lines[2], format!("path: {path}"));
-        assert!(lines[1].ends_with("  1 GiB") && lines[3].ends_with(" 12 GiB") && lines.len() == 4, "{text}");
-        assert_eq!(fit_table(&wide, 200).lines().count(), 3);
+        assert!(lines[1].ends_with("  1 GiB") && lines[3].ends_with(" 12 GiB") && lines.len() == 6, "{text}");
+        assert_eq!(fit_table(&wide, 200).lines().count(), 4);
+    }
+
+    #[test]
+    fn wide_cell_affects_only_its_own_row() {
+        let columns =
+            [Column::Text("volume"), Column::Number("size"), Column::Text("health"), Column::Text("host")];
+        let mut rows = table(&columns);
+        rows.add_row(["db", "1 GiB", "healthy", "web1"]);
+        rows.add_row(["vm-100-disk-0-1555fc095403", "16 GiB", "degraded", "pve1"]);
+        rows.add_row(["logs", "2 GiB", "healthy", "nqn.2026-01.example:web2"]);
+        let expected = [
+            " volume    size  health    host",
+            " db       1 GiB  healthy   web1",
+            " vm-100-disk-0-1555fc095403",
+            "         16 GiB  degraded  pve1",
+            " logs     2 GiB  healthy",
+            "   host: nqn.2026-01.example:web2",
+        ];
+        assert_eq!(Vec::from_iter(fit_table(&rows, 40).lines()), expected);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn nothing_is_lost_and_only_a_limited_width_folds_rows(
+            rows in proptest::collection::vec(proptest::array::uniform4("x[x ]{0,9}[x\n]{0,70}"), 0..6),
+            width in 20..120_usize,
+        ) {
+            let mut all = table(&[Column::Text("a"), Column::Number("b"), Column::Id("c"), Column::Text("d")]);
+            all.add_rows(rows.clone());
+            let unlimited = fit_table(&all, usize::MAX);
+            assert_eq!(unlimited.lines().count(), 1 + rows.len(), "{unlimited}");
+            let fitted = fit_table(&all, width);
+            assert!(fitted.lines().all(|line| text_width(line) <= width), "{fitted}");
+            assert_eq!(fitted.matches('x').count(), rows.concat().concat().matches('x').count(), "{fitted}");
+        }
     }
 
     #[test]

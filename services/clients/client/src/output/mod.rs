@@ -11,7 +11,6 @@ use std::sync::OnceLock;
 
 use ashlar_proto::text::escape;
 use clap::ValueEnum;
-use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, presets};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -20,8 +19,11 @@ pub use self::layout::wrap;
 pub use self::yaml::yaml;
 use crate::exit::{Exit, Failure, Outcome};
 
-/// Table width when stdout is not a terminal.
-const TABLE_COLUMNS_MAX: u16 = 80;
+/// Table width on a terminal that does not report its own.
+const DEFAULT_COLUMNS: u16 = 80;
+
+/// The cell of an absent value. Unlike an empty one, it is a field for tools such as awk.
+pub const NONE: &str = "-";
 
 /// The control characters with which commands lay out their output.
 const LAYOUT: [char; 2] = ['\n', '\t'];
@@ -84,37 +86,60 @@ pub enum Column {
     Number(&'static str),
 }
 
-/// Creates a borderless table.
-pub fn table(columns: &[Column]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
-    table.set_header(columns.iter().map(|column| match column {
-        Column::Text(name) | Column::Id(name) | Column::Number(name) => *name,
-    }));
-    for (index, column) in columns.iter().enumerate() {
-        match (column, table.column_mut(index)) {
-            (Column::Number(_), Some(table_column)) => {
-                table_column.set_cell_alignment(CellAlignment::Right);
-            }
-            (Column::Id(_), Some(table_column)) => {
-                table_column.set_constraint(ColumnConstraint::ContentWidth);
-            }
-            _ => {}
+impl Column {
+    fn header(self) -> &'static str {
+        match self {
+            Self::Text(header) | Self::Id(header) | Self::Number(header) => header,
         }
     }
-    table
+}
+
+/// The columns and rows for [`render_table`].
+#[derive(Debug, Clone)]
+pub struct Table {
+    columns: Vec<Column>,
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// Appends a row. Control characters are escaped, so that a line break in a cell cannot look like another row.
+    pub fn add_row(&mut self, cells: impl IntoIterator<Item: ToString>) -> &mut Self {
+        self.rows.push(cells.into_iter().map(|cell| escape(&cell.to_string(), &[]).into_owned()).collect());
+        self
+    }
+
+    pub fn add_rows(&mut self, rows: impl IntoIterator<Item: IntoIterator<Item: ToString>>) -> &mut Self {
+        for row in rows {
+            self.add_row(row);
+        }
+        self
+    }
+
+    /// Returns whether the table has only its header.
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+}
+
+/// Creates a table without rows.
+pub fn table(columns: &[Column]) -> Table {
+    Table { columns: columns.to_vec(), rows: Vec::new() }
 }
 
 /// Returns the terminal width, or `None` if stdout is not a terminal or no format is installed, as in unit tests.
 fn terminal_columns() -> Option<u16> {
     OUTPUT_FORMAT.get()?;
     // A serial console or a pseudoterminal that was never sized reports a width of 0.
-    Table::new().width().filter(|columns| *columns > 0)
+    comfy_table::Table::new().width().filter(|columns| *columns > 0)
 }
 
-/// Renders `table` to fit the terminal, without trailing whitespace.
+/// Renders `table` to fit the terminal, without trailing whitespace. In a pipe or a file, each row is one line.
 pub fn render_table(table: &Table) -> String {
-    fit_table(table, terminal_columns().unwrap_or(TABLE_COLUMNS_MAX).into())
+    // Unit tests install no format, and get the layout of a terminal.
+    if OUTPUT_FORMAT.get().is_some() && !io::stdout().is_terminal() {
+        return fit_table(table, usize::MAX);
+    }
+    fit_table(table, terminal_columns().unwrap_or(DEFAULT_COLUMNS).into())
 }
 
 /// Wraps human-readable text to the terminal width. Piped output is left unwrapped for line-based tools.
@@ -227,7 +252,7 @@ mod tests {
         let mut wide = table(&[Column::Text("name"), Column::Number("count")]);
         wide.add_row(["nqn.2014-08.org.nvmexpress:uuid:".repeat(8), "1".to_owned()]);
         for line in render_table(&wide).lines() {
-            assert!(line.chars().count() <= usize::from(TABLE_COLUMNS_MAX), "{line:?}");
+            assert!(line.chars().count() <= usize::from(DEFAULT_COLUMNS), "{line:?}");
         }
     }
 

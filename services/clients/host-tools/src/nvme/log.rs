@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use ashlar_client::exit::{Failure, Outcome};
-use ashlar_client::output::{self, Column, Format};
+use ashlar_client::output::{self, Column, Format, Table};
 use ashlar_initiator::{Controller, HostError};
 use ashlar_nvme::admin::GetLogPageCommand;
 use ashlar_nvme::identify::{IdentifyController, NamespaceList};
@@ -16,7 +16,6 @@ use ashlar_nvme::opcode::{AdminOpcode, NvmOpcode};
 use ashlar_nvme::status::StatusField;
 use ashlar_nvme::{Nsid, Wire};
 use clap::{Args, ValueEnum};
-use comfy_table::Table;
 use serde_json::{Value, json};
 
 use super::admin::{decode_wire, parse_subsystem, with_controller};
@@ -184,7 +183,7 @@ fn fields(fields: Fields) -> RenderedPage {
 }
 
 fn table_or(table: &Table, empty_message: &str) -> String {
-    if table.row_count() == 0 { format!("{empty_message}\n") } else { output::render_table(table) }
+    if table.is_empty() { format!("{empty_message}\n") } else { output::render_table(table) }
 }
 
 fn errors(log: &[u8]) -> RenderedPage {
