@@ -52,7 +52,7 @@ fn cli_manages_the_volume_lifecycle() {
     let document = |args: &[&str]| -> Value {
         serde_json::from_str(&fixture.run(&[args, &["-o", "json"]].concat())).expect("parse JSON")
     };
-    assert_eq!(document(&["volume", "resize", "db", "512m"])["size_bytes"], 512 << 20);
+    assert_eq!(document(&["volume", "resize", "db", "+12m"])["size_bytes"], 512 << 20);
     assert!(document(&["node", "cordon", NAMES[0]])["message"].is_string());
     fixture.run(&["node", "uncordon", NAMES[0]]);
     assert!(fixture.expect_failure(&["volume", "resize", "db", "64m"], 2).contains("cannot shrink"));

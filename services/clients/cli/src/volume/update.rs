@@ -35,11 +35,27 @@ pub(crate) struct ResizeArgs {
     /// Volume name or ID
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// New size. Volumes cannot shrink
-    #[arg(value_parser = parse_volume_size)]
-    size: u64,
+    /// New size, or +SIZE to add to the current size. Volumes cannot shrink
+    #[arg(value_parser = NewSize::parse)]
+    size: NewSize,
     #[command(flatten)]
     node: ApiArgs,
+}
+
+/// The argument of `ashlar volume resize`, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NewSize {
+    Total(u64),
+    Added(u64),
+}
+
+impl NewSize {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.trim().strip_prefix('+') {
+            Some(added) => parse_volume_size(added).map(Self::Added),
+            None => parse_volume_size(text).map(Self::Total),
+        }
+    }
 }
 
 /// Options of `ashlar volume set`.
@@ -166,11 +182,30 @@ pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcom
 /// Runs `ashlar volume resize`.
 pub(super) fn resize(args: &ResizeArgs) -> Outcome {
     let action = format!("resizing volume {}", args.name);
-    let name = format!("volumes/{}", args.name);
-    let desired = Volume { name, size_bytes: args.size, ..Volume::default() };
-    let volume = update(&args.node, &action, desired, &["size_bytes"])?;
+    let volume = match args.size {
+        NewSize::Total(size_bytes) => {
+            let desired = Volume { name: format!("volumes/{}", args.name), size_bytes, ..Volume::default() };
+            update(&args.node, &action, desired, &["size_bytes"])?
+        }
+        NewSize::Added(added_bytes) => grow_by(args, &action, added_bytes)?,
+    };
     let summary = format!("volume {} resized to {}", args.name, format_bytes(volume.size_bytes));
     output::print_updated(&volume, &summary)
+}
+
+/// Adds to the size of a volume. The request has the resulting size, so a retry of it cannot add twice.
+fn grow_by(args: &ResizeArgs, action: &str, added_bytes: u64) -> Outcome<Volume> {
+    let current = args.node.call(action, async |channel| fetch_volume(channel, &args.name).await)?;
+    let size_bytes = current.size_bytes.saturating_add(added_bytes);
+    let desired =
+        Volume { name: current.name, size_bytes, padding_bytes: current.padding_bytes, ..Volume::default() };
+    update(&args.node, action, desired, &["size_bytes"]).map_err(|failure| match failure.exit() {
+        Exit::Unavailable => failure.hint(format!(
+            "the volume may have grown already, so retry with `ashlar volume resize {} {size_bytes}B`",
+            args.name
+        )),
+        _ => failure,
+    })
 }
 
 /// The settings whose change moves replicas in the background.
@@ -298,4 +333,18 @@ pub(super) fn recover(args: &RecoverArgs) -> Outcome {
     };
     node.call(&action, async |channel| VolumeServiceClient::new(channel).recover_volume(request).await)?;
     output::print_success(&format!("volume {name} recovered from node {from}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leading_plus_sign_makes_a_size_relative() {
+        assert_eq!(NewSize::parse("2G"), Ok(NewSize::Total(2 << 30)));
+        assert_eq!(NewSize::parse("+2G"), Ok(NewSize::Added(2 << 30)));
+        for invalid in ["+", "+2", "++2G", "+-2G", "-2G", "2G+"] {
+            assert!(NewSize::parse(invalid).is_err(), "{invalid}");
+        }
+    }
 }
