@@ -23,7 +23,7 @@ use crate::watch::WatchArgs;
 enum GroupBy {
     /// One row per volume.
     Volumes,
-    /// One row per node, summed over its primary volumes.
+    /// One row per node, with the sum of its primary volumes and that of its devices.
     Nodes,
 }
 
@@ -55,6 +55,9 @@ struct Row {
     /// `None` if the load was not measured.
     #[serde(flatten)]
     load: Option<Load>,
+    /// The operations of a node's devices. A node that only has replicas serves no host commands.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    devices: Option<Load>,
 }
 
 /// I/O rates, and mean latencies that are 0 without any I/O.
@@ -66,6 +69,16 @@ pub(crate) struct Load {
     pub(crate) written_bytes_per_second: f64,
     pub(crate) mean_read_ns: f64,
     pub(crate) mean_write_ns: f64,
+}
+
+impl Load {
+    fn iops(self) -> f64 {
+        self.reads_per_second + self.writes_per_second
+    }
+
+    fn bytes_per_second(self) -> u64 {
+        (self.read_bytes_per_second + self.written_bytes_per_second) as u64
+    }
 }
 
 impl From<IoRates> for Load {
@@ -122,7 +135,12 @@ async fn fetch_rows(channel: Channel, resource: GroupBy) -> Result<Vec<Row>, Sta
 
 fn volume_row(volume: Volume, statistics: &GetIoStatisticsResponse) -> Row {
     let rates = current_rates(&volume, statistics);
-    Row { name: volume.display_name, node: Some(volume.primary_node), load: rates.map(Load::from) }
+    Row {
+        name: volume.display_name,
+        node: Some(volume.primary_node),
+        load: rates.map(Load::from),
+        devices: None,
+    }
 }
 
 fn node_rows(statistics: GetIoStatisticsResponse) -> Vec<Row> {
@@ -130,15 +148,20 @@ fn node_rows(statistics: GetIoStatisticsResponse) -> Vec<Row> {
         name: node.node,
         node: None,
         load: node.io.map(Load::from),
+        devices: node.device_io.map(Load::from),
     });
-    let unreachable =
-        statistics.unreachable_nodes.into_iter().map(|name| Row { name, node: None, load: None });
+    let unreachable = statistics.unreachable_nodes.into_iter().map(|name| Row {
+        name,
+        node: None,
+        load: None,
+        devices: None,
+    });
     responding.chain(unreachable).collect()
 }
 
 /// Returns the `count` rows with the most IOPS, in descending order.
 fn busiest(mut rows: Vec<Row>, count: usize) -> Vec<Row> {
-    let iops = |row: &Row| row.load.map_or(0.0, |load| load.reads_per_second + load.writes_per_second);
+    let iops = |row: &Row| [row.load, row.devices].into_iter().flatten().map(Load::iops).fold(0.0, f64::max);
     rows.sort_by(|a, b| iops(b).total_cmp(&iops(a)).then_with(|| a.name.cmp(&b.name)));
     rows.truncate(count);
     rows
@@ -146,14 +169,20 @@ fn busiest(mut rows: Vec<Row>, count: usize) -> Vec<Row> {
 
 fn load_cells(load: Load) -> [String; 5] {
     let latency = |ns: f64| if ns > 0.0 { format_ns(ns) } else { String::new() };
-    let bytes = load.read_bytes_per_second + load.written_bytes_per_second;
     [
         format_rate(load.reads_per_second),
         format_rate(load.writes_per_second),
-        format_bytes(bytes as u64),
+        format_bytes(load.bytes_per_second()),
         latency(load.mean_read_ns),
         latency(load.mean_write_ns),
     ]
+}
+
+fn device_cells(load: Option<Load>) -> [String; 2] {
+    match load {
+        Some(load) => [format_rate(load.iops()), format_bytes(load.bytes_per_second())],
+        None => ["unknown", "unknown"].map(str::to_owned),
+    }
 }
 
 fn render(rows: &[Row], resource: GroupBy) -> String {
@@ -162,19 +191,28 @@ fn render(rows: &[Row], resource: GroupBy) -> String {
         GroupBy::Nodes => vec![Column::Text("node")],
     };
     columns.extend(["reads/s", "writes/s", "data/s", "read lat", "write lat"].map(Column::Number));
+    if resource == GroupBy::Nodes {
+        columns.extend(["dev IOPS", "dev data/s"].map(Column::Number));
+    }
     let mut rendered = table(&columns);
     for row in rows {
         let cells = match row.load {
             Some(load) => load_cells(load),
             None => ["unknown", "unknown", "unknown", "", ""].map(str::to_owned),
         };
-        rendered.add_row([row.name.clone()].into_iter().chain(row.node.clone()).chain(cells));
+        let mut cells = Vec::from_iter([row.name.clone()].into_iter().chain(row.node.clone()).chain(cells));
+        if resource == GroupBy::Nodes {
+            cells.extend(device_cells(row.devices));
+        }
+        rendered.add_row(cells);
     }
     render_table(&rendered)
 }
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::NodeLoad;
+
     use super::*;
 
     #[test]
@@ -209,5 +247,19 @@ mod tests {
         let text = render(&rows, GroupBy::Volumes);
         assert!(text.contains("100 MiB") && text.contains("2.50 µs") && text.contains("unknown"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    }
+
+    #[test]
+    fn node_that_only_has_replicas_does_not_look_idle() {
+        let node = |name: &str, write_iops| NodeLoad {
+            node: name.to_owned(),
+            io: Some(IoRates::default()),
+            device_io: Some(IoRates { write_iops, ..IoRates::default() }),
+            ..NodeLoad::default()
+        };
+        let nodes = vec![node("idle", 0.0), node("replica", 750.0)];
+        let rows = busiest(node_rows(GetIoStatisticsResponse { nodes, ..Default::default() }), 1);
+        let text = render(&rows, GroupBy::Nodes);
+        assert!(text.contains("replica") && text.contains("750"), "{text}");
     }
 }

@@ -45,7 +45,7 @@ use crate::monitors::symptoms::SymptomMonitor;
 use crate::monitors::writers::WriterMonitor;
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
-use crate::node::report::Reporter;
+use crate::node::report::{DeviceCounters, Reporter};
 use crate::node::roster::{StoredCluster, stored_clusters};
 use crate::node::volume_records::{back_up_record, save_revision};
 use crate::primary::takeover::Takeover;
@@ -404,6 +404,10 @@ impl<E: Environment> Agent<E> {
 
     pub(crate) fn watch_keyring(&self) -> watch::Receiver<Keyring> {
         self.keys.subscribe()
+    }
+
+    pub(crate) fn watch_device_counters(&self) -> watch::Receiver<Option<DeviceCounters>> {
+        self.reporter.watch_device_counters()
     }
 
     /// Applies the contents of the keyring file, or the reason that it is unusable. Call it periodically: keys that

@@ -22,6 +22,7 @@ use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
 use crate::history::transfers::DataRequest;
+use crate::node::report::DeviceCounters;
 use crate::node::roster::StoredCluster;
 use crate::volume_statuses::VolumeSelection;
 
@@ -103,6 +104,7 @@ fn start_queue<E: Environment>(agent: &Rc<Agent<E>>, limit: usize) -> mpsc::Send
 pub struct AgentHandle {
     local: Primary,
     keyring: watch::Receiver<Keyring>,
+    device_counters: watch::Receiver<Option<DeviceCounters>>,
     queues: Queues,
 }
 
@@ -115,7 +117,12 @@ impl AgentHandle {
             path_reports: start_queue(agent, SCANS_MAX),
             others: start_queue(agent, REQUESTS_MAX),
         };
-        Self { local: agent.local(), keyring: agent.watch_keyring(), queues }
+        Self {
+            local: agent.local(),
+            keyring: agent.watch_keyring(),
+            device_counters: agent.watch_device_counters(),
+            queues,
+        }
     }
 
     async fn call<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, AgentError> {
@@ -203,6 +210,11 @@ impl AgentHandle {
     /// Returns [`ashlar_volume::data_core::DataCore::timings`] of all cores, in their order.
     pub async fn timings(&self, volume: VolumeId) -> Result<Vec<CoreTimings>, AgentError> {
         self.call(|reply| Request::Timings(volume, reply)).await
+    }
+
+    /// Returns counters that are normally at most a second old, or `None` before the first poll. Does not wait.
+    pub fn device_counters(&self) -> Option<DeviceCounters> {
+        self.device_counters.borrow().clone()
     }
 
     /// See [`ashlar_volume::status::StatusReporter::device_statuses`].

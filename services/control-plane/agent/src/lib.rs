@@ -69,7 +69,7 @@ pub use error::{AgentError, ImportError, RebuildBlocker};
 pub use handle::AgentHandle;
 pub use history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use history::transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX};
-pub use node::report::device_warnings;
+pub use node::report::{DeviceCounters, device_warnings};
 pub use node::roster::StoredCluster;
 pub use reservation_client::{ReservationClient, ReservationServer};
 pub use state::slow_pools::LatencyLimits;

@@ -476,6 +476,8 @@ pub(crate) enum Subject {
     Nodes,
     /// Includes the load of the node.
     Node(String),
+    /// The devices of a node, instead of host commands.
+    Devices(String),
 }
 
 #[derive(Debug, Clone)]
@@ -497,6 +499,10 @@ impl Query for IoStatistics {
             Subject::Node(uid) => {
                 request.node = format!("nodes/{uid}");
                 request.include_nodes = true;
+            }
+            Subject::Devices(uid) => {
+                request.node = format!("nodes/{uid}");
+                request.devices = true;
             }
         }
         let response = StatisticsServiceClient::new(channel).get_io_statistics(request).await?.into_inner();

@@ -117,7 +117,8 @@ pub(crate) fn io_charts(cx: &Context, statistics: &Reading<GetIoStatisticsRespon
         html! {
             @if !statistics.unreachable_nodes.is_empty() {
                 (callout(Tone::Unknown, html! {
-                    "These figures lack the I/O of unreachable nodes: " (statistics.unreachable_nodes.join(", "))
+                    "No response from " (statistics.unreachable_nodes.join(", ")) ". "
+                    "An unreachable node's I/O is included only up to its last contact."
                 }))
             }
             div.charts {

@@ -12,8 +12,10 @@ use ashlar_control::report::{
 };
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
+use ashlar_volume::data_core::OperationCounts;
 use ashlar_volume::status::DeviceStatus;
 use ashlar_volume::{Platform, ScrubSettings};
+use tokio::sync::watch;
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -64,6 +66,14 @@ fn device_report(
     Some((id, report))
 }
 
+/// The cumulative I/O counters of the node's devices, as the latest poll has found them.
+#[derive(Debug, Clone)]
+pub struct DeviceCounters {
+    pub at: Instant,
+    /// By device UUID. The counters restart when a device is attached again.
+    pub operations: BTreeMap<String, Vec<OperationCounts>>,
+}
+
 /// Owns the report, to which the other parts add their observations.
 pub(crate) struct Reporter<E: Environment> {
     node: Rc<LocalNode<E>>,
@@ -71,6 +81,8 @@ pub(crate) struct Reporter<E: Environment> {
     due: Notify,
     /// When the polled part of the report was last refreshed.
     polled_at: Cell<Option<Instant>>,
+    /// Spares the statistics a poll of their own, which would wake every core.
+    device_counters: watch::Sender<Option<DeviceCounters>>,
 }
 
 impl<E: Environment> Reporter<E> {
@@ -86,7 +98,12 @@ impl<E: Environment> Reporter<E> {
             report: RefCell::new(report),
             due: Notify::new(),
             polled_at: Cell::new(None),
+            device_counters: watch::Sender::new(None),
         }
+    }
+
+    pub(crate) fn watch_device_counters(&self) -> watch::Receiver<Option<DeviceCounters>> {
+        self.device_counters.subscribe()
     }
 
     /// Returns the report with all updates so far. The reference must be dropped before the next update or await.
@@ -139,6 +156,10 @@ impl<E: Environment> Reporter<E> {
 
     async fn collect(&self) -> Result<(), AgentError> {
         let devices = self.node.engine().reporter().device_statuses().await?;
+        self.device_counters.send_replace(Some(DeviceCounters {
+            at: self.node.platform().now(),
+            operations: devices.iter().map(|device| (device.id.clone(), device.operations.clone())).collect(),
+        }));
         let black_holes = self.node.env().black_holes();
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
         for device in &devices {

@@ -1,12 +1,13 @@
-//! The host commands that this node has completed during the last hour, in steps of cluster time.
+//! The host commands and device operations that a node has completed during the last hour, in steps of cluster time.
 //!
 //! A volume has entries only for the steps in which it had commands, and none once it has been idle for an hour. The
 //! totals are kept apart, so that a request for all volumes does not depend on their number.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::ops::RangeBounds;
 use std::time::Duration;
 
-use ashlar_proto::control::v1::{IoCounts, IoSum};
+use ashlar_proto::control::v1::{IoCounts, IoSum, MeasuredStep};
 
 use super::rates;
 
@@ -24,12 +25,13 @@ pub(crate) fn step_start_s(time_ms: u64) -> u64 {
     time_s - time_s % STEP.as_secs()
 }
 
-/// The volumes whose commands are added up.
+/// What is added up: the commands of volumes, or the operations of all devices.
 #[derive(Debug)]
 pub(super) enum Selection {
     All,
     /// By UUID.
     Volumes(BTreeSet<String>),
+    Devices,
 }
 
 impl Selection {
@@ -37,6 +39,7 @@ impl Selection {
         match self {
             Self::All => true,
             Self::Volumes(volumes) => volumes.contains(volume),
+            Self::Devices => false,
         }
     }
 }
@@ -48,6 +51,13 @@ struct Step {
     total: IoCounts,
     /// A volume with commands has no entry, because of [`VOLUMES_MAX`].
     is_incomplete: bool,
+    devices: Option<IoSum>,
+}
+
+impl Step {
+    fn hosts(&self) -> IoSum {
+        IoSum { elapsed_ns: self.measured_ns, counts: Some(self.total) }
+    }
 }
 
 #[derive(Debug)]
@@ -72,7 +82,7 @@ impl History {
             self.expire(start_s);
         }
         let step = self.steps.entry(start_s).or_default();
-        step.measured_ns += elapsed_ns;
+        step.measured_ns = step.measured_ns.saturating_add(elapsed_ns);
         for (volume, load) in loads {
             rates::add(&mut step.total, load);
             if self.volumes.len() >= VOLUMES_MAX && !self.volumes.contains_key(*volume) {
@@ -87,9 +97,20 @@ impl History {
         }
     }
 
+    /// Adds device operations to the step for which [`Self::record`] was last called.
+    pub(super) fn record_devices(&mut self, more: &IoSum) {
+        let Some(step) = self.steps.values_mut().next_back() else { return };
+        let sum = step.devices.get_or_insert_default();
+        sum.elapsed_ns = sum.elapsed_ns.saturating_add(more.elapsed_ns);
+        rates::add(sum.counts.get_or_insert_default(), &more.counts.unwrap_or_default());
+    }
+
     /// Removes the steps that are too old, and those that are in the future because the clock was set back.
     fn expire(&mut self, current_s: u64) {
-        let kept = current_s.saturating_sub(RETENTION_S)..=current_s;
+        self.retain(&(current_s.saturating_sub(RETENTION_S)..=current_s));
+    }
+
+    fn retain(&mut self, kept: &impl RangeBounds<u64>) {
         self.steps.retain(|start_s, _| kept.contains(start_s));
         self.volumes.retain(|_, entries| {
             while entries.front().is_some_and(|entry| !kept.contains(&entry.start_s)) {
@@ -102,12 +123,59 @@ impl History {
         });
     }
 
-    /// Returns the sum of the selected volumes for each step in which it is known, by start.
+    /// Returns the start of the newest step.
+    pub(super) fn latest_start_s(&self) -> Option<u64> {
+        self.steps.keys().next_back().copied()
+    }
+
+    /// Returns up to `count` of the newest steps, oldest first.
+    pub(super) fn latest_steps(&self, count: usize) -> Vec<MeasuredStep> {
+        let mut latest = Vec::new();
+        for (&start_s, step) in self.steps.iter().rev().take(count) {
+            let mut volumes = HashMap::new();
+            for (volume, entries) in &self.volumes {
+                if let Some(entry) = entries.iter().rev().take(count).find(|entry| entry.start_s == start_s) {
+                    volumes.insert(volume.clone(), entry.load);
+                }
+            }
+            latest.push(MeasuredStep {
+                start_s,
+                hosts: Some(step.hosts()),
+                volumes,
+                incomplete: step.is_incomplete,
+                devices: step.devices,
+            });
+        }
+        latest.reverse();
+        latest
+    }
+
+    /// Makes a step that another node has measured the newest. It replaces an earlier copy, which may be partial.
+    pub(super) fn insert(&mut self, measured: &MeasuredStep) {
+        self.retain(&(..measured.start_s));
+        let hosts = measured.hosts.unwrap_or_default();
+        let loads = measured.volumes.iter().map(|(volume, load)| (volume.as_str(), *load)).collect();
+        self.record(measured.start_s.saturating_mul(1000), hosts.elapsed_ns, &loads);
+        if let Some(step) = self.steps.get_mut(&measured.start_s) {
+            step.total = hosts.counts.unwrap_or_default();
+            step.is_incomplete |= measured.incomplete;
+            step.devices = measured.devices;
+        }
+    }
+
+    /// Returns the selected sum for each step in which it is known, by start.
     pub(super) fn sums(&self, selection: &Selection) -> BTreeMap<u64, IoSum> {
-        let Selection::Volumes(selected) = selection else {
-            let total = |step: &Step| IoSum { elapsed_ns: step.measured_ns, counts: Some(step.total) };
-            return self.steps.iter().map(|(start_s, step)| (*start_s, total(step))).collect();
-        };
+        let steps = self.steps.iter();
+        match selection {
+            Selection::All => steps.map(|(start_s, step)| (*start_s, step.hosts())).collect(),
+            Selection::Volumes(selected) => self.volume_sums(selected),
+            Selection::Devices => {
+                steps.filter_map(|(start_s, step)| Some((*start_s, step.devices?))).collect()
+            }
+        }
+    }
+
+    fn volume_sums(&self, selected: &BTreeSet<String>) -> BTreeMap<u64, IoSum> {
         let mut loads = BTreeMap::<u64, IoCounts>::new();
         let mut entry_counts = BTreeMap::<u64, usize>::new();
         for entry in selected.iter().filter_map(|volume| self.volumes.get(volume)).flatten() {
@@ -200,5 +268,23 @@ mod tests {
         assert_eq!(reads(&history, &Selection::All), [(100, VOLUMES_MAX as u64 + 1)]);
         assert_eq!(reads(&history, &only(0)), [(100, 1)]);
         assert!(reads(&history, &only(last)).is_empty());
+    }
+
+    #[test]
+    fn overlapping_copies_count_each_step_once_and_outlast_a_restart() {
+        let mut original = History::default();
+        let mut copy = History::default();
+        for now_s in (100..200).step_by(4) {
+            record(&mut original, now_s, 1..u128::from(now_s % 3 + 1));
+            original.record_devices(&IoSum { elapsed_ns: 1, counts: None });
+            original.latest_steps(2).iter().for_each(|step| copy.insert(step));
+        }
+        for selection in [Selection::All, only(1), only(2), Selection::Devices] {
+            assert_eq!(copy.sums(&selection), original.sums(&selection), "{selection:?}");
+        }
+        let mut restarted = History::default();
+        record(&mut restarted, 300, 1..2);
+        restarted.latest_steps(2).iter().for_each(|step| copy.insert(step));
+        assert_eq!(copy.sums(&only(1)).len(), 11);
     }
 }

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{ReplicaId, VolumeId};
-use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
-use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoKind, PrimaryIo, ReplicaIo};
+use ashlar_io::{BLOCK_BYTES, DiskOperation, PrimaryEpoch};
+use ashlar_proto::control::v1::{DeviceIo, HostIo, Interval, IoCounts, IoKind, IoSum, PrimaryIo, ReplicaIo};
 use ashlar_proto::v1::ThreadLoad;
 use ashlar_reactor::{CoreCounters, ThreadCounters};
 use ashlar_replication::timing::{LaneTiming, LaneTimingKey, RequestKind, Timing};
 use ashlar_target::target::{Counts, Operation};
-use ashlar_volume::data_core::{CoreTimings, PrimaryTimings};
+use ashlar_volume::data_core::{CoreTimings, OperationCounts, PrimaryTimings};
 
 use super::rates;
 use super::sample::{PayloadCounts, Sample, VolumeTimings};
@@ -36,6 +36,7 @@ pub(super) fn between(before: &Sample, after: &Sample) -> Interval {
         threads,
         sent_bytes: sent_bytes(after.payload).saturating_sub(sent_bytes(before.payload)),
         received_bytes: received_bytes(after.payload).saturating_sub(received_bytes(before.payload)),
+        device_total: device_total(before, after),
         ..Interval::default()
     };
     if let (Some(earlier), Some(later)) = (&before.timings, &after.timings) {
@@ -159,6 +160,53 @@ fn host_io(before: &Sample, after: &Sample) -> Vec<HostIo> {
         }
     }
     entries
+}
+
+/// Returns `None` unless the devices were read again between the samples.
+fn device_total(before: &Sample, after: &Sample) -> Option<IoSum> {
+    let before = before.devices.as_ref()?;
+    let after = after.devices.as_ref()?;
+    let elapsed_ns = after.at.as_ns().checked_sub(before.at.as_ns()).filter(|elapsed_ns| *elapsed_ns > 0)?;
+    let mut total = IoCounts::default();
+    for (device, later) in &after.operations {
+        let earlier = before.operations.get(device);
+        if let Some(counts) = earlier.and_then(|earlier| device_counts_between(earlier, later)) {
+            rates::add(&mut total, &counts);
+        }
+    }
+    Some(IoSum { elapsed_ns, counts: Some(total) })
+}
+
+/// Returns `None` if the counters have restarted.
+fn device_counts_between(earlier: &[OperationCounts], later: &[OperationCounts]) -> Option<IoCounts> {
+    let earlier = device_counts(earlier);
+    let later = device_counts(later);
+    Some(IoCounts {
+        reads: increase(earlier.reads, later.reads)?,
+        writes: increase(earlier.writes, later.writes)?,
+        read_bytes: increase(earlier.read_bytes, later.read_bytes)?,
+        written_bytes: increase(earlier.written_bytes, later.written_bytes)?,
+        reads_ns: increase(earlier.reads_ns, later.reads_ns)?,
+        writes_ns: increase(earlier.writes_ns, later.writes_ns)?,
+    })
+}
+
+fn device_counts(operations: &[OperationCounts]) -> IoCounts {
+    let mut counts = IoCounts::default();
+    for OperationCounts { operation, latency, bytes, .. } in operations {
+        let count = latency.buckets.iter().sum();
+        match operation {
+            DiskOperation::Read => {
+                counts = IoCounts { reads: count, read_bytes: *bytes, reads_ns: latency.sum_ns, ..counts };
+            }
+            DiskOperation::Write => {
+                counts =
+                    IoCounts { writes: count, written_bytes: *bytes, writes_ns: latency.sum_ns, ..counts };
+            }
+            _ => {}
+        }
+    }
+    counts
 }
 
 /// A lane's counters are a sum over its open shards, so one that has gone back has not restarted. It is left out.

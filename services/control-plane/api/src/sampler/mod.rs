@@ -17,8 +17,10 @@
 //! | `interval` | the difference between two samples |
 //! | `rates` | sums of host commands, and their rates |
 //! | `recent`, `history` | the periodic samples: the latest interval, and the last hour |
+//! | `copies` | the last hour of two other nodes, which outlasts their failure |
 //! | `requests` | `DescribeLoad`, by which nodes fetch intervals from each other |
 
+pub(crate) mod copies;
 mod history;
 mod interval;
 pub(crate) mod rates;

@@ -1,4 +1,4 @@
-//! Adds up host reads and writes, and converts them to rates and mean latencies.
+//! Adds up reads and writes, and converts them to rates and mean latencies.
 
 use std::collections::BTreeMap;
 

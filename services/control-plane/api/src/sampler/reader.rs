@@ -84,6 +84,7 @@ impl Sampler {
                 background_received: self.network.total_bytes(Direction::Received, TrafficClass::Background),
             },
             target: read_target(&*self.target),
+            devices: self.agent.device_counters(),
             timings: None,
         }
     }

@@ -1,22 +1,28 @@
-//! Keeps the intervals between the periodic samples.
+//! Keeps the intervals between the periodic samples, and the copies of other nodes' histories.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_proto::control::v1::{DescribeLoadResponse, Interval};
+use ashlar_control::ids::NodeId;
+use ashlar_proto::control::v1::{DescribeLoadResponse, Interval, MeasuredStep, StepSums};
 use ashlar_reactor::Instant;
 
-use super::history::{History, STEP, Selection};
+use super::history::{History, RETENTION_S, STEP, Selection};
 use super::sample::Sample;
 use super::{interval, rates};
 
 /// How long the latest interval counts as current. Allows for a late sample.
 const CURRENT_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// The number of steps in each update of a copy. With one update per step, the copy has no gap if one of them fails.
+const COPIED_STEPS: usize = 3;
+
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     /// The latest interval, with its end.
     latest: Option<(Interval, Instant)>,
     history: History,
+    copies: BTreeMap<NodeId, History>,
 }
 
 impl Recent {
@@ -30,6 +36,9 @@ impl Recent {
         }
         let interval = interval::between(before, after);
         self.history.record(now_ms, interval.elapsed_ns, &rates::by_volume(&interval.hosts));
+        if let Some(devices) = &interval.device_total {
+            self.history.record_devices(devices);
+        }
         self.latest = Some((interval, after.at));
     }
 
@@ -42,6 +51,32 @@ impl Recent {
             primary: None,
             ..*interval
         });
-        DescribeLoadResponse { current, steps: self.history.sums(selection).into_iter().collect() }
+        let steps = |history: &History| history.sums(selection).into_iter().collect();
+        let copies =
+            self.copies.iter().map(|(node, copy)| (node.to_string(), StepSums { steps: steps(copy) }));
+        DescribeLoadResponse {
+            current,
+            steps: steps(&self.history),
+            copies: copies.collect(),
+            latest_steps: Vec::new(),
+        }
+    }
+
+    pub(super) fn latest_steps(&self) -> Vec<MeasuredStep> {
+        self.history.latest_steps(COPIED_STEPS)
+    }
+
+    /// Adds the result of [`Self::latest_steps`] on `node` to the copy of its history.
+    pub(super) fn update_copy(&mut self, node: NodeId, steps: &[MeasuredStep]) {
+        let copy = self.copies.entry(node).or_default();
+        for step in steps.iter().take(COPIED_STEPS) {
+            copy.insert(step);
+        }
+    }
+
+    /// Removes the copies that have no step in the last hour.
+    pub(super) fn expire_copies(&mut self, now_ms: u64) {
+        let oldest_s = (now_ms / 1000).saturating_sub(RETENTION_S);
+        self.copies.retain(|_, copy| copy.latest_start_s().is_some_and(|start_s| start_s >= oldest_s));
     }
 }

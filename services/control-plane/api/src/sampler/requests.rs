@@ -44,13 +44,19 @@ impl Sampler {
     /// Implements `ReplicaService.DescribeLoad`.
     pub(crate) async fn describe(&self, period: Period) -> Result<DescribeLoadResponse, Status> {
         match period {
-            Period::Recent(RecentPeriod { all_volumes, volumes }) => {
-                let selection = if all_volumes {
+            Period::Recent(RecentPeriod { all_volumes, volumes, devices }) => {
+                let selection = if devices {
+                    Selection::Devices
+                } else if all_volumes {
                     Selection::All
                 } else {
                     Selection::Volumes(volumes.into_iter().collect())
                 };
                 Ok(self.recent.lock().describe(&selection, ashlar_reactor::clock::read()))
+            }
+            Period::LatestSteps(_) => {
+                let latest_steps = self.recent.lock().latest_steps();
+                Ok(DescribeLoadResponse { latest_steps, ..DescribeLoadResponse::default() })
             }
             Period::Measure(period) => self.measure(&period).await,
         }

@@ -1,5 +1,6 @@
 //! The values of a node's cumulative counters.
 
+use ashlar_agent::DeviceCounters;
 use ashlar_control::ids::VolumeId;
 use ashlar_reactor::stages::Stages;
 use ashlar_reactor::{CoreCounters, Instant, ThreadCounters};
@@ -19,6 +20,8 @@ pub struct Sample {
     pub payload: PayloadCounts,
     /// The counters of a namespace start from zero whenever it is added.
     pub target: Metrics,
+    /// Slightly older than the rest.
+    pub devices: Option<DeviceCounters>,
     /// Read only for a latency breakdown, because each core has to visit all its shards.
     pub timings: Option<VolumeTimings>,
 }

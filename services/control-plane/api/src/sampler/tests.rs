@@ -1,13 +1,17 @@
 //! Tests of the intervals, on samples of a node with one core and at most one volume.
 
-use ashlar_control::ids::{ReplicaId, VolumeId};
-use ashlar_io::PrimaryEpoch;
+use std::collections::BTreeMap;
+
+use ashlar_agent::DeviceCounters;
+use ashlar_control::ids::{NodeId, ReplicaId, VolumeId};
+use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_nvme::ids::{Nqn, Nsid};
-use ashlar_proto::control::v1::{IoCounts, IoKind};
+use ashlar_proto::control::v1::{IoCounts, IoKind, IoSum};
+use ashlar_reactor::latency::Histogram;
 use ashlar_reactor::{CoreCounters, Instant, ThreadCounters};
 use ashlar_replication::timing::{ReplicaTimings, RequestKind, Timing};
 use ashlar_target::target::{Counts, NamespaceMetrics, Operation};
-use ashlar_volume::data_core::{CoreTimings, PrimaryTimings};
+use ashlar_volume::data_core::{CoreTimings, OperationCounts, PrimaryTimings};
 use uuid::Uuid;
 
 use super::history::Selection;
@@ -189,4 +193,51 @@ fn load_is_current_only_for_a_short_time_and_only_the_total_ignores_the_selectio
     assert_eq!(others.total, Some(IoCounts { writes: 8, written_bytes: 8 * 4096, ..IoCounts::default() }));
 
     assert_eq!(recent.describe(&Selection::All, instant(8)).current, None);
+}
+
+/// Returns a sample whose devices were read a second earlier, with the number of writes of each.
+fn with_devices(time_s: u64, writes: &[(&str, u64)]) -> Sample {
+    let mut operations = BTreeMap::new();
+    for (device, count) in writes {
+        let mut latency = Histogram::default();
+        latency.buckets[1] = *count;
+        let counts =
+            OperationCounts { operation: DiskOperation::Write, latency, bytes: count * 4096, failed: 0 };
+        operations.insert((*device).to_owned(), vec![counts]);
+    }
+    Sample { devices: Some(DeviceCounters { at: instant(time_s - 1), operations }), ..sample(time_s, None) }
+}
+
+#[test]
+fn device_operations_count_without_host_commands_and_a_restart_causes_no_spike() {
+    let before = with_devices(2, &[("steady", 10), ("reattached", 500)]);
+    let after = with_devices(4, &[("steady", 18), ("reattached", 3), ("new", 900)]);
+    let mut recent = Recent::default();
+    recent.add(&before, &after, 4000);
+    let response = recent.describe(&Selection::Devices, after.at);
+    let counts = Some(IoCounts { writes: 8, written_bytes: 8 * 4096, ..IoCounts::default() });
+    let expected = IoSum { elapsed_ns: 2_000_000_000, counts };
+    assert_eq!(response.steps[&0], expected);
+    assert_eq!(response.current.and_then(|current| current.device_total), Some(expected));
+
+    let stalled = Sample { devices: after.devices.clone(), ..sample(6, None) };
+    assert_eq!(between(&after, &stalled).device_total, None);
+}
+
+#[test]
+fn copy_of_another_node_follows_the_selection_and_expires_after_an_hour() {
+    let mut original = Recent::default();
+    original.add(&sample(0, None), &sample(2, Some(writes(8, 0))), 2000);
+    let node = NodeId(Uuid::nil());
+    let mut keeper = Recent::default();
+    keeper.update_copy(node, &original.latest_steps());
+    let copied_writes = |keeper: &Recent, selection| {
+        let response = keeper.describe(&selection, instant(3));
+        Some(response.copies.get(&node.to_string())?.steps[&0].counts?.writes)
+    };
+    keeper.expire_copies(3_600_000);
+    assert_eq!(copied_writes(&keeper, Selection::All), Some(8));
+    assert_eq!(copied_writes(&keeper, Selection::Volumes(["other".to_owned()].into())), Some(0));
+    keeper.expire_copies(3_601_000);
+    assert_eq!(copied_writes(&keeper, Selection::All), None);
 }

@@ -109,6 +109,7 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics, management
 
     let _management = management.enter();
     spawn("forwarded", server.serve_with_incoming(ReceiverStream::new(forwarded)));
+    tokio::spawn(crate::sampler::copies::update_periodically(api.clone()));
 
     let limited = || {
         Server::builder().concurrency_limit_per_connection(CONCURRENT_REQUESTS_MAX).timeout(REQUEST_TIMEOUT)

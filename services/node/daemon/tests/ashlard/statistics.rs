@@ -20,7 +20,18 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 
 fn statistics(member: &Member, volume: &str) -> GetIoStatisticsResponse {
     let request =
-        GetIoStatisticsRequest { volume: volume.to_owned(), node: String::new(), include_nodes: true };
+        GetIoStatisticsRequest { volume: volume.to_owned(), include_nodes: true, ..Default::default() };
+    fetch(member, request)
+}
+
+fn device_statistics(member: &Member, node: &str) -> GetIoStatisticsResponse {
+    fetch(
+        member,
+        GetIoStatisticsRequest { node: format!("nodes/{node}"), devices: true, ..Default::default() },
+    )
+}
+
+fn fetch(member: &Member, request: GetIoStatisticsRequest) -> GetIoStatisticsResponse {
     let response = api(&member.dir, async |channel| {
         StatisticsServiceClient::new(channel).get_io_statistics(request).await
     });
@@ -47,6 +58,8 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
     eventually("another node has the history", || statistics(&members[other], "volumes/db"), has_past_writes);
     assert!(has_past_writes(&statistics(&members[other], "")));
     assert!(!has_past_writes(&statistics(&members[other], "volumes/idle")));
+    let of_replica = || device_statistics(&members[other], NAMES[other]);
+    eventually("a node that only has a replica counts its device's writes", of_replica, has_past_writes);
     let is_complete = |node: &NodeLoad| {
         let cores: u32 = node.threads.iter().map(|thread| thread.cores).sum();
         cores == 2 && node.links.iter().filter(|link| link.connected).count() == 2
@@ -88,4 +101,27 @@ fn statistics_and_stale_listings_outlast_the_primary_and_the_quorum() {
         Ok(())
     });
     listed.expect("list without a quorum");
+}
+
+#[test]
+#[ignore = "make test-long: waits for three steps of the history"]
+fn history_outlasts_the_node_that_has_measured_it() {
+    let dir = temp_dir();
+    let mut members = cluster(dir.path(), "");
+    let db = create(&members[0], 3).expect("create volume");
+    let primary = use_volume(&members, &db.subsystem_nqn, Overwrite::any(1));
+    let other = (primary + 1) % 3;
+    // No client can tell when a copy is complete, but each step has an update.
+    let steps = || statistics(&members[other], "volumes/db").samples;
+    eventually("two steps have followed the writes", steps, |steps| {
+        steps.iter().rev().skip(2).filter_map(|sample| sample.rates.as_ref()).any(has_writes)
+    });
+
+    members[primary].kill();
+    let history = || statistics(&members[other], "volumes/db");
+    eventually("the volume's history remains", history, |seen| {
+        seen.unreachable_nodes == [NAMES[primary]] && has_past_writes(seen)
+    });
+    let of_devices = || device_statistics(&members[other], NAMES[primary]);
+    eventually("the history of the primary's devices remains", of_devices, has_past_writes);
 }

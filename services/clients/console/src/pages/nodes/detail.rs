@@ -36,9 +36,10 @@ pub(super) async fn show(cx: Context, Path(uid): Path<String>) -> Response {
 }
 
 async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Page {
-    let (cluster, io, operations, devices, disks) = tokio::join!(
+    let (cluster, io, device_io, operations, devices, disks) = tokio::join!(
         cx.read(query::Cluster),
         cx.read(query::IoStatistics { subject: Subject::Node(node.uid.clone()) }),
+        cx.read(query::IoStatistics { subject: Subject::Devices(node.uid.clone()) }),
         cx.read(query::Operations),
         cx.read(query::Devices),
         cx.read(query::Disks),
@@ -53,7 +54,14 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
                 (summary::notices(node))
                 @if !node.conditions.is_empty() { (card("Problems", conditions(&node.conditions, freshness))) }
                 @if !operations.is_empty() { (card("Operations", view::operations(&operations))) }
-                (io_charts(cx, &io))
+                (card("Device I/O", html! {
+                    p.muted { "All reads and writes of this node's devices: replicas, metadata and background work." }
+                    (io_charts(cx, &device_io))
+                }))
+                (card("Host I/O", html! {
+                    p.muted { "The commands of the volumes whose primary is this node." }
+                    (io_charts(cx, &io))
+                }))
                 div.grid-2 {
                     (card("Load", load::threads(load)))
                     (card("Links", load::links(load)))

@@ -1,7 +1,7 @@
 //! A node's current load: its I/O, its data threads and its links to other nodes.
 
 use ashlar_client::units::{format_bytes, format_rate};
-use ashlar_proto::v1::{GetIoStatisticsResponse, LinkLoad, Node, NodeLoad, ThreadLoad};
+use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates, LinkLoad, Node, NodeLoad, ThreadLoad};
 use maud::{Markup, html};
 
 use super::summary::unknown;
@@ -45,18 +45,21 @@ fn bandwidth(bytes_per_second: Option<f64>) -> Markup {
     bytes_per_second.map_or_else(unknown, |rate| html! { (format_bytes(rate as u64)) "/s" })
 }
 
-/// The three figures on a node's card.
+fn iops(rates: Option<&IoRates>) -> Markup {
+    rates.map_or_else(unknown, |rates| html! { (format_rate(rates.read_iops + rates.write_iops)) })
+}
+
+/// The three figures on a node's card. A node that only has replicas is busy without any host I/O.
 pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
-    let io = load.and_then(|load| load.io.as_ref());
     html! {
         dl.node-figures {
             div {
-                dt { "Host IOPS" }
-                dd { @if let Some(io) = io { (format_rate(io.read_iops + io.write_iops)) } @else { (unknown()) } }
+                dt { "Device IOPS" }
+                dd { (iops(load.and_then(|load| load.device_io.as_ref()))) }
             }
             div {
-                dt { "Throughput" }
-                dd { (bandwidth(io.map(|io| io.read_bytes_per_second + io.write_bytes_per_second))) }
+                dt { "Host IOPS" }
+                dd { (iops(load.and_then(|load| load.io.as_ref()))) }
             }
             div {
                 dt { "Thread load" }
@@ -175,5 +178,13 @@ mod tests {
         let load = node_with(&[0.1, 1.0, 0.1]);
         assert_eq!(threads(Some(&load)).into_string().matches("saturated").count(), 1);
         assert!(figures(Some(&load)).into_string().contains("Saturated"));
+    }
+
+    #[test]
+    fn node_that_only_has_replicas_does_not_look_idle() {
+        let device_io = Some(IoRates { write_iops: 750.0, ..IoRates::default() });
+        let load = NodeLoad { io: Some(IoRates::default()), device_io, ..NodeLoad::default() };
+        let card = figures(Some(&load)).into_string();
+        assert!(card.contains("<dt>Device IOPS</dt><dd>750</dd>"), "{card}");
     }
 }

@@ -1,17 +1,25 @@
 //! Adds up the responses of the nodes.
 //!
-//! Each command is counted by the one node that has served it, so the sum stays right across a failover. A node's
-//! history is lost when it stops, however. The remaining commands are reported, but their absence proves nothing: a
-//! step is reported as idle only if every node that may have served the volumes has measured it or was down.
+//! Each command is counted by the one node that has served it, so the sum stays right across a failover. When a node
+//! stops, only what other nodes have copied of its history remains. If a part is lost, the remaining commands are
+//! reported, but their absence proves nothing: a step is reported as idle only if every node that may have served the
+//! volumes has measured it or was down.
 
 use std::collections::BTreeMap;
 
-use ashlar_proto::control::v1::{DescribeLoadResponse, Interval, IoSum};
+use ashlar_proto::control::v1::{DescribeLoadResponse, Interval, IoSum, StepSums};
 use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates, IoSample, NodeLoad};
 
 use crate::convert::timestamp;
 use crate::sampler::rates::{self, RateSum};
 use crate::sampler::{RETENTION_S, STEP, step_start_s};
+
+/// Whose reads and writes the statistics count.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Source {
+    Hosts,
+    Devices,
+}
 
 /// What is known about the commands that one node has served.
 #[derive(Debug)]
@@ -23,20 +31,27 @@ pub(super) struct NodeIo {
     pub(super) down_since_s: Option<u64>,
     /// `None` if the node was not asked, or has not responded.
     pub(super) response: Option<DescribeLoadResponse>,
+    /// What other nodes have of its history.
+    pub(super) copies: Vec<StepSums>,
 }
 
-/// Returns the sum of the interval that `select` takes from each response, unless it is unknown. The interval has begun
+impl NodeIo {
+    /// Returns the most complete record of a step. A copy may have been made while the step was in progress.
+    fn step(&self, start_s: u64) -> Option<IoSum> {
+        let own = self.response.iter().map(|response| &response.steps);
+        let records = own.chain(self.copies.iter().map(|copy| &copy.steps));
+        records.filter_map(|steps| steps.get(&start_s)).max_by_key(|sum| sum.elapsed_ns).copied()
+    }
+}
+
+/// Returns the sum of the interval that `select` takes from each node, unless it is unknown. The interval has begun
 /// at `start_s`.
-fn sum(
-    nodes: &[NodeIo],
-    start_s: u64,
-    select: impl Fn(&DescribeLoadResponse) -> Option<IoSum>,
-) -> Option<IoRates> {
+fn sum(nodes: &[NodeIo], start_s: u64, select: impl Fn(&NodeIo) -> Option<IoSum>) -> Option<IoRates> {
     let mut sum = RateSum::default();
     let mut is_measured = false;
     let mut is_complete = true;
     for node in nodes {
-        if let Some(interval) = node.response.as_ref().and_then(&select) {
+        if let Some(interval) = select(node) {
             sum.add(&interval.counts.unwrap_or_default(), interval.elapsed_ns);
             is_measured = true;
         } else if node.may_have_served && node.down_since_s.is_none_or(|since_s| since_s > start_s) {
@@ -46,9 +61,14 @@ fn sum(
     (is_measured && (is_complete || !sum.is_idle())).then(|| sum.rates())
 }
 
-fn current_sum(response: &DescribeLoadResponse) -> Option<IoSum> {
-    let current = response.current.as_ref()?;
-    Some(IoSum { elapsed_ns: current.elapsed_ns, counts: Some(rates::total(&current.hosts)) })
+fn current_sum(node: &NodeIo, source: Source) -> Option<IoSum> {
+    let current = node.response.as_ref()?.current.as_ref()?;
+    match source {
+        Source::Hosts => {
+            Some(IoSum { elapsed_ns: current.elapsed_ns, counts: Some(rates::total(&current.hosts)) })
+        }
+        Source::Devices => current.device_total,
+    }
 }
 
 fn current_volumes(nodes: &[NodeIo]) -> BTreeMap<&str, RateSum> {
@@ -61,13 +81,18 @@ fn current_volumes(nodes: &[NodeIo]) -> BTreeMap<&str, RateSum> {
     volumes
 }
 
+fn rates_of(sum: IoSum) -> IoRates {
+    let mut rates = RateSum::default();
+    rates.add(&sum.counts.unwrap_or_default(), sum.elapsed_ns);
+    rates.rates()
+}
+
 /// Returns the load of a node, without its name and links.
 pub(super) fn node_load(current: &Interval) -> NodeLoad {
-    let mut io = RateSum::default();
-    io.add(&current.total.unwrap_or_default(), current.elapsed_ns);
     NodeLoad {
         threads: current.threads.clone(),
-        io: Some(io.rates()),
+        io: Some(rates_of(IoSum { elapsed_ns: current.elapsed_ns, counts: current.total })),
+        device_io: current.device_total.map(rates_of),
         sent_bytes_per_second: Some(rates::per_second(current.sent_bytes, current.elapsed_ns)),
         received_bytes_per_second: Some(rates::per_second(current.received_bytes, current.elapsed_ns)),
         ..NodeLoad::default()
@@ -76,11 +101,11 @@ pub(super) fn node_load(current: &Interval) -> NodeLoad {
 
 /// Returns the statistics at cluster time `now_ms`. The step in progress is left out, because only some nodes may have
 /// begun it.
-pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
+pub(super) fn merge(nodes: &[NodeIo], source: Source, now_ms: u64) -> GetIoStatisticsResponse {
     let end_s = step_start_s(now_ms);
     let mut samples = Vec::new();
     for start_s in (end_s.saturating_sub(RETENTION_S)..end_s).step_by(STEP.as_secs() as usize) {
-        if let Some(rates) = sum(nodes, start_s, |response| response.steps.get(&start_s).copied()) {
+        if let Some(rates) = sum(nodes, start_s, |node| node.step(start_s)) {
             samples.push(IoSample { time: Some(timestamp(start_s)), rates: Some(rates) });
         }
     }
@@ -88,7 +113,7 @@ pub(super) fn merge(nodes: &[NodeIo], now_ms: u64) -> GetIoStatisticsResponse {
     let unmeasured =
         nodes.iter().filter(|node| node.response.as_ref().is_none_or(|response| response.current.is_none()));
     GetIoStatisticsResponse {
-        current: sum(nodes, now_ms / 1000, current_sum),
+        current: sum(nodes, now_ms / 1000, |node| current_sum(node, source)),
         samples,
         step: STEP.try_into().ok(),
         unreachable_nodes: unreachable.map(|node| node.name.clone()).collect(),
@@ -120,27 +145,33 @@ mod tests {
     }
 
     fn silent() -> NodeIo {
-        NodeIo { name: "silent".to_owned(), may_have_served: true, down_since_s: None, response: None }
+        NodeIo {
+            name: "silent".to_owned(),
+            may_have_served: true,
+            down_since_s: None,
+            response: None,
+            copies: Vec::new(),
+        }
     }
 
     /// A node that is idle now, with the number of reads in each step.
     fn responding(steps: &[(u64, u64)]) -> NodeIo {
         let steps = steps.iter().map(|(start_s, reads)| (*start_s, step(*reads))).collect();
         let current = Interval { elapsed_ns: 2_000_000_000, ..Interval::default() };
-        let response = DescribeLoadResponse { current: Some(current), steps };
+        let response = DescribeLoadResponse { current: Some(current), steps, ..Default::default() };
         NodeIo { response: Some(response), ..silent() }
     }
 
     fn read_iops(nodes: &[NodeIo]) -> Vec<(i64, f64)> {
         let point = |sample: &IoSample| Some((sample.time?.seconds, sample.rates?.read_iops));
-        merge(nodes, NOW_MS).samples.iter().filter_map(point).collect()
+        merge(nodes, Source::Hosts, NOW_MS).samples.iter().filter_map(point).collect()
     }
 
     #[test]
     fn rates_add_up_and_latency_is_weighted_by_commands() {
         let nodes =
             [serving(2, IoKind::Read, 30, 30_000_000_000), serving(1, IoKind::Read, 10, 50_000_000_000)];
-        let merged = merge(&nodes, NOW_MS);
+        let merged = merge(&nodes, Source::Hosts, NOW_MS);
         let expected = IoRates { read_iops: 25.0, read_latency_seconds: Some(2.0), ..IoRates::default() };
         assert_eq!(merged.current, Some(expected));
         assert_eq!(merged.volumes["db"], expected);
@@ -148,7 +179,7 @@ mod tests {
 
     #[test]
     fn flushes_have_no_rates() {
-        let merged = merge(&[serving(2, IoKind::Flush, 30, 1000)], NOW_MS);
+        let merged = merge(&[serving(2, IoKind::Flush, 30, 1000)], Source::Hosts, NOW_MS);
         assert_eq!(merged.current, Some(IoRates::default()));
         assert!(merged.volumes.is_empty());
     }
@@ -175,12 +206,12 @@ mod tests {
         let survivor = || responding(&[(100, 0), (110, 0), (120, 50), (130, 0)]);
         let nodes = [survivor(), silent()];
         assert_eq!(read_iops(&nodes), [(120, 5.0)]);
-        assert_eq!(merge(&nodes, NOW_MS).current, None);
-        assert_eq!(merge(&nodes, NOW_MS).unreachable_nodes, ["silent"]);
+        assert_eq!(merge(&nodes, Source::Hosts, NOW_MS).current, None);
+        assert_eq!(merge(&nodes, Source::Hosts, NOW_MS).unreachable_nodes, ["silent"]);
 
         let nodes = [survivor(), NodeIo { down_since_s: Some(115), ..silent() }];
         assert_eq!(read_iops(&nodes), [(120, 5.0), (130, 0.0)]);
-        assert_eq!(merge(&nodes, NOW_MS).current, Some(IoRates::default()));
+        assert_eq!(merge(&nodes, Source::Hosts, NOW_MS).current, Some(IoRates::default()));
 
         let restarted = responding(&[(130, 0)]);
         assert_eq!(read_iops(&[survivor(), restarted]), [(120, 5.0), (130, 0.0)]);
@@ -193,15 +224,29 @@ mod tests {
     fn node_that_has_just_started_is_unmeasured_but_not_unreachable() {
         let response = Some(DescribeLoadResponse::default());
         let started = NodeIo { name: "started".to_owned(), response, ..silent() };
-        let merged = merge(&[serving(2, IoKind::Read, 30, 0), started, silent()], NOW_MS);
+        let merged = merge(&[serving(2, IoKind::Read, 30, 0), started, silent()], Source::Hosts, NOW_MS);
         assert_eq!(merged.unreachable_nodes, ["silent"]);
         assert_eq!(merged.unmeasured_nodes, ["started", "silent"]);
     }
 
     #[test]
     fn nothing_is_known_without_a_response() {
-        let merged = merge(&[NodeIo { down_since_s: Some(0), ..silent() }], NOW_MS);
+        let merged = merge(&[NodeIo { down_since_s: Some(0), ..silent() }], Source::Hosts, NOW_MS);
         assert_eq!(merged.current, None);
         assert!(merged.samples.is_empty());
+    }
+
+    #[test]
+    fn copies_fill_in_for_a_node_that_is_down_or_has_restarted_and_count_once() {
+        let partial = IoSum { elapsed_ns: 2_000_000_000, ..step(2) };
+        let copies = vec![
+            StepSums { steps: [(100, step(70)), (110, partial)].into() },
+            StepSums { steps: [(100, step(70)), (110, step(90))].into() },
+        ];
+        let survivor = || responding(&[(100, 0), (110, 0), (120, 0), (130, 0)]);
+        let down = NodeIo { down_since_s: Some(125), copies: copies.clone(), ..silent() };
+        assert_eq!(read_iops(&[survivor(), down]), [(100, 7.0), (110, 9.0), (130, 0.0)]);
+        let restarted = NodeIo { copies, ..responding(&[(130, 10)]) };
+        assert_eq!(read_iops(&[survivor(), restarted]), [(100, 7.0), (110, 9.0), (130, 1.0)]);
     }
 }

@@ -5,7 +5,7 @@
 
 mod merge;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::cluster::ControlMember;
@@ -14,7 +14,7 @@ use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::{State, replicas};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::control::v1::describe_load_request::Period;
-use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod};
+use ashlar_proto::control::v1::{DescribeLoadResponse, RecentPeriod, StepSums};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::statistics_service_server::StatisticsService;
 use ashlar_proto::v1::{GetIoStatisticsRequest, GetIoStatisticsResponse, LinkLoad, NodeLoad};
@@ -22,7 +22,7 @@ use ashlar_workflows::lookup::{find_node, resolve_in, resource_id};
 use futures_util::future::join_all;
 use tonic::{Request, Response, Status};
 
-use self::merge::{NodeIo, merge, node_load};
+use self::merge::{NodeIo, Source, merge, node_load};
 use crate::context::Api;
 use crate::sampler::requests::fetch_load;
 
@@ -105,10 +105,10 @@ async fn selected_nodes(api: &Api, state: &State, name: &str) -> Result<Vec<Node
 /// Selects all volumes that the caller's listings include.
 fn volumes_in_scope(api: &Api, state: &State) -> RecentPeriod {
     if api.scope.project().is_none() {
-        return RecentPeriod { all_volumes: true, volumes: Vec::new() };
+        return RecentPeriod { all_volumes: true, ..RecentPeriod::default() };
     }
     let listed = api.scope.volumes(state).filter(|(_, volume)| api.scope.lists(volume.project()));
-    RecentPeriod { all_volumes: false, volumes: listed.map(|(id, _)| id.to_string()).collect() }
+    RecentPeriod { volumes: listed.map(|(id, _)| id.to_string()).collect(), ..RecentPeriod::default() }
 }
 
 /// Returns `None` if the node does not respond. Another node that is known to be down is not asked.
@@ -124,40 +124,70 @@ async fn fetch_recent(
     fetch_load(api, &observation.state, node, Period::Recent(selection.clone()), NODE_TIMEOUT).await
 }
 
+/// Groups the copies in `responses` by the UUID of the node that they describe.
+fn take_copies<'a>(
+    responses: impl Iterator<Item = &'a mut DescribeLoadResponse>,
+) -> BTreeMap<String, Vec<StepSums>> {
+    let mut copies = BTreeMap::<String, Vec<StepSums>>::new();
+    for (node, copy) in responses.flat_map(|response| std::mem::take(&mut response.copies)) {
+        copies.entry(node).or_default().push(copy);
+    }
+    copies
+}
+
 #[tonic::async_trait]
 impl StatisticsService for Api {
     async fn get_io_statistics(
         &self,
         request: Request<GetIoStatisticsRequest>,
     ) -> Result<Response<GetIoStatisticsResponse>, Status> {
-        let GetIoStatisticsRequest { volume, node, include_nodes } = request.into_inner();
-        if include_nodes {
+        let GetIoStatisticsRequest { volume, node, include_nodes, devices } = request.into_inner();
+        if include_nodes || devices {
             self.scope.check_unlimited("read the load of nodes")?;
         }
+        if devices && !volume.is_empty() {
+            return Err(Reason::InvalidField.status("devices cannot be combined with volume"));
+        }
+        let source = if devices { Source::Devices } else { Source::Hosts };
         let observation = current_observation(self).await?;
         let state = &observation.state;
         let nodes = selected_nodes(self, state, &node).await?;
         let (selection, serving) = if volume.is_empty() {
-            (volumes_in_scope(self, state), BTreeSet::from_iter(nodes.iter().copied()))
+            (
+                RecentPeriod { devices, ..volumes_in_scope(self, state) },
+                BTreeSet::from_iter(nodes.iter().copied()),
+            )
         } else {
             let key = resource_id("volumes", &volume)?;
             let id = look_up(self, state, |state| resolve_in(state, &self.scope, key)).await?;
-            (RecentPeriod { all_volumes: false, volumes: vec![id.to_string()] }, serving_nodes(state, id))
+            (
+                RecentPeriod { volumes: vec![id.to_string()], ..RecentPeriod::default() },
+                serving_nodes(state, id),
+            )
         };
-        let calls =
-            Vec::from_iter(nodes.iter().map(|node| fetch_recent(self, &observation, *node, &selection)));
-        let responses = join_all(calls).await;
+        // Any node may have a copy of a selected node's history.
+        let calls = Vec::from_iter(
+            state.nodes.keys().map(|node| fetch_recent(self, &observation, *node, &selection)),
+        );
+        let mut responses = BTreeMap::from_iter(state.nodes.keys().copied().zip(join_all(calls).await));
+        let mut copies = take_copies(responses.values_mut().flatten());
         let mut parts = Vec::new();
         let mut loads = Vec::new();
-        for (node, response) in nodes.into_iter().zip(responses) {
+        for node in nodes {
+            let response = responses.remove(&node).flatten();
             let name = state.node_name(node);
             if include_nodes && let Some(response) = &response {
                 let load = response.current.as_ref().map(node_load).unwrap_or_default();
                 loads.push(NodeLoad { node: name.clone(), links: links(&observation, node), ..load });
             }
-            let down_since_s = down_since_s(&observation, node);
-            parts.push(NodeIo { name, may_have_served: serving.contains(&node), down_since_s, response });
+            parts.push(NodeIo {
+                name,
+                may_have_served: serving.contains(&node),
+                down_since_s: down_since_s(&observation, node),
+                response,
+                copies: copies.remove(&node.to_string()).unwrap_or_default(),
+            });
         }
-        Ok(Response::new(GetIoStatisticsResponse { nodes: loads, ..merge(&parts, now_ms()) }))
+        Ok(Response::new(GetIoStatisticsResponse { nodes: loads, ..merge(&parts, source, now_ms()) }))
     }
 }

@@ -226,6 +226,7 @@ fn names_capacity_and_groups_are_per_project() {
     assert_eq!(reason(as_red("VolumeService/CreateVolume", volume("big", 28))), Some(Reason::QuotaExceeded));
     as_red("VolumeService/CreateVolume", volume("logs", 4)).expect("create volume");
     assert!(is_refused(&as_red("StatisticsService/GetIoStatistics", json!({ "include_nodes": true }))));
+    assert!(is_refused(&as_red("StatisticsService/GetIoStatistics", json!({ "devices": true }))));
 
     let get = |caller: &Caller, name: &str| {
         fixture.call(caller, "VolumeService/GetVolume", json!({ "name": format!("volumes/{name}") }))
