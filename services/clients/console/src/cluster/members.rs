@@ -179,7 +179,13 @@ impl Members {
                 others.push(Member::new(Endpoint::Credential(pinned)));
             }
         }
-        *roster = Roster { alternatives, others, current: Arc::clone(&self.endpoint) };
+        // A file leads to another member with each connection. A probe could then succeed on one member, while a read
+        // still waits for another that is frozen.
+        let preferred = match (&alternatives, others.first()) {
+            (Alternatives::SameCredential(_), Some(first)) => first,
+            _ => &self.endpoint,
+        };
+        *roster = Roster { current: Arc::clone(preferred), alternatives, others };
     }
 
     fn current(&self) -> Arc<Member> {
@@ -196,8 +202,9 @@ impl Members {
         if others.is_empty() {
             return None;
         }
+        let socket = self.has_standby().then(|| Arc::clone(&self.endpoint));
         let mut candidates = vec![Arc::clone(preferred)];
-        for member in std::iter::once(Arc::clone(&self.endpoint)).chain(others) {
+        for member in socket.into_iter().chain(others) {
             if !Arc::ptr_eq(&member, preferred) {
                 candidates.push(member);
             }
@@ -301,8 +308,9 @@ impl Members {
         identity: &Identity,
         rpc: impl FnOnce(Channel) -> F,
     ) -> Result<Answer<T>, Status> {
-        let current = self.current();
-        let member = self.best(&current, identity).await.unwrap_or(current);
+        let best = self.best(&self.current(), identity).await;
+        // The endpoint tries all addresses, for longer than a probe does.
+        let member = best.unwrap_or_else(|| Arc::clone(&self.endpoint));
         member.read(identity, rpc).await
     }
 
@@ -336,6 +344,21 @@ mod tests {
             }
         });
         choose(probes.into(), head_start).await
+    }
+
+    #[test]
+    fn reads_with_a_credential_go_to_a_member_with_a_single_address() {
+        let members = Members::new("console.json".into());
+        let credential = Credential {
+            addresses: vec!["a:4421".to_owned(), "b:4421".to_owned()],
+            ca_certificate: String::new(),
+            certificate: String::new(),
+            key: String::new(),
+        };
+        members.set_alternatives(Alternatives::SameCredential(credential.clone()));
+        assert!(Arc::ptr_eq(&members.current(), &members.roster.lock().others[0]));
+        members.set_alternatives(Alternatives::Standby(credential));
+        assert!(Arc::ptr_eq(&members.current(), &members.endpoint));
     }
 
     #[tokio::test]
