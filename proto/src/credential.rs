@@ -14,7 +14,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Request, Status};
 
-use crate::delegation::Delegation;
+use crate::login::Login;
 use crate::names::Name;
 use crate::project::PROJECT_HEADER;
 use crate::trace;
@@ -22,11 +22,11 @@ use crate::trace;
 /// A connection to the API.
 pub type Channel = InterceptedService<tonic::transport::Channel, RequestHeaders>;
 
-/// Adds the trace context, the selected project and any delegation to every request.
+/// Adds the trace context, the selected project and any login to every request.
 #[derive(Debug, Clone, Default)]
 pub struct RequestHeaders {
     project: Option<Name>,
-    delegation: Option<Delegation>,
+    login: Option<Login>,
 }
 
 impl Interceptor for RequestHeaders {
@@ -36,8 +36,8 @@ impl Interceptor for RequestHeaders {
             let value = project.as_str().parse().expect("a name is a valid header value");
             request.metadata_mut().insert(PROJECT_HEADER, value);
         }
-        if let Some(delegation) = &self.delegation {
-            let (key, value) = delegation.header();
+        if let Some(login) = &self.login {
+            let (key, value) = login.header();
             request.metadata_mut().insert(key, value);
         }
         Ok(request)
@@ -90,9 +90,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns a channel whose calls are made as the signer of `delegation`, or else as the connection's own client.
-    pub fn channel(&self, delegation: Option<&Delegation>) -> Channel {
-        let headers = RequestHeaders { project: self.project.clone(), delegation: delegation.cloned() };
+    /// Returns a channel whose calls are made for the user of `login`, or else as the connection's own client.
+    pub fn channel(&self, login: Option<&Login>) -> Channel {
+        let headers = RequestHeaders { project: self.project.clone(), login: login.cloned() };
         InterceptedService::new(self.transport.clone(), headers)
     }
 }

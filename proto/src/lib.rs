@@ -2,10 +2,10 @@
 //! reasons, client connections, readiness checks and trace propagation.
 
 pub mod credential;
-pub mod delegation;
 pub mod device_path;
 mod json;
 pub mod limits;
+pub mod login;
 pub mod names;
 pub mod project;
 pub mod readiness;

@@ -66,10 +66,12 @@ reasons! {
     AddressUnusable = "ADDRESS_UNUSABLE", FailedPrecondition;
     /// The member is the only voter.
     LastMember = "LAST_MEMBER", FailedPrecondition;
-    /// The client certificate matches no credential, or the credential has expired or been deleted.
+    /// The client certificate matches no credential, or the credential or login has expired or been deleted.
     BadCredential = "BAD_CREDENTIAL", Unauthenticated;
     /// The credential's role does not permit the call.
     NotAllowed = "NOT_ALLOWED", PermissionDenied;
+    /// A web console may make the call only shortly after its user has logged in.
+    LoginTooOld = "LOGIN_TOO_OLD", PermissionDenied;
     /// The control plane has no leader, so changes are blocked.
     NoLeader = "NO_LEADER", Unavailable;
     /// The member was removed from the cluster.

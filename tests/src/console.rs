@@ -43,10 +43,19 @@ impl Console {
     /// Starts a console for all users, with a self-signed certificate. `credential` must have the role `console`.
     #[must_use]
     pub fn shared(credential: &Path) -> Self {
-        let address = free_port().expect("reserve port").to_string();
+        Self::shared_at(credential, &free_port().expect("reserve port").to_string())
+    }
+
+    fn shared_at(credential: &Path, address: &str) -> Self {
         let mut command = ashlar();
-        command.args(["console", "--listen", &address, "--api"]).arg(credential);
+        command.args(["console", "--listen", address, "--api"]).arg(credential);
         Self::start(command, format!("https://{address}"))
+    }
+
+    /// Stops a shared console, and starts another at the same address.
+    pub fn restart(&mut self, credential: &Path) {
+        self.stop();
+        *self = Self::shared_at(credential, self.origin.trim_start_matches("https://"));
     }
 
     fn start(mut command: Command, origin: String) -> Self {

@@ -28,7 +28,7 @@ impl From<Channel> for Client {
     }
 }
 
-/// The calls carry the trace context, but no project or delegation.
+/// The calls carry the trace context, but no project or login.
 impl From<tonic::transport::Channel> for Client {
     fn from(transport: tonic::transport::Channel) -> Self {
         Channel::new(transport, RequestHeaders::default()).into()

@@ -182,7 +182,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const ALLOWED_DEV_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-target", &["ashlar-initiator", "ashlar-test-backends"]),
     ("ashlar-initiator", &["ashlar-target", "ashlar-test-backends"]),
-    ("ashlar-node", &["ashlar-client", "ashlar-initiator", "ashlar-tests"]),
+    ("ashlar-node", &["ashlar-initiator", "ashlar-tests"]),
     ("ashlar-cli", &["ashlar-target", "ashlar-test-backends", "ashlar-tests"]),
     ("ashlar-csi", &["ashlar-store"]),
     ("ashlar-store", &["ashlar-sim"]),

@@ -1,18 +1,16 @@
 //! A console that serves several users over TLS, each with their own credential.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread;
 use std::time::Instant;
 
 use ashlar_tests::cluster::{Cluster, configuration};
-use ashlar_tests::command::wait_until;
+use ashlar_tests::command::{ashlar, wait_until};
 use ashlar_tests::console::{Console, Visitor};
 use ashlar_tests::metrics::api_calls;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
-use serde_json::Value;
 
 use super::fixture::{CREATE_VOLUME, audited_creation, credential, run, volume_inputs};
 
@@ -96,15 +94,7 @@ fn used_forged_expired_and_revoked_logins_get_nothing() {
     assert_eq!(lasting.get("/volumes").status, 200);
     assert_eq!(console.visitor().log_in(&link).status, 401);
 
-    // Alice's certificate is public, and it is the key of her cache.
-    let read = |path: &Path| {
-        serde_json::from_slice::<Value>(&fs::read(path).expect("read file")).expect("parse JSON")
-    };
-    let mut forged = read(&bob);
-    forged["certificate"] = read(&alice)["certificate"].take();
-    let forged_path = bob.with_file_name("forged.json");
-    fs::write(&forged_path, forged.to_string()).expect("write file");
-    let forged_link = console.link_for(&forged_path, "1h");
+    let forged_link = format!("{}/login?token={}", console.origin, "0".repeat(32));
     let genuine_link = console.link_for(&alice, "1h");
     // More than the console verifies at once. None may be turned away unverified.
     thread::scope(|scope| {
@@ -121,6 +111,14 @@ fn used_forged_expired_and_revoked_logins_get_nothing() {
         brief.get("/volumes").status == 401
     });
 
+    // Another console, even with the same credential, accepts neither the link nor the cookie.
+    let twin = Console::shared(&alice.with_file_name("web.json"));
+    assert_eq!(twin.visitor().log_in(&console.link_for(&alice, "1h")).status, 401);
+    let mut thief = twin.log_in(&twin.link_for(&bob, "1h"));
+    let (_, secret) = lasting.cookie.split_once('=').expect("cookie has a value");
+    thief.cookie = format!("{}={secret}", thief.cookie.split_once('=').expect("cookie has a name").0);
+    assert_eq!(thief.get("/volumes").status, 401);
+
     let viewer = site.log_in(&bob);
     let unused = console.link_for(&alice, "1h");
     run(cluster, "credential delete alice");
@@ -131,7 +129,75 @@ fn used_forged_expired_and_revoked_logins_get_nothing() {
     wait_until("all sessions end with the console's credential", || viewer.get("/volumes").status == 401);
 
     let (_, token) = link.split_once("token=").expect("link has a token");
-    assert!(!console.log().contains(token) && !cluster.nodes[0].log().contains(token));
+    for secret in [token, secret] {
+        assert!(!console.log().contains(secret) && !cluster.nodes[0].log().contains(secret));
+    }
+}
+
+fn login_names(cluster: &Cluster) -> Vec<String> {
+    let listing = run(cluster, "credential list");
+    listing.split_whitespace().filter(|word| word.starts_with("login.")).map(str::to_owned).collect()
+}
+
+#[test]
+fn login_is_revoked_by_its_deletion_a_logout_or_the_next_login_of_its_browser() {
+    let site = Site::start();
+    let alice = credential(&site.cluster, "alice", "--role admin");
+    let deleted = site.log_in(&alice);
+    let name = login_names(&site.cluster).pop().expect("the login is listed");
+    let mut other = site.log_in(&alice);
+    assert_eq!(deleted.get("/volumes").status, 200);
+    run(&site.cluster, &format!("credential delete {name}"));
+    wait_until("the deleted login ends", || deleted.get("/volumes").status == 401);
+    assert_eq!(other.get("/volumes").status, 200);
+
+    let before = login_names(&site.cluster);
+    assert_eq!(other.log_in(&site.console.link_for(&alice, "1h")).status, 303);
+    let after = login_names(&site.cluster);
+    assert!(after.len() == 1 && after != before, "{before:?}, then {after:?}");
+
+    let reply = other.post("/logout", &other.fill("/", &[]), &[]);
+    assert!(reply.body.contains("Your session has ended"), "{}", reply.body);
+    assert!(login_names(&site.cluster).is_empty());
+    assert_eq!(other.get("/volumes").status, 401);
+}
+
+#[test]
+fn login_outlasts_the_quorum_and_a_restart_of_the_console() {
+    let mut cluster = Cluster::start(3);
+    let own = credential(&cluster, "web", "--role console");
+    let alice = credential(&cluster, "alice", "--role admin");
+    let mut console = Console::shared(&own);
+    let mut lasting = console.visitor();
+    let cookie = lasting.log_in(&console.link_for(&alice, "4weeks")).header("set-cookie").to_owned();
+    let (_, max_age) = cookie.split_once("Max-Age=").expect("the cookie outlasts the browser");
+    assert!(max_age.parse::<u64>().expect("parse seconds") > 27 * 24 * 3600, "{cookie}");
+    let leaving = console.log_in(&console.link_for(&alice, "1h"));
+    let form = leaving.fill("/", &[]);
+    let unused = console.link_for(&alice, "1h");
+    // This read also brings the node that remains up to date.
+    assert_eq!(login_names(&cluster).len(), 3);
+
+    for node in &mut cluster.nodes[1..] {
+        node.suspend().expect("suspend node");
+    }
+    console.restart(&own);
+    lasting.wait_for("/", "NoLeader");
+    let refused = ashlar().args(["console", "login", &console.origin, "--api"]).arg(&alice).output();
+    let refusal = String::from_utf8_lossy(&refused.expect("run command").stderr).into_owned();
+    assert!(refusal.contains("no quorum") && refusal.contains("`ashlar console` on a node"), "{refusal}");
+    let reply = console.visitor().log_in(&unused);
+    assert!(reply.status == 503 && reply.body.contains("no quorum"), "{}", reply.body);
+    let reply = leaving.post("/logout", &form, &[]);
+    assert!(reply.body.contains("not revoked yet"), "{}", reply.body);
+    assert_eq!(leaving.get("/").status, 401);
+
+    for node in &mut cluster.nodes[1..] {
+        node.resume().expect("resume node");
+    }
+    wait_until("the link works", || console.visitor().log_in(&unused).status == 303);
+    wait_until("the console revokes the login", || login_names(&cluster).len() == 2);
+    assert_eq!(lasting.get("/volumes").status, 200);
 }
 
 #[test]

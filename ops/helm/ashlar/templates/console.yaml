@@ -6,7 +6,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ashlar.labels" (list . "console") | nindent 4 }}
 spec:
-  # Sessions, and the list of used login links, are in the memory of one pod.
+  # A logout that waits for a quorum is in the memory of one pod.
   replicas: 1
   strategy: { type: Recreate }
   selector:

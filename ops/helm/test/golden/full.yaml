@@ -811,7 +811,7 @@ metadata:
     app.kubernetes.io/version: "0.5.0"
     helm.sh/chart: ashlar-0.5.0
 spec:
-  # Sessions, and the list of used login links, are in the memory of one pod.
+  # A logout that waits for a quorum is in the memory of one pod.
   replicas: 1
   strategy: { type: Recreate }
   selector:

@@ -26,7 +26,7 @@ use crate::watch::ListArgs;
 /// Manage credentials for remote API access
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum CredentialCommand {
-    /// List credentials
+    /// List credentials, and the logins to web consoles
     List(ListArgs),
     /// Create a credential and write it to a file for use with `--api`. `--project` limits it to a project
     Create(CreateArgs),
@@ -34,7 +34,7 @@ pub(crate) enum CredentialCommand {
     Set(SetArgs),
     /// Update the CA certificate and the node addresses in a credential file or context
     Refresh(RefreshArgs),
-    /// Delete a credential, revoking its access to the API. A host keeps the volumes that it has attached
+    /// Delete a credential or a login. The credentials that it has created stay valid, and a host keeps its attachments
     Delete(DeleteArgs),
 }
 
@@ -132,6 +132,12 @@ fn volume_names(credential: &Credential) -> String {
     Vec::from_iter(names).join(", ")
 }
 
+fn describe_login(credential: &Credential) -> String {
+    let Some(login) = &credential.login else { return String::new() };
+    let note = if login.start_time.is_none() { " (link not used yet)" } else { "" };
+    format!("{} at {}{note}", login.user, login.origin_url)
+}
+
 fn resource_names(volumes: &[String]) -> Vec<String> {
     volumes.iter().map(|volume| format!("volumes/{volume}")).collect()
 }
@@ -152,6 +158,10 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     if has_hosts {
         columns.push(Column::Text("volumes"));
     }
+    let has_logins = credentials.iter().any(|credential| credential.login.is_some());
+    if has_logins {
+        columns.push(Column::Text("login"));
+    }
     let mut rows = table(&columns);
     for credential in &credentials {
         let expires = credential.expire_time.as_ref().map_or_else(String::new, ToString::to_string);
@@ -161,6 +171,9 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         }
         if has_hosts {
             cells.push(volume_names(credential));
+        }
+        if has_logins {
+            cells.push(describe_login(credential));
         }
         rows.add_row(cells);
     }

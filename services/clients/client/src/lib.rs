@@ -5,7 +5,6 @@
 //! | [`api`], [`contexts`] | selection of the API endpoint, and blocking calls with a timeout |
 //! | [`reconnecting`] | asynchronous calls for programs that keep running |
 //! | [`requests`], [`credentials`], [`devices`] | requests that several commands make |
-//! | [`login_link`] | signed links to a web console |
 //! | [`project`], [`naming`] | the selected project, and how the names of volumes are spelled |
 //! | [`describe`], [`display`] | the wording of states, settings and times |
 //! | [`exit`] | error messages and exit codes |
@@ -22,7 +21,6 @@ pub mod display;
 pub mod exit;
 pub mod image_format;
 pub mod image_probe;
-pub mod login_link;
 pub mod naming;
 pub mod output;
 pub mod progress;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ashlar_proto::credential::{Channel, Connection, Credential, connect_from, connect_with};
-use ashlar_proto::delegation::Delegation;
+use ashlar_proto::login::Login;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use tokio::sync::Mutex;
@@ -110,15 +110,15 @@ impl ReconnectingClient {
             .map(Response::into_inner)
     }
 
-    /// Like [`Self::call`], with a timeout of the caller's choice, and as the signer of `delegation` if there is one.
+    /// Like [`Self::call`], with a timeout of the caller's choice, and for the user of `login` if there is one.
     pub async fn call_as<T, F: Future<Output = Result<T, Status>>>(
         &self,
-        delegation: Option<&Delegation>,
+        login: Option<&Login>,
         timeout: Duration,
         rpc: impl FnOnce(Channel) -> F,
     ) -> Result<T, Status> {
         let connection = self.connection().await?;
-        self.complete(&connection.address, timeout, rpc(connection.channel(delegation))).await
+        self.complete(&connection.address, timeout, rpc(connection.channel(login))).await
     }
 
     async fn complete<T>(

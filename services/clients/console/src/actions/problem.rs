@@ -1,6 +1,7 @@
 //! Why an action has not succeeded.
 
 use ashlar_client::api::is_outcome_unknown;
+use ashlar_proto::reason::Reason;
 use axum::http::StatusCode;
 use tonic::{Code, Status};
 
@@ -13,6 +14,8 @@ pub(super) enum Problem {
     },
     NotFound(String),
     Forbidden(String),
+    /// The text says how to get a new link.
+    LoginTooOld(String),
     /// The state that the form needs cannot be read.
     Unavailable(String),
     /// The consequences are no longer those that the user has read.
@@ -34,6 +37,7 @@ impl Problem {
             Self::Invalid { .. } => "Check your input",
             Self::NotFound(_) => "Not found",
             Self::Forbidden(_) => "Not allowed",
+            Self::LoginTooOld(_) => "Log in again to do this",
             Self::Unavailable(_) => "The current state is unknown",
             Self::Outdated => "Something has changed since you opened this form",
             Self::Refused(_) => "The request failed",
@@ -47,6 +51,7 @@ impl Problem {
             Self::Invalid { message: text, .. }
             | Self::NotFound(text)
             | Self::Forbidden(text)
+            | Self::LoginTooOld(text)
             | Self::Unavailable(text)
             | Self::Refused(text)
             | Self::OutcomeUnknown(text) => std::slice::from_ref(text),
@@ -58,6 +63,7 @@ impl Problem {
     pub(super) fn remedy(&self) -> Option<&'static str> {
         match self {
             Self::Invalid { .. } | Self::Forbidden(_) | Self::Refused(_) => None,
+            Self::LoginTooOld(_) => Some("Open the link in this browser, and then open this form again."),
             Self::NotFound(_) => Some("It may have been deleted since this page was opened."),
             Self::Unavailable(_) => Some("Try again when the cluster is reachable and has a quorum."),
             Self::Outdated => Some("Your request was not sent. Read the consequences again, and confirm."),
@@ -72,7 +78,7 @@ impl Problem {
         match self {
             Self::Invalid { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
-            Self::Forbidden(_) => StatusCode::FORBIDDEN,
+            Self::Forbidden(_) | Self::LoginTooOld(_) => StatusCode::FORBIDDEN,
             Self::Outdated | Self::Refused(_) | Self::Blocked(_) => StatusCode::CONFLICT,
             Self::Unavailable(_) | Self::OutcomeUnknown(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
@@ -84,6 +90,7 @@ impl From<Status> for Problem {
         let message = status.message().to_owned();
         match status.code() {
             _ if is_outcome_unknown(&status) => Self::OutcomeUnknown(message),
+            _ if Reason::from_status(&status) == Some(Reason::LoginTooOld) => Self::LoginTooOld(message),
             Code::PermissionDenied | Code::Unauthenticated => Self::Forbidden(message),
             _ => Self::Refused(message),
         }
@@ -92,8 +99,6 @@ impl From<Status> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::reason::Reason;
-
     use super::*;
 
     #[test]
@@ -103,5 +108,10 @@ mod tests {
             assert_eq!(Problem::from(status), Problem::OutcomeUnknown("x".to_owned()));
         }
         assert_eq!(Problem::from(Reason::NameTaken.status("x")), Problem::Refused("x".to_owned()));
+    }
+
+    #[test]
+    fn old_login_is_not_reported_as_a_lack_of_rights() {
+        assert_eq!(Problem::from(Reason::LoginTooOld.status("x")), Problem::LoginTooOld("x".to_owned()));
     }
 }

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::answer::Answer;
 use super::entry::{Entry, Pace, Refresh, Step, Value};
-use super::identity::CredentialKey;
+use super::identity::{CredentialKey, Identity};
 use super::reading::Reading;
 
 /// Maximum number of entries, and therefore of concurrent fetches. A page reads about ten.
@@ -38,16 +38,18 @@ pub(super) struct Key {
 pub(super) type Fetch = Arc<dyn Fn() -> BoxFuture<'static, Result<Answer<Value>, Status>> + Send + Sync>;
 
 /// Fetches a query with one of the logins of a credential.
+#[derive(Clone)]
 pub(super) struct Source {
     pub(super) fetch: Fetch,
-    /// When that login expires, if it does.
-    pub(super) expires_at: Option<SystemTime>,
+    pub(super) identity: Identity,
 }
 
 struct Slot {
     entry: Mutex<Entry>,
-    /// Of the login that expires last, so that the end of one session does not affect the others.
+    /// That of the latest reader.
     source: Mutex<Source>,
+    /// The login that the API has refused in the latest fetch, if it has. That says nothing about the other logins.
+    refused: Mutex<Option<Identity>>,
     /// Wakes the readers when a result has been stored.
     stored: Notify,
     /// Wakes the refresh task.
@@ -95,7 +97,8 @@ impl Cache {
         let cached = slots.entry(key).or_insert_with(|| {
             let slot = Slot {
                 entry: Mutex::new(Entry::new(pace, now)),
-                source: Mutex::new(Source { fetch: Arc::clone(&source.fetch), ..source }),
+                source: Mutex::new(source.clone()),
+                refused: Mutex::default(),
                 stored: Notify::new(),
                 changed: Notify::new(),
             };
@@ -145,9 +148,11 @@ fn evict_for(slots: &mut HashMap<Key, CachedSlot>, credential: &CredentialKey) {
 impl Slot {
     fn offer(&self, source: Source) {
         let mut current = self.source.lock();
-        if source.expires_at > current.expires_at {
-            *current = source;
+        if self.refused.lock().take_if(|refused| *refused != source.identity).is_some() {
+            self.entry.lock().note_change();
+            self.changed.notify_one();
         }
+        *current = source;
     }
 
     async fn wait(&self) {
@@ -166,8 +171,15 @@ impl Slot {
             let step = self.entry.lock().next_step(Instant::now());
             match step {
                 Step::Fetch(ticket) => {
-                    let fetch = Arc::clone(&self.source.lock().fetch);
+                    let Source { fetch, identity } = self.source.lock().clone();
                     let result = fetch().await;
+                    let is_refused =
+                        result.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
+                    let latest = self.source.lock();
+                    if is_refused && latest.identity != identity {
+                        continue;
+                    }
+                    *self.refused.lock() = is_refused.then_some(identity);
                     self.entry.lock().store(ticket, result, Instant::now(), SystemTime::now());
                     self.stored.notify_waiters();
                 }
@@ -185,6 +197,7 @@ impl Slot {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use ashlar_proto::login::{Login, generate_secret};
     use futures_util::FutureExt as _;
     use futures_util::future::join_all;
 
@@ -195,7 +208,7 @@ mod tests {
     const PACE: Pace = Pace { interval: Duration::from_hours(1), patience: Duration::from_hours(1) };
 
     fn key(user: usize, query: usize) -> Key {
-        let credential = CredentialKey::Certificate(user.to_le_bytes().to_vec());
+        let credential = CredentialKey::User { name: user.to_string(), role: 0, project: String::new() };
         Key { credential, query: TypeId::of::<()>(), arguments: query.to_string() }
     }
 
@@ -206,7 +219,7 @@ mod tests {
             let count = counter.fetch_add(1, Ordering::Relaxed) + 1;
             async move { Ok(Basis::Quorum.of::<Value>(Arc::new(count))) }.boxed()
         });
-        Source { fetch, expires_at: None }
+        Source { fetch, identity: Identity::Local }
     }
 
     async fn read(cache: &Cache, key: Key, source: Source) -> u32 {
@@ -235,17 +248,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entry_is_refreshed_with_the_login_that_expires_last() {
+    async fn refusal_of_one_login_is_not_shown_to_another() {
         let cache = Cache::default();
-        let login = |expires_at_s: u32| Source {
-            expires_at: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(expires_at_s.into())),
-            ..counting(&Arc::new(AtomicU32::new(expires_at_s)))
+        let revoked = Source {
+            fetch: Arc::new(|| async { Err(Status::unauthenticated("revoked")) }.boxed()),
+            identity: Identity::User(Login::from_secret(&generate_secret()).expect("parse secret")),
         };
-        for expires_at_s in [100, 300, 200] {
-            read(&cache, key(1, 0), login(expires_at_s)).await;
-        }
-        cache.note_change(&key(1, 0).credential);
-        assert_eq!(read(&cache, key(1, 0), login(100)).await, 301);
+        let reading = cache.read::<u32>(key(1, 0), PACE, revoked).await;
+        assert!(matches!(reading, Reading::Forbidden { .. }));
+        assert_eq!(read(&cache, key(1, 0), counting(&Arc::default())).await, 1);
     }
 
     #[tokio::test]

@@ -7,28 +7,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use ashlar_proto::credential::{Channel, Credential};
-use ashlar_proto::v1::GetCallerResponse;
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::{
+    Credential as CredentialInfo, EndLoginRequest, GetCallerResponse, RedeemLoginRequest, RedeemLoginResponse,
+};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use super::answer::Answer;
 use super::cache::{Cache, Fetch, Key, Source};
 use super::entry::Value;
-use super::identity::Identity;
+use super::identity::{CredentialKey, Identity};
 use super::members::{Alternatives, Members};
 use super::query::{Caller, Query};
 use super::reading::Reading;
 use super::standby::{self, Standby};
-use super::verified::{Validity, VerifiedDelegations};
+use super::verified::{Validity, VerifiedLogins};
 
 /// How often the console looks for new members, a replaced credential file and a socket that works again.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long the console tries to delete its temporary credential at exit. Without a quorum it cannot.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long one member may take to redeem a code or revoke a login. It waits 3 s for a leader.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Maximum number of cookies, and of codes, that the API verifies at the same time. Anyone who reaches the console can
+/// submit one. The others wait in order, one per connection, so that forged ones delay a genuine one but cannot
+/// displace it.
+const VERIFICATIONS_MAX: usize = 16;
 
 /// The name that the API gives to a caller on a node's socket.
 pub(crate) const LOCAL_USER: &str = "local";
@@ -41,7 +53,7 @@ type Rpc = Arc<dyn Fn(Channel) -> BoxFuture<'static, Result<Answer<Value>, Statu
 pub(crate) enum Mode {
     /// Those of the user who started it.
     Local,
-    /// Those of the users who have logged in with delegations.
+    /// Those of the users who have logged in with their own credentials.
     Network,
 }
 
@@ -55,6 +67,21 @@ pub(crate) enum CallerError {
     Unavailable(String),
 }
 
+impl From<Status> for CallerError {
+    fn from(status: Status) -> Self {
+        match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => Self::Rejected(status.message().to_owned()),
+            _ => Self::Unavailable(status.message().to_owned()),
+        }
+    }
+}
+
+/// Returns when a login expires. Without a valid time, it has.
+pub(crate) fn expiry_of(login: Option<&CredentialInfo>) -> SystemTime {
+    let time = login.and_then(|login| SystemTime::try_from(login.expire_time?).ok());
+    time.unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
 /// Shared by all users.
 #[derive(Clone)]
 pub(crate) struct Cluster(Arc<Shared>);
@@ -64,13 +91,31 @@ struct Shared {
     mode: Mode,
     members: Arc<Members>,
     cache: Cache,
-    verified: Mutex<VerifiedDelegations>,
+    verified: Mutex<VerifiedLogins>,
+    cookie_verifications: Semaphore,
+    /// Separate from those of cookies, because codes wait for a quorum.
+    code_verifications: Semaphore,
     standby: tokio::sync::Mutex<Standby>,
 }
 
 impl Shared {
     fn has_socket(&self) -> bool {
         self.api.metadata().is_ok_and(|metadata| metadata.file_type().is_socket())
+    }
+
+    async fn revoke(&self, identity: &Identity) -> Result<(), Status> {
+        let ended = self.members.change(identity, |channel| async move {
+            CredentialServiceClient::new(channel).end_login(EndLoginRequest {}).await
+        });
+        let timed_out = |_| Err(Status::deadline_exceeded("the cluster did not respond"));
+        match timeout(LOGIN_TIMEOUT, ended).await.unwrap_or_else(timed_out) {
+            // With these two codes, the login is already gone.
+            Err(status) if !matches!(status.code(), Code::Unauthenticated | Code::NotFound) => Err(status),
+            _ => {
+                self.verified.lock().note_revocation(identity);
+                Ok(())
+            }
+        }
     }
 }
 
@@ -83,6 +128,8 @@ impl Cluster {
             mode,
             cache: Cache::default(),
             verified: Mutex::default(),
+            cookie_verifications: Semaphore::new(VERIFICATIONS_MAX),
+            code_verifications: Semaphore::new(VERIFICATIONS_MAX),
             standby: tokio::sync::Mutex::default(),
         }))
     }
@@ -91,7 +138,31 @@ impl Cluster {
         Client { shared: Arc::clone(&self.0), identity }
     }
 
-    /// Keeps the console able to fail over. Never returns.
+    /// Exchanges the code of a link for the secret of its login. `origins` are those of this console.
+    pub(crate) async fn redeem(
+        &self,
+        code: &str,
+        origins: &[String],
+    ) -> Result<RedeemLoginResponse, CallerError> {
+        let _permit = self.0.code_verifications.acquire().await;
+        let redeemed = self.0.members.try_each(LOGIN_TIMEOUT, |channel| {
+            let request = RedeemLoginRequest { code: code.to_owned(), origin_urls: origins.to_vec() };
+            async move { CredentialServiceClient::new(channel).redeem_login(request).await }
+        });
+        Ok(redeemed.await?.into_inner())
+    }
+
+    /// Revokes the logins whose users have logged out while the cluster had no quorum.
+    async fn finish_logouts(&self) {
+        let unrevoked = self.0.verified.lock().unrevoked();
+        for identity in unrevoked {
+            if self.0.revoke(&identity).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the console able to fail over, and finishes logouts. Never returns.
     pub(crate) async fn maintain(&self) {
         let mut was_failing = false;
         loop {
@@ -106,6 +177,7 @@ impl Cluster {
                 );
             }
             was_failing = result.is_err();
+            self.finish_logouts().await;
             sleep(MAINTENANCE_INTERVAL).await;
         }
     }
@@ -146,11 +218,14 @@ pub(crate) struct Client {
 }
 
 /// Invalidates a user's cache when a call ends, even by cancellation: a call that has failed may have taken effect.
-struct ChangeGuard<'a>(&'a Client);
+struct ChangeGuard<'a> {
+    cache: &'a Cache,
+    credential: CredentialKey,
+}
 
 impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
-        self.0.shared.cache.note_change(&self.0.identity.credential());
+        self.cache.note_change(&self.credential);
     }
 }
 
@@ -159,47 +234,53 @@ impl Client {
         self.shared.mode
     }
 
-    /// Checks that this login may use its credential's cache.
-    async fn admit(&self) -> Result<(), CallerError> {
-        let Some(delegation) = self.identity.delegation() else { return Ok(()) };
-        let validity = self.shared.verified.lock().validity(delegation, SystemTime::now());
+    /// Returns the credential whose cache this login may use.
+    async fn admit(&self) -> Result<CredentialKey, CallerError> {
+        let Some(login) = self.identity.login_key() else { return Ok(CredentialKey::Local) };
+        let validity = self.shared.verified.lock().validity(&login, SystemTime::now());
         match validity {
-            Validity::Verified => Ok(()),
-            Validity::Expired => Err(CallerError::Rejected("the login has expired".to_owned())),
+            Validity::Verified(credential) => Ok(credential),
+            Validity::Ended => Err(CallerError::Rejected("the login has expired or was ended".to_owned())),
             // A socket does not check who is calling.
             Validity::Unverified if self.shared.has_socket() => Err(CallerError::Rejected(
                 "a console on a node's socket cannot act for other users".to_owned(),
             )),
             Validity::Unverified => {
-                let verified = self
-                    .shared
-                    .members
-                    .read_unverified(&self.identity, |channel| Caller.fetch(channel))
-                    .await;
-                verified.map_err(|status| match status.code() {
-                    Code::Unauthenticated | Code::PermissionDenied => {
-                        CallerError::Rejected(status.message().to_owned())
-                    }
-                    _ => CallerError::Unavailable(status.message().to_owned()),
-                })?;
-                self.shared.verified.lock().insert(delegation);
-                Ok(())
+                let _permit = self.shared.cookie_verifications.acquire().await;
+                let read =
+                    self.shared.members.read_unverified(&self.identity, |channel| Caller.fetch(channel));
+                let caller = read.await?.value;
+                let credential = CredentialKey::of(&caller);
+                self.shared.verified.lock().insert(
+                    login,
+                    credential.clone(),
+                    expiry_of(caller.login.as_ref()),
+                );
+                Ok(credential)
             }
         }
+    }
+
+    /// Ends a login that the API has accepted: at this console at once, and in the cluster as soon as it has a quorum.
+    ///
+    /// # Errors
+    /// Fails if the cluster has not revoked it yet.
+    pub(crate) async fn log_out(&self) -> Result<(), Status> {
+        self.shared.verified.lock().note_logout(&self.identity);
+        self.shared.revoke(&self.identity).await
     }
 
     /// Returns who is logged in. While the cluster is unreachable, that is who was logged in last.
     pub(crate) async fn caller(&self) -> Result<Arc<GetCallerResponse>, CallerError> {
         self.admit().await?;
-        let mut reading = self.read_cached(Caller).await;
+        let login = self.identity.login_key();
+        let own = login.clone().map_or(CredentialKey::Local, CredentialKey::Login);
+        let reading = self.read_cached(own.clone(), Caller).await;
         if matches!(reading, Reading::Forbidden { .. }) {
-            // The refusal may have concerned another login with the same credential.
-            self.shared.cache.forget(&self.identity.credential());
-            if let Some(delegation) = self.identity.delegation() {
-                self.shared.verified.lock().remove(delegation);
+            self.shared.cache.forget(&own);
+            if let Some(login) = &login {
+                self.shared.verified.lock().forget(login);
             }
-            self.admit().await?;
-            reading = self.read_cached(Caller).await;
         }
         match reading {
             Reading::Fresh(value) | Reading::Stale { value, .. } => Ok(self.as_user(value)),
@@ -220,18 +301,14 @@ impl Client {
 
     pub(crate) async fn read<Q: Query>(&self, query: Q) -> Reading<Q::Output> {
         match self.admit().await {
-            Ok(()) => self.read_cached(query).await,
+            Ok(credential) => self.read_cached(credential, query).await,
             Err(CallerError::Rejected(reason)) => Reading::Forbidden { reason },
             Err(CallerError::Unavailable(reason)) => Reading::Unknown { reason },
         }
     }
 
-    async fn read_cached<Q: Query>(&self, query: Q) -> Reading<Q::Output> {
-        let key = Key {
-            credential: self.identity.credential(),
-            query: TypeId::of::<Q>(),
-            arguments: format!("{query:?}"),
-        };
+    async fn read_cached<Q: Query>(&self, credential: CredentialKey, query: Q) -> Reading<Q::Output> {
+        let key = Key { credential, query: TypeId::of::<Q>(), arguments: format!("{query:?}") };
         let rpc: Rpc = Arc::new(move |channel| {
             let fetched = query.clone().fetch(channel);
             async move { fetched.await.map(|answer| answer.basis.of::<Value>(Arc::new(answer.value))) }
@@ -249,7 +326,7 @@ impl Client {
             let rpc = Arc::clone(&rpc);
             async move { members.read(&identity, move |channel| rpc(channel)).await }.boxed()
         });
-        Source { fetch, expires_at: self.identity.expires_at() }
+        Source { fetch, identity: self.identity.clone() }
     }
 
     /// Makes one change. The call is never retried, and later reads with this credential are fetched again.
@@ -257,11 +334,11 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.admit().await.map_err(|error| match error {
+        let credential = self.admit().await.map_err(|error| match error {
             CallerError::Rejected(reason) => Status::unauthenticated(reason),
             CallerError::Unavailable(reason) => Status::unavailable(reason),
         })?;
-        let _guard = ChangeGuard(self);
+        let _guard = ChangeGuard { cache: &self.shared.cache, credential };
         self.shared.members.change(&self.identity, rpc).await.map(Response::into_inner)
     }
 }

@@ -1,42 +1,51 @@
 //! In whose name the console calls the API.
 
-use std::time::SystemTime;
+use ashlar_proto::login::Login;
+use ashlar_proto::v1::GetCallerResponse;
+use ring::digest::{SHA256, digest};
 
-use ashlar_proto::delegation::Delegation;
-
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Identity {
-    /// The identity of the console's own socket or credential.
+    /// The console itself, with its own socket or credential.
     Local,
-    Delegated(Delegation),
+    User(Login),
 }
 
-/// Equal for all logins with the same credential.
+/// Stands for the secret of a login in a table, so that the duration of a lookup reveals nothing about other secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct LoginKey(Vec<u8>);
+
+/// Who may read an entry of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum CredentialKey {
     Local,
-    /// In DER format.
-    Certificate(Vec<u8>),
+    /// All logins of a credential. Its name alone could pass to one with fewer rights.
+    User {
+        name: String,
+        role: i32,
+        project: String,
+    },
+    /// One login, for the query that notices its revocation.
+    Login(LoginKey),
+}
+
+impl CredentialKey {
+    pub(super) fn of(caller: &GetCallerResponse) -> Self {
+        Self::User { name: caller.display_name.clone(), role: caller.role, project: caller.project.clone() }
+    }
 }
 
 impl Identity {
-    pub(super) fn delegation(&self) -> Option<&Delegation> {
+    pub(super) fn login(&self) -> Option<&Login> {
         match self {
             Self::Local => None,
-            Self::Delegated(delegation) => Some(delegation),
+            Self::User(login) => Some(login),
         }
     }
 
-    /// Certificates are public, so this proves nothing until the API has verified the delegation.
-    pub(super) fn credential(&self) -> CredentialKey {
-        match self {
-            Self::Local => CredentialKey::Local,
-            Self::Delegated(delegation) => CredentialKey::Certificate(delegation.terms().certificate.clone()),
-        }
-    }
-
-    /// Returns `None` for the local identity, which does not expire.
-    pub(super) fn expires_at(&self) -> Option<SystemTime> {
-        self.delegation().map(|delegation| delegation.terms().expires_at)
+    /// Returns `None` unless this is a login to a shared console.
+    pub(super) fn login_key(&self) -> Option<LoginKey> {
+        let Self::User(Login::Shared(secret)) = self else { return None };
+        Some(LoginKey(digest(&SHA256, secret.as_encoded_bytes()).as_ref().to_vec()))
     }
 }

@@ -13,8 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use ashlar_client::api::is_outcome_unknown;
 use ashlar_client::reconnecting::{Endpoint, ReconnectingClient};
 use ashlar_proto::credential::{Channel, Credential};
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::event_service_client::EventServiceClient;
 use ashlar_proto::v1::{GetCallerRequest, ListEventsRequest};
@@ -97,7 +99,7 @@ impl Member {
     async fn probe(&self, identity: &Identity, limit: Duration) -> Standing {
         let mut standing = Standing::Unreachable;
         let reached = &mut standing;
-        let probe = self.client.call_as(identity.delegation(), limit, |channel| async move {
+        let probe = self.client.call_as(identity.login(), limit, |channel| async move {
             CredentialServiceClient::new(channel.clone()).get_caller(GetCallerRequest {}).await?;
             *reached = Standing::Responsive;
             // The cheapest read that needs a quorum and that every user may make.
@@ -118,7 +120,7 @@ impl Member {
         identity: &Identity,
         rpc: impl FnOnce(Channel) -> F,
     ) -> Result<Answer<T>, Status> {
-        let mut answer = self.client.call_as(identity.delegation(), READ_TIMEOUT, rpc).await?;
+        let mut answer = self.client.call_as(identity.login(), READ_TIMEOUT, rpc).await?;
         match answer.basis {
             Basis::Quorum => self.lacks_quorum.store(false, Ordering::Relaxed),
             Basis::NoQuorum => self.lacks_quorum.store(true, Ordering::Relaxed),
@@ -314,6 +316,31 @@ impl Members {
         member.read(identity, rpc).await
     }
 
+    /// Makes a call as the console itself on one member after another, until one of them is available. The probes
+    /// cannot choose, because a console's credential may not make the call that proves a quorum.
+    pub(super) async fn try_each<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        limit: Duration,
+        rpc: impl Fn(Channel) -> F,
+    ) -> Result<T, Status> {
+        let current = self.current();
+        let mut others = self.roster.lock().others.clone();
+        others.retain(|member| !Arc::ptr_eq(member, &current));
+        let mut result = current.client.call_as(None, limit, &rpc).await;
+        for member in others {
+            let Some(failure) = result.as_ref().err().filter(|status| is_outcome_unknown(status)) else {
+                break;
+            };
+            // The lack of a quorum explains more than a member that is down.
+            let lacks_quorum = Reason::from_status(failure) == Some(Reason::NoLeader);
+            let next = member.client.call_as(None, limit, &rpc).await;
+            if !(lacks_quorum && next.as_ref().is_err_and(is_outcome_unknown)) {
+                result = next;
+            }
+        }
+        result
+    }
+
     /// Makes a call exactly once.
     pub(super) async fn change<T, F: Future<Output = Result<T, Status>>>(
         &self,
@@ -326,7 +353,7 @@ impl Members {
             let current = self.current();
             self.replacement(&current, identity).await.unwrap_or(current)
         };
-        member.client.call_as(identity.delegation(), CHANGE_TIMEOUT, rpc).await
+        member.client.call_as(identity.login(), CHANGE_TIMEOUT, rpc).await
     }
 }
 

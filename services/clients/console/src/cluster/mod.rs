@@ -11,7 +11,7 @@ mod reading;
 mod standby;
 mod verified;
 
-pub(crate) use self::client::{CallerError, Client, Cluster, LOCAL_USER, Mode};
+pub(crate) use self::client::{CallerError, Client, Cluster, Mode, expiry_of};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::query::Query;
 pub(crate) use self::reading::{Freshness, Reading};

@@ -1,98 +1,138 @@
-//! The delegations whose signatures the API has accepted.
+//! The logins that the API has accepted, and those of them whose users have logged out.
 //!
-//! Anyone can put another user's certificate into a delegation. It may therefore read that credential's cache only
-//! after the API has accepted this very token. From then on its expiry is checked here, and its revocation through the
-//! shared cache, so that a further login adds no load on the cluster.
+//! A cookie may read a credential's cache only after the API has said whose login it is. From then on its expiry is
+//! checked here, so that it also applies while no node responds.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use ashlar_proto::delegation::Delegation;
-use ring::digest::{SHA256, digest};
+use super::identity::{CredentialKey, Identity, LoginKey};
 
-/// Maximum number of remembered delegations. One that is forgotten is verified again.
-const DELEGATIONS_MAX: usize = 4096;
+/// Maximum number of remembered logins. One that is forgotten is verified again.
+const LOGINS_MAX: usize = 4096;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Validity {
-    Verified,
+    Verified(CredentialKey),
     Unverified,
-    Expired,
+    Ended,
+}
+
+enum Stage {
+    Active(CredentialKey),
+    /// The cluster has yet to revoke it.
+    LoggedOut(Identity),
+    /// A member that lags could still accept it.
+    Revoked,
+}
+
+struct Known {
+    stage: Stage,
+    expires_at: SystemTime,
 }
 
 #[derive(Default)]
-pub(super) struct VerifiedDelegations {
-    /// By the digest of the token, so that the time of a lookup reveals nothing about other tokens.
-    expiries: HashMap<Vec<u8>, SystemTime>,
-}
+pub(super) struct VerifiedLogins(HashMap<LoginKey, Known>);
 
-fn key(delegation: &Delegation) -> Vec<u8> {
-    let (_, token) = delegation.header();
-    digest(&SHA256, token.as_encoded_bytes()).as_ref().to_vec()
-}
-
-impl VerifiedDelegations {
-    pub(super) fn validity(&self, delegation: &Delegation, now: SystemTime) -> Validity {
-        if now >= delegation.terms().expires_at {
-            Validity::Expired
-        } else if self.expiries.contains_key(&key(delegation)) {
-            Validity::Verified
-        } else {
-            Validity::Unverified
+impl VerifiedLogins {
+    pub(super) fn validity(&self, login: &LoginKey, now: SystemTime) -> Validity {
+        match self.0.get(login) {
+            None => Validity::Unverified,
+            Some(Known { stage: Stage::Active(credential), expires_at }) if now < *expires_at => {
+                Validity::Verified(credential.clone())
+            }
+            Some(_) => Validity::Ended,
         }
     }
 
-    pub(super) fn insert(&mut self, delegation: &Delegation) {
-        if self.expiries.len() >= DELEGATIONS_MAX {
-            let first_expiry = self.expiries.values().min().copied();
-            self.expiries.retain(|_, expires_at| Some(*expires_at) != first_expiry);
+    /// Does not undo a logout that has happened while the API was verifying the login.
+    pub(super) fn insert(&mut self, login: LoginKey, credential: CredentialKey, expires_at: SystemTime) {
+        if self.0.len() >= LOGINS_MAX {
+            let first = self
+                .0
+                .iter()
+                .min_by_key(|(_, known)| (matches!(known.stage, Stage::LoggedOut(_)), known.expires_at));
+            if let Some(key) = first.map(|(key, _)| key.clone()) {
+                self.0.remove(&key);
+            }
         }
-        self.expiries.insert(key(delegation), delegation.terms().expires_at);
+        self.0.entry(login).or_insert(Known { stage: Stage::Active(credential), expires_at });
     }
 
-    pub(super) fn remove(&mut self, delegation: &Delegation) {
-        self.expiries.remove(&key(delegation));
+    /// Has the login verified again, unless its user has logged out.
+    pub(super) fn forget(&mut self, login: &LoginKey) {
+        if self.0.get(login).is_some_and(|known| matches!(known.stage, Stage::Active(_))) {
+            self.0.remove(login);
+        }
+    }
+
+    pub(super) fn note_logout(&mut self, identity: &Identity) {
+        self.set_stage(identity, Stage::LoggedOut(identity.clone()));
+    }
+
+    pub(super) fn note_revocation(&mut self, identity: &Identity) {
+        self.set_stage(identity, Stage::Revoked);
+    }
+
+    fn set_stage(&mut self, identity: &Identity, stage: Stage) {
+        if let Some(known) = identity.login_key().and_then(|login| self.0.get_mut(&login)) {
+            known.stage = stage;
+        }
+    }
+
+    /// Returns the logins that have ended here, but that the cluster may still accept.
+    pub(super) fn unrevoked(&self) -> Vec<Identity> {
+        let identities = self.0.values().filter_map(|known| match &known.stage {
+            Stage::LoggedOut(identity) => Some(identity.clone()),
+            Stage::Active(_) | Stage::Revoked => None,
+        });
+        identities.collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::time::Duration;
 
-    use ashlar_proto::delegation::Terms;
+    use ashlar_proto::login::{Login, generate_secret};
 
     use super::*;
 
-    const ISSUED_AT: SystemTime = SystemTime::UNIX_EPOCH;
+    fn at(seconds: usize) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds as u64)
+    }
 
-    fn delegation(lifetime_s: usize, signature: &[u8]) -> Delegation {
-        let terms = Terms {
-            certificate: b"alice".to_vec(),
-            audience: String::new(),
-            nonce: Default::default(),
-            issued_at: ISSUED_AT,
-            expires_at: ISSUED_AT + Duration::from_secs(lifetime_s as u64),
-        };
-        let Ok(token) = terms.sign(|_| Ok::<_, Infallible>(signature.to_vec()));
-        Delegation::parse(token.as_bytes()).expect("parse token")
+    fn log_in(verified: &mut VerifiedLogins, expires_at_s: usize) -> (Identity, LoginKey) {
+        let identity = Identity::User(Login::from_secret(&generate_secret()).expect("parse secret"));
+        let key = identity.login_key().expect("the login has a secret");
+        verified.insert(key.clone(), CredentialKey::Local, at(expires_at_s));
+        (identity, key)
     }
 
     #[test]
-    fn verification_covers_only_the_same_token_until_it_expires() {
-        let mut verified = VerifiedDelegations::default();
-        let genuine = delegation(60, b"genuine");
-        verified.insert(&genuine);
-        assert_eq!(verified.validity(&genuine, ISSUED_AT), Validity::Verified);
-        assert_eq!(verified.validity(&delegation(60, b"forged"), ISSUED_AT), Validity::Unverified);
-        assert_eq!(verified.validity(&genuine, genuine.terms().expires_at), Validity::Expired);
+    fn login_ends_at_its_expiry_or_at_a_logout_that_nothing_undoes() {
+        let mut verified = VerifiedLogins::default();
+        let (identity, key) = log_in(&mut verified, 60);
+        assert_eq!(verified.validity(&key, at(59)), Validity::Verified(CredentialKey::Local));
+        assert_eq!(verified.validity(&key, at(60)), Validity::Ended);
+        verified.note_logout(&identity);
+        verified.forget(&key);
+        verified.insert(key.clone(), CredentialKey::Local, at(60));
+        assert_eq!(verified.validity(&key, at(0)), Validity::Ended);
+        assert_eq!(verified.unrevoked(), std::slice::from_ref(&identity));
+        verified.note_revocation(&identity);
+        assert_eq!(verified.unrevoked(), []);
+        assert_eq!(verified.validity(&key, at(0)), Validity::Ended);
     }
 
     #[test]
-    fn full_table_forgets_the_delegation_that_expires_first() {
-        let mut verified = VerifiedDelegations::default();
-        (1..=DELEGATIONS_MAX + 1).for_each(|lifetime_s| verified.insert(&delegation(lifetime_s, b"")));
-        assert_eq!(verified.expiries.len(), DELEGATIONS_MAX);
-        assert_eq!(verified.validity(&delegation(1, b""), ISSUED_AT), Validity::Unverified);
+    fn full_table_forgets_the_login_that_expires_first_but_no_pending_logout() {
+        let mut verified = VerifiedLogins::default();
+        let logins = Vec::from_iter((1..=LOGINS_MAX).map(|expires_at_s| log_in(&mut verified, expires_at_s)));
+        verified.note_logout(&logins[0].0);
+        log_in(&mut verified, LOGINS_MAX);
+        assert_eq!(verified.0.len(), LOGINS_MAX);
+        assert_eq!(verified.validity(&logins[0].1, at(0)), Validity::Ended);
+        assert_eq!(verified.validity(&logins[1].1, at(0)), Validity::Unverified);
     }
 }

@@ -18,7 +18,7 @@ use crate::context::{Context, User};
 use crate::login::Logins;
 use crate::view::{self, Page, Section};
 
-/// Limit for a form. The largest is the login form, which contains a certificate.
+/// Limit for a form. It leaves space for pasted certificates.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

@@ -159,7 +159,7 @@ impl Console {
             mode: access.mode(),
             origins: urls.iter().map(PublicUrl::origin).collect(),
         };
-        let logins = Logins::new(login_config, SystemTime::now());
+        let logins = Logins::new(login_config);
         Ok(Self { listener, certificate, access, urls, cluster, logins })
     }
 
@@ -172,7 +172,7 @@ impl Console {
         self.certificate.as_ref().map(Certificate::fingerprint)
     }
 
-    /// Returns a new one-time link. With [`Access::Network`] there is none, because users sign their own.
+    /// Returns a new one-time link. With [`Access::Network`] there is none, because users create their own.
     pub fn login_link(&self) -> Option<String> {
         match self.access {
             Access::Local { .. } => Some(self.logins.local_link(SystemTime::now())),

@@ -62,6 +62,24 @@ impl CredentialService for Api {
     ) -> Reply<v1::DeleteCredentialResponse> {
         Err(Status::unimplemented(""))
     }
+
+    async fn create_login(
+        &self,
+        _: tonic::Request<v1::CreateLoginRequest>,
+    ) -> Reply<v1::CreateLoginResponse> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn redeem_login(
+        &self,
+        _: tonic::Request<v1::RedeemLoginRequest>,
+    ) -> Reply<v1::RedeemLoginResponse> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn end_login(&self, _: tonic::Request<v1::EndLoginRequest>) -> Reply<v1::EndLoginResponse> {
+        Err(Status::unimplemented(""))
+    }
 }
 
 struct Fixture {

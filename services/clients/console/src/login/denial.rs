@@ -1,10 +1,5 @@
 //! The reasons for which a browser does not get in.
 
-use std::time::Duration;
-
-use ashlar_proto::delegation::InvalidDelegation;
-use humantime::format_duration;
-
 /// Each message is shown to the user, and contains no secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Denial {
@@ -16,29 +11,17 @@ pub(super) enum Denial {
     SessionEnded,
     #[error("Your session has ended.")]
     LoggedOut,
+    #[error(
+        "This console no longer accepts your login, but the cluster has not revoked it yet: {reason}. The console \
+         keeps trying. If it restarts before it succeeds, run `ashlar credential delete {name}`."
+    )]
+    NotRevoked { name: String, reason: String },
     #[error("The cluster refused the login: {0}.")]
     Rejected(String),
-    #[error("The console cannot reach the cluster to check your login: {0}.")]
+    #[error("The cluster cannot check your login: {0}.")]
     Unavailable(String),
-    #[error("The console has reached its limit of logins. Try again in a few minutes.")]
-    Busy,
-    #[error("This link is not valid: {0}. Check that you have copied all of it.")]
-    InvalidLink(#[from] InvalidDelegation),
+    #[error("This link is incomplete or damaged. Check that you have copied all of it.")]
+    InvalidLink,
     #[error("This link has been used, has expired, or is from an earlier start of the console.")]
     UnknownLink,
-    #[error("This link has been used. Each browser needs a link of its own.")]
-    UsedLink,
-    #[error("This link has expired. If it is new, check the clock of the machine that created it.")]
-    ExpiredLink,
-    #[error(
-        "This link is older than the console's start. If it is new, check the clock of the machine that created it."
-    )]
-    LinkPredatesStart,
-    #[error(
-        "This link is dated {} ahead of the console's clock. Reload this page after that time, or correct the clocks.",
-        format_duration(*.0)
-    )]
-    EarlyLink(Duration),
-    #[error("This link was created for a console with another address.")]
-    ForeignLink,
 }

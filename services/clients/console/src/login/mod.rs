@@ -1,8 +1,8 @@
 //! Logins with one-time links, and the sessions that they start (decision 85).
 //!
-//! In local mode, the console issues the links itself, and every session acts as whoever started the console. In
-//! network mode, a link is a delegation that a user has signed. The console cannot tell whether that is genuine, so it
-//! asks the API who the caller is: at the login, and again for every request.
+//! A loopback console issues the links itself, and every session acts as the user who started it. A shared console
+//! keeps no sessions. It exchanges the code of a link for the secret of a login, which becomes the cookie, and asks the
+//! API whose login that is.
 
 mod denial;
 mod links;
@@ -12,10 +12,9 @@ mod session_cookie;
 mod sessions;
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use ashlar_client::login_link::link;
-use ashlar_proto::delegation::{Delegation, LIFETIME_MAX};
+use ashlar_proto::login::{self, generate_secret, is_well_formed, link};
 use ashlar_proto::v1::GetCallerResponse;
 use axum::extract::Query;
 use axum::http::HeaderMap;
@@ -25,19 +24,14 @@ use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::sync::Semaphore;
 
 use self::denial::Denial;
-use self::links::{LocalLinks, SignedLinks};
+use self::links::LocalLinks;
 pub(crate) use self::pages::Refusal;
 use self::pages::Remedy;
 use self::session_cookie::SessionCookie;
-use self::sessions::{Session, Sessions};
-use crate::cluster::{self, CallerError, Cluster, Identity, LOCAL_USER, Mode};
-
-/// Maximum number of links that the API verifies at the same time. Anyone who reaches the console can submit one.
-/// The others wait in order, one per connection, so that forged links delay a genuine one but cannot displace it.
-const VERIFICATIONS_MAX: usize = 16;
+use self::sessions::LocalSessions;
+use crate::cluster::{self, CallerError, Cluster, Identity, Mode, expiry_of};
 
 pub(crate) struct Config {
     pub(crate) cluster: Cluster,
@@ -60,12 +54,10 @@ pub(crate) struct Logins(Arc<Shared>);
 struct Shared {
     cluster: Cluster,
     mode: Mode,
-    origin: String,
+    origins: Vec<String>,
     cookie: SessionCookie,
     local_links: Mutex<LocalLinks>,
-    signed_links: Mutex<SignedLinks>,
-    sessions: Mutex<Sessions>,
-    verifications: Semaphore,
+    local_sessions: Mutex<LocalSessions>,
 }
 
 impl From<CallerError> for Denial {
@@ -77,115 +69,113 @@ impl From<CallerError> for Denial {
     }
 }
 
+/// The cookie of a new session.
+struct NewSession {
+    cookie: String,
+    /// `None` if the session cannot outlast the console's process.
+    lifetime: Option<Duration>,
+}
+
 impl Logins {
-    /// Links that were signed before `now` are refused.
-    pub(crate) fn new(config: Config, now: SystemTime) -> Self {
+    pub(crate) fn new(config: Config) -> Self {
         Self(Arc::new(Shared {
             cluster: config.cluster,
             mode: config.mode,
-            origin: config.origins.first().cloned().unwrap_or_default(),
             cookie: SessionCookie::new(&config.origins),
+            origins: config.origins,
             local_links: Mutex::default(),
-            signed_links: Mutex::new(SignedLinks::new(config.origins, now)),
-            sessions: Mutex::default(),
-            verifications: Semaphore::new(VERIFICATIONS_MAX),
+            local_sessions: Mutex::default(),
         }))
+    }
+
+    fn origin(&self) -> &str {
+        self.0.origins.first().map_or("", String::as_str)
     }
 
     /// Returns the URL of a new link. Only a console in local mode accepts it.
     pub(crate) fn local_link(&self, now: SystemTime) -> String {
-        let token = secret::generate();
-        self.0.local_links.lock().issue(&token, now);
-        link(&self.0.origin, &token)
+        let code = generate_secret();
+        self.0.local_links.lock().issue(&code, now);
+        link(self.origin(), &code)
     }
 
-    /// Finds the session of a request, and ends it if the API no longer accepts its user.
+    /// Finds the session of a request, and checks that the API still accepts its user.
     pub(crate) async fn authenticate(&self, headers: &HeaderMap, now: SystemTime) -> Result<Login, Refusal> {
         let cookie = self.0.cookie.read(headers).ok_or_else(|| self.refuse(Denial::NoSession))?;
-        let session = self.0.sessions.lock().get(&cookie, now).cloned();
-        let session = session.ok_or_else(|| self.refuse(Denial::SessionEnded))?;
-        let client = self.0.cluster.client(session.identity);
-        match client.caller().await {
-            Ok(caller) => Ok(Login { caller, client, csrf_token: session.csrf_token }),
-            Err(error) => {
-                if let CallerError::Rejected(reason) = &error {
-                    self.0.sessions.lock().remove(&cookie);
-                    tracing::info!(user = session.user, reason, "session ended");
-                }
-                Err(self.refuse(error.into()))
+        let presented = match self.0.mode {
+            Mode::Local => {
+                let started_at = self.0.local_sessions.lock().started_at(&cookie, now);
+                started_at.map(|started_at| login::Login::Local { started_at })
             }
+            Mode::Network => login::Login::from_secret(&cookie),
+        };
+        let presented = presented.ok_or_else(|| self.refuse(Denial::SessionEnded))?;
+        let client = self.0.cluster.client(Identity::User(presented));
+        let caller = client.caller().await.map_err(|error| self.refuse(error.into()))?;
+        // The API cannot tell apart two consoles that were started with the same credential.
+        let bound = caller.login.as_ref().and_then(|credential| credential.login.as_ref());
+        if self.0.mode == Mode::Network
+            && !bound.is_some_and(|bound| self.0.origins.contains(&bound.origin_url))
+        {
+            return Err(
+                self.refuse(Denial::Rejected("it belongs to a console with another address".to_owned()))
+            );
         }
+        Ok(Login { caller, client, csrf_token: secret::csrf_token(&cookie) })
     }
 
     fn refuse(&self, denial: Denial) -> Refusal {
         let remedy = match self.0.mode {
             Mode::Local => Remedy::Terminal,
-            Mode::Network => Remedy::Sign(self.0.origin.clone()),
+            Mode::Network => Remedy::Create(self.origin().to_owned()),
         };
         Refusal { denial, remedy }
     }
 
-    fn has_session(&self, headers: &HeaderMap, now: SystemTime) -> bool {
-        self.0.cookie.read(headers).is_some_and(|cookie| self.0.sessions.lock().get(&cookie, now).is_some())
-    }
-
-    fn end_session(&self, headers: &HeaderMap) -> Option<Session> {
-        let cookie = self.0.cookie.read(headers)?;
-        self.0.sessions.lock().remove(&cookie)
+    /// Ends the session of a request, if it has one. Fails if the cluster has not revoked its login yet.
+    async fn end_session(&self, headers: &HeaderMap, now: SystemTime) -> Result<(), Denial> {
+        let Login { caller, client, .. } = match self.authenticate(headers, now).await {
+            Ok(login) => login,
+            Err(Refusal { denial: denial @ Denial::Unavailable(_), .. }) => return Err(denial),
+            Err(_) => return Ok(()),
+        };
+        tracing::info!(user = caller.display_name, "logged out");
+        let Some(credential) = &caller.login else {
+            self.0.local_sessions.lock().remove(&self.0.cookie.read(headers).unwrap_or_default());
+            return Ok(());
+        };
+        client.log_out().await.map_err(|status| {
+            let name = credential.display_name.clone();
+            tracing::warn!(login = name, error = status.message(), "failed to revoke a login; retrying");
+            Denial::NotRevoked { name, reason: status.message().to_owned() }
+        })
     }
 
     /// Checks a link without using it up, and without calling the API.
-    fn check_link(&self, token: &str, now: SystemTime) -> Result<(), Denial> {
+    fn check_link(&self, code: &str, now: SystemTime) -> Result<(), Denial> {
         match self.0.mode {
-            Mode::Local => self.0.local_links.lock().check(token, now),
-            Mode::Network => {
-                let delegation = Delegation::parse(token.as_bytes())?;
-                self.0.signed_links.lock().check(delegation.terms(), now)
-            }
+            Mode::Local => self.0.local_links.lock().check(code, now),
+            Mode::Network if is_well_formed(code) => Ok(()),
+            Mode::Network => Err(Denial::InvalidLink),
         }
     }
 
-    fn redeem_local_link(&self, token: &str, now: SystemTime) -> Result<Session, Denial> {
-        self.0.local_links.lock().redeem(token, now)?;
-        Ok(Session {
-            user: LOCAL_USER.to_owned(),
-            identity: Identity::Local,
-            csrf_token: secret::generate(),
-            started_at: now,
-            expires_at: now + LIFETIME_MAX,
-        })
-    }
-
-    /// The link stays unused if the cluster cannot be reached.
-    async fn redeem_signed_link(&self, token: &str, now: SystemTime) -> Result<Session, Denial> {
-        let delegation = Delegation::parse(token.as_bytes())?;
-        let terms = delegation.terms();
-        self.0.signed_links.lock().check(terms, now)?;
-        let _permit = self.0.verifications.acquire().await.map_err(|_| Denial::Busy)?;
-        let identity = Identity::Delegated(delegation.clone());
-        let caller = self.0.cluster.client(identity.clone()).caller().await?;
-        self.0.signed_links.lock().redeem(terms, &caller.display_name, now)?;
-        Ok(Session {
-            user: caller.display_name.clone(),
-            identity,
-            csrf_token: secret::generate(),
-            started_at: now,
-            expires_at: terms.expires_at,
-        })
-    }
-
-    /// Uses up a link, and returns the cookie value of the new session. It replaces the browser's previous session.
-    async fn log_in(&self, token: &str, headers: &HeaderMap, now: SystemTime) -> Result<String, Denial> {
-        let session = match self.0.mode {
-            Mode::Local => self.redeem_local_link(token, now)?,
-            Mode::Network => self.redeem_signed_link(token, now).await?,
-        };
-        self.end_session(headers);
-        let user = session.user.clone();
-        let cookie = secret::generate();
-        self.0.sessions.lock().insert(&cookie, session)?;
-        tracing::info!(user, "logged in");
-        Ok(cookie)
+    /// Uses up a link.
+    async fn start_session(&self, code: &str, now: SystemTime) -> Result<NewSession, Denial> {
+        if self.0.mode == Mode::Local {
+            self.0.local_links.lock().redeem(code, now)?;
+            let cookie = generate_secret();
+            self.0.local_sessions.lock().insert(&cookie, now);
+            tracing::info!("logged in");
+            return Ok(NewSession { cookie, lifetime: None });
+        }
+        self.check_link(code, now)?;
+        let redeemed = self.0.cluster.redeem(code, &self.0.origins).await?;
+        let lifetime = expiry_of(redeemed.credential.as_ref()).duration_since(now).ok();
+        let credential = redeemed.credential.unwrap_or_default();
+        let user = credential.login.unwrap_or_default().user;
+        tracing::info!(user, login = credential.display_name, "logged in");
+        Ok(NewSession { cookie: redeemed.secret, lifetime })
     }
 }
 
@@ -209,9 +199,7 @@ async fn show_link(
     match token.and_then(|token| logins.check_link(&token, now).map(|()| token)) {
         Ok(token) => pages::confirmation(&token),
         // The user has opened the link again, from the terminal or from the history.
-        Err(Denial::NoSession | Denial::UnknownLink | Denial::UsedLink)
-            if logins.has_session(&headers, now) =>
-        {
+        Err(Denial::NoSession | Denial::UnknownLink) if logins.authenticate(&headers, now).await.is_ok() => {
             Redirect::to("/").into_response()
         }
         Err(denial) => logins.refuse(denial).into_response(),
@@ -224,17 +212,19 @@ async fn use_link(
     Form(fields): Form<LinkFields>,
 ) -> Response {
     let Some(token) = fields.token else { return logins.refuse(Denial::NoSession).into_response() };
-    match logins.log_in(&token, &headers, SystemTime::now()).await {
-        Ok(cookie) => {
-            ([(SET_COOKIE, logins.0.cookie.set(&headers, &cookie))], Redirect::to("/")).into_response()
+    let now = SystemTime::now();
+    match logins.start_session(&token, now).await {
+        Ok(NewSession { cookie, lifetime }) => {
+            // The browser is about to lose its previous cookie. A revocation that fails is retried.
+            logins.end_session(&headers, now).await.ok();
+            let cookie = logins.0.cookie.set(&headers, &cookie, lifetime);
+            ([(SET_COOKIE, cookie)], Redirect::to("/")).into_response()
         }
         Err(denial) => logins.refuse(denial).into_response(),
     }
 }
 
 async fn log_out(Extension(logins): Extension<Logins>, headers: HeaderMap) -> Response {
-    if let Some(session) = logins.end_session(&headers) {
-        tracing::info!(user = session.user, "logged out");
-    }
-    ([(SET_COOKIE, logins.0.cookie.clear(&headers))], logins.refuse(Denial::LoggedOut)).into_response()
+    let denial = logins.end_session(&headers, SystemTime::now()).await.err().unwrap_or(Denial::LoggedOut);
+    ([(SET_COOKIE, logins.0.cookie.clear(&headers))], logins.refuse(denial)).into_response()
 }

@@ -12,8 +12,8 @@ use crate::view::{command, prose, standalone_page};
 pub(super) enum Remedy {
     /// From the terminal in which the console runs.
     Terminal,
-    /// By signing one for the console at this origin.
-    Sign(String),
+    /// By creating one for the console at this origin.
+    Create(String),
 }
 
 /// The answer to a request that is not logged in.
@@ -42,9 +42,10 @@ fn instructions(remedy: &Remedy) -> Markup {
                 p { "For a new link, press Enter in the terminal in which you started the console, or start another:" }
                 (command("ashlar console"))
             }
-            Remedy::Sign(origin) => {
+            Remedy::Create(origin) => {
                 p { "For a new link, run this on a machine that has your credential:" }
                 (command(&format!("ashlar console login {origin}")))
+                p { "Add " code { "--ttl 30d" } " to stay logged in for 30 days instead of 12 hours." }
                 p.muted { "An administrator can create a credential with " code { "ashlar credential create" } "." }
             }
         }
@@ -56,17 +57,13 @@ impl IntoResponse for Refusal {
         let (status, title) = match self.denial {
             Denial::NoSession => (StatusCode::UNAUTHORIZED, "Log in to the console"),
             Denial::LoggedOut => (StatusCode::OK, "Logged out"),
+            Denial::NotRevoked { .. } => (StatusCode::OK, "Logged out, but not revoked yet"),
             Denial::SessionEnded => (StatusCode::UNAUTHORIZED, "Log in again"),
             Denial::Rejected(_) => (StatusCode::UNAUTHORIZED, "Login refused"),
-            Denial::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "Cluster unreachable"),
-            Denial::Busy => (StatusCode::SERVICE_UNAVAILABLE, "Too many logins"),
-            Denial::InvalidLink(_)
-            | Denial::UnknownLink
-            | Denial::UsedLink
-            | Denial::ExpiredLink
-            | Denial::LinkPredatesStart
-            | Denial::EarlyLink(_)
-            | Denial::ForeignLink => (StatusCode::UNAUTHORIZED, "This link does not work"),
+            Denial::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "Cluster unavailable"),
+            Denial::InvalidLink | Denial::UnknownLink => {
+                (StatusCode::UNAUTHORIZED, "This link does not work")
+            }
         };
         let content = html! {
             p { (prose(&self.denial.to_string())) }

@@ -1,15 +1,18 @@
-//! Random secrets, and the digests by which tables look them up.
+//! The digests by which tables look up secrets, and the token that is derived from a cookie.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
-use uuid::Uuid;
+use ring::hmac;
 
-/// Returns 122 random bits as text that needs no escaping in a URL, a cookie or HTML.
-pub(super) fn generate() -> String {
-    Uuid::new_v4().simple().to_string()
+/// Returns the CSRF token of a session. It is the same after a restart, and does not reveal the cookie.
+pub(super) fn csrf_token(cookie: &str) -> String {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, cookie.as_bytes());
+    URL_SAFE_NO_PAD.encode(hmac::sign(&key, b"csrf_token"))
 }
 
 /// Stands for a secret in a table, so that the duration of a comparison reveals nothing about the secret.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct SecretDigest(Vec<u8>);
 
 impl SecretDigest {

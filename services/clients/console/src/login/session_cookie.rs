@@ -1,5 +1,7 @@
 //! The cookie that identifies a session.
 
+use std::time::Duration;
+
 use axum::http::HeaderMap;
 use axum::http::header::{COOKIE, HOST};
 use axum::http::uri::Authority;
@@ -42,9 +44,11 @@ impl SessionCookie {
         cookie.path("/").http_only(true).same_site(SameSite::Lax).secure(self.is_secure).build()
     }
 
-    /// Returns the `Set-Cookie` header that starts a session.
-    pub(super) fn set(&self, request: &HeaderMap, value: &str) -> String {
-        self.build(request, value).to_string()
+    /// Returns the `Set-Cookie` header that starts a session. Without a lifetime, the browser keeps it until it exits.
+    pub(super) fn set(&self, request: &HeaderMap, value: &str, lifetime: Option<Duration>) -> String {
+        let mut cookie = self.build(request, value);
+        cookie.set_max_age(lifetime.and_then(|lifetime| cookie::time::Duration::try_from(lifetime).ok()));
+        cookie.to_string()
     }
 
     /// Returns the `Set-Cookie` header that deletes the cookie.
@@ -69,10 +73,15 @@ mod tests {
 
     #[test]
     fn cookie_is_hidden_from_scripts_and_secure_with_tls() {
-        let plain = SessionCookie::new(&["http://[::1]:4480".to_owned()]).set(&request("[::1]:4480"), "s");
+        let plain =
+            SessionCookie::new(&["http://[::1]:4480".to_owned()]).set(&request("[::1]:4480"), "s", None);
         assert_eq!(plain, "ashlar-session-4480=s; HttpOnly; SameSite=Lax; Path=/");
-        let secure = SessionCookie::new(&["https://a".to_owned()]).set(&request("a"), "s");
-        assert_eq!(secure, "__Host-ashlar-session=s; HttpOnly; SameSite=Lax; Secure; Path=/");
+        let secure = SessionCookie::new(&["https://a".to_owned()]).set(
+            &request("a"),
+            "s",
+            Some(Duration::from_mins(1)),
+        );
+        assert_eq!(secure, "__Host-ashlar-session=s; HttpOnly; SameSite=Lax; Secure; Path=/; Max-Age=60");
     }
 
     #[test]

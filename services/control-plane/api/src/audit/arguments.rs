@@ -77,13 +77,14 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
         ],
     ),
     (Treatment::HostNqn, &["host_nqn", "host_nqns"]),
-    (Treatment::Url, &["endpoint", "server_url", "url"]),
+    (Treatment::Url, &["endpoint", "origin_url", "origin_urls", "server_url", "url"]),
     (
         Treatment::Withheld,
         &[
             "access_key_id",
             "boot_host_id",
             "ca_certificates",
+            "code",
             "controller_key",
             "encryption_key",
             "host_key",

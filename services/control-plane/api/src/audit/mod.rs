@@ -1,4 +1,4 @@
-//! The audit log: one record for every management call that a read-only role may not make.
+//! The audit log: one record for every management call that a read-only role may not make, or that changes a login.
 //!
 //! The middleware wraps all three listeners and takes its decision from the role table, so a new method is audited
 //! without code of its own. It records the request's [`arguments`], and neither responses nor error messages.
@@ -109,7 +109,9 @@ impl Drop for Record {
         }
         let principal = self.caller.principal.get();
         let mut suppressed = 0;
-        if principal.is_none() && self.code != Code::Ok {
+        // Anyone who reaches a console can submit a code.
+        let is_anonymous = principal.is_none() || self.method == roles::REDEEM_LOGIN;
+        if is_anonymous && self.code != Code::Ok {
             let Some(count) = ANONYMOUS.lock().admit(Instant::now()) else { return };
             suppressed = count;
         }
@@ -131,7 +133,8 @@ impl Drop for Record {
 /// Returns the name of the method at `path` if its calls are audited.
 fn audited_method(path: &str) -> Option<&'static str> {
     let (name, _, roles) = roles::lookup(path)?;
-    if roles.contains(&CredentialRole::Viewer) { None } else { Some(name) }
+    let changes_login = [roles::CREATE_LOGIN, roles::END_LOGIN].contains(&name);
+    (changes_login || !roles.contains(&CredentialRole::Viewer)).then_some(name)
 }
 
 /// Returns the first gRPC message of a body without its prefix, or `None` if it is incomplete.

@@ -1,20 +1,19 @@
 //! Authorization of network requests. Clients are limited by their credential's role and project; cluster members can
 //! call all member services.
 
-pub(crate) mod delegation;
 pub(crate) mod host_scope;
+pub(crate) mod login;
 mod reauthorization;
 pub mod roles;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use ashlar_control::credentials::{Credential, CredentialRole};
+use ashlar_control::credentials::{Credential, CredentialRole, Login};
 use ashlar_control::ids::DiskId;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
-use ashlar_proto::delegation::Delegation;
 use ashlar_proto::limits::MethodLimits;
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
@@ -29,8 +28,8 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
-use self::delegation::Delegated;
 use self::host_scope::HostCredential;
+use self::login::ConsoleLogin;
 use self::reauthorization::Authorization;
 use self::roles::Reach;
 use crate::audit::{set_principal, set_project};
@@ -48,7 +47,8 @@ static WATCHERS: ProjectSlots = ProjectSlots::new(WATCHERS_MAX);
 struct RemoteCaller {
     /// The DER-encoded client certificate.
     certificate: Arc<[u8]>,
-    delegation: Option<Delegation>,
+    /// The hash of the secret of a login, if a console acts for a user.
+    secret_hash: Option<String>,
     /// The name of the credential whose role applies.
     name: String,
     /// The role of that credential.
@@ -65,11 +65,11 @@ impl RemoteCaller {
     /// Checks that the caller is still authorized.
     ///
     /// # Errors
-    /// Fails if a credential or the delegation has expired, or a credential was deleted.
+    /// Fails if a credential or the login has expired or was deleted.
     async fn reauthorize(&self, plane: &ControlPlane) -> Result<(), Status> {
         let mut principal = authenticate(plane, &self.certificate).await?;
-        if let Some(delegation) = &self.delegation {
-            principal = authenticate_user(plane, &principal, delegation).await?;
+        if let Some(hash) = &self.secret_hash {
+            principal = authenticate_user(plane, &principal, hash).await?;
         }
         if principal.credential.project != self.project {
             return Err(Status::unavailable("the credential's project has changed; try again"));
@@ -82,13 +82,13 @@ impl RemoteCaller {
 struct Principal {
     name: String,
     credential: Credential,
-    /// The name of the console's credential, if the call is delegated.
-    via: Option<String>,
+    /// Set if a console acts for the holder of the credential.
+    login: Option<Login>,
 }
 
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.via {
+        match self.login.as_ref().and_then(Login::console) {
             Some(console) => write!(f, "credential:{} via {console}", self.name),
             None => write!(f, "credential:{}", self.name),
         }
@@ -100,7 +100,7 @@ pub(crate) fn client_certificate<T>(request: &tonic::Request<T>) -> Option<&[u8]
     request.extensions().get::<RemoteCaller>().map(|caller| &*caller.certificate)
 }
 
-/// Returns the name of a remote client's credential. In a delegated call, it is that of the user.
+/// Returns the name of a remote client's credential. With a login, it is that of the user.
 pub(crate) fn credential_name<T>(request: &tonic::Request<T>) -> Option<&str> {
     request.extensions().get::<RemoteCaller>().map(|caller| caller.name.as_str())
 }
@@ -134,28 +134,25 @@ async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<Princi
              `ashlar credential create`",
         )
     })?;
-    Ok(Principal { name, credential, via: None })
+    Ok(Principal { name, credential, login: None })
 }
 
 /// Returns the user for whom `console` acts.
 ///
 /// # Errors
-/// Fails if the caller is not a console, the delegation is not valid, or the user may not use this console.
+/// Fails if the caller is not a console, the login is not valid, or the user may not use this console.
 async fn authenticate_user(
     plane: &ControlPlane,
     console: &Principal,
-    delegation: &Delegation,
+    secret_hash: &str,
 ) -> Result<Principal, Status> {
     if console.credential.role != CredentialRole::Console {
-        return Err(delegation::not_a_console());
+        return Err(login::not_a_console());
     }
-    // First, so that a forged delegation does not reveal whether its certificate is registered.
-    delegation::verify(delegation, SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms()))?;
-    let (name, user) = plane.credential(&delegation.terms().certificate).await?.ok_or_else(|| {
-        delegation::invalid("its credential has expired, was deleted or belongs to another cluster")
-    })?;
-    let credential = delegation::restrict(user, &console.credential)?;
-    Ok(Principal { name, credential, via: Some(console.name.clone()) })
+    let found = plane.read_local(|state| login::authenticate(state, secret_hash, &console.name, now_ms()));
+    let (login, user) = found.await??;
+    let credential = login::restrict(user, console.credential.project.as_deref())?;
+    Ok(Principal { name: login.user.clone(), credential, login: Some(login) })
 }
 
 /// Checks that a principal may call the method at `path`.
@@ -180,8 +177,11 @@ fn authorize(principal: &Principal, path: &str) -> Result<(), Status> {
             _ => format!("role {role} is not allowed to call this method"),
         }));
     }
-    if principal.via.is_some() && !roles::is_delegable(name) {
-        return Err(delegation::refusal(&format!("call {name}")));
+    if let Some(login) = &principal.login {
+        if !roles::is_open_to_consoles(name) {
+            return Err(login::refusal(&format!("call {name}")));
+        }
+        ConsoleLogin::Shared(login.clone()).check_method(name, now_ms())?;
     }
     match (&credential.project, reach) {
         (Some(project), Reach::Cluster) => {
@@ -204,10 +204,9 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(Rem
     let certificate =
         certificate.ok_or_else(|| Reason::BadCredential.status("client certificate required"))?;
     let mut principal = authenticate(plane, certificate).await?;
-    let delegation = delegation::from_headers(request.headers());
-    let delegation = delegation.inspect_err(|_| set_principal(&request, || principal.to_string()))?;
-    if let Some(delegation) = &delegation {
-        let user = authenticate_user(plane, &principal, delegation).await;
+    let secret_hash = login::secret_hash(request.headers());
+    if let Some(hash) = &secret_hash {
+        let user = authenticate_user(plane, &principal, hash).await;
         principal = user.inspect_err(|_| set_principal(&request, || principal.to_string()))?;
     }
     set_principal(&request, || principal.to_string());
@@ -216,7 +215,7 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(Rem
     }
     let path: Arc<str> = request.uri().path().into();
     authorize(&principal, &path)?;
-    let Principal { name, credential: Credential { role, project, expires_at_ms, .. }, .. } = principal;
+    let Principal { name, credential: Credential { role, project, expires_at_ms, .. }, login } = principal;
     let extensions = request.extensions_mut();
     // Some handlers apply further role-specific restrictions.
     extensions.insert(role);
@@ -226,12 +225,12 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<(Rem
     if let Some(project) = &project {
         extensions.insert(ProjectLimit(project.clone()));
     }
-    if delegation.is_some() {
-        extensions.insert(Delegated);
+    if let Some(login) = login {
+        extensions.insert(ConsoleLogin::Shared(login));
     }
     let caller = RemoteCaller {
         certificate: certificate.as_ref().into(),
-        delegation,
+        secret_hash,
         name,
         role,
         path,

@@ -21,7 +21,11 @@ pub enum Reach {
 /// The name of a method, its reach, and the roles that may call it.
 pub type Method = (&'static str, Reach, &'static [CredentialRole]);
 
-/// Every API method. Calls of methods that `Viewer` may not call are audited.
+pub(crate) const CREATE_LOGIN: &str = "CredentialService/CreateLogin";
+pub(crate) const REDEEM_LOGIN: &str = "CredentialService/RedeemLogin";
+pub(crate) const END_LOGIN: &str = "CredentialService/EndLogin";
+
+/// Every API method. Calls of methods that `Viewer` may not call are audited, and so are those that change logins.
 ///
 /// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, may
 /// not purge one, and its copies keep their source's protection. `CsiNode` must name a host that the volume is
@@ -61,9 +65,13 @@ pub const METHODS: &[Method] = &[
     ("ClusterService/RemoveMember", Cluster, &[Admin]),
     ("ClusterService/RotateCa", Cluster, &[Admin]),
     ("CredentialService/CreateCredential", Project, &[Admin]),
+    // The other roles belong to programs, and depend on restrictions that a console does not know.
+    (CREATE_LOGIN, Project, &[Admin, Viewer]),
     ("CredentialService/DeleteCredential", Project, &[Admin]),
+    (END_LOGIN, Project, &[Admin, Viewer]),
     ("CredentialService/GetCaller", Project, &[Admin, Viewer, Console]),
     ("CredentialService/ListCredentials", Project, &[Admin, Viewer]),
+    (REDEEM_LOGIN, Project, &[Console]),
     ("CredentialService/UpdateCredential", Project, &[Admin]),
     ("DeviceService/AddDevice", Cluster, &[Admin]),
     ("DeviceService/ImportDevices", Cluster, &[Admin]),
@@ -162,33 +170,67 @@ pub const METHODS: &[Method] = &[
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Project, &[Admin, Viewer]),
 ];
 
-/// What a console may call for an administrator, besides the methods of viewers. None of these creates a credential,
-/// returns a key or the data of a volume, or sends data to a new place.
+/// What a shared console may call for an administrator at any time, besides the methods of viewers. None of these
+/// creates a credential, returns a key or the data of a volume, or sends data to a new place.
 ///
-/// The handlers add restrictions: a console may update only a volume's size, may not purge a volume or format a disk
-/// that is not blank, and its copies keep their source's protection and admit no hosts.
-const DELEGATED_CHANGES: &[&str] = &[
+/// The handlers add restrictions: a console may update only a volume's size, replica count and I/O limits, may not
+/// purge a volume or format a disk that is not blank, and its copies keep their source's protection and admit no hosts.
+/// Lowering the replica count, creating a volume with hosts and adding a volume to a credential need a recent login.
+const CONSOLE_METHODS: &[&str] = &[
     "BackupService/CreateBackup",
     "BackupService/RestoreBackup",
+    "CredentialService/UpdateCredential",
     "DeviceService/AddDevice",
     "DeviceService/RemoveDevice",
     "DeviceService/ScanDisks",
     "NodeService/DrainNode",
     "NodeService/EndMaintenance",
+    "NodeService/RebuildNode",
     "NodeService/StartMaintenance",
     "NodeService/UncordonNode",
+    "NotificationService/ListReceivers",
     "SnapshotService/CreateSnapshot",
+    "SnapshotService/DeleteSnapshot",
     "TrashService/UndeleteVolume",
     "VolumeService/CloneVolume",
     "VolumeService/CreateVolume",
     "VolumeService/DeleteVolume",
     "VolumeService/RevertVolume",
+    "VolumeService/RevokeHost",
     "VolumeService/UpdateVolume",
 ];
 
-/// Returns whether a console may call a method for a user who may call it.
-pub fn is_delegable(name: &str) -> bool {
-    DELEGATED_CHANGES.contains(&name) || lookup(name).is_some_and(|(_, _, roles)| roles.contains(&Viewer))
+pub(crate) const GIVE_ACCESS: &str = "give a host access";
+
+/// What a console may call only with a recent login, and how the refusal names it. These open data to a new reader, or
+/// destroy its last copy, and revoking the login does not undo that.
+const RECENT_LOGIN_METHODS: &[(&str, &str)] = &[
+    ("BackupService/DeleteBackup", "delete a backup"),
+    ("BackupService/SetBackupTarget", "add or change a backup target"),
+    // The handler accepts only the role of a host from a shared console.
+    ("CredentialService/CreateCredential", GIVE_ACCESS),
+    // It would silence the reports of an attack.
+    ("NotificationService/DeleteReceiver", "remove a notification"),
+    ("NotificationService/SetReceiver", "add or change a notification"),
+    // Its retention deletes backups.
+    ("PolicyService/SetPolicy", "add or change a policy"),
+    ("VolumeService/GrantHost", GIVE_ACCESS),
+];
+
+/// Returns what a method does, as a verb phrase, if a console needs a recent login to call it.
+pub fn action_needing_recent_login(name: &str) -> Option<&'static str> {
+    RECENT_LOGIN_METHODS.iter().find(|(method, _)| *method == name).map(|(_, action)| *action)
+}
+
+/// Returns whether a shared console may call a method for a user who may call it.
+pub fn is_open_to_consoles(name: &str) -> bool {
+    // A login that could create another would never expire, and always be recent.
+    if name == CREATE_LOGIN {
+        return false;
+    }
+    CONSOLE_METHODS.contains(&name)
+        || action_needing_recent_login(name).is_some()
+        || lookup(name).is_some_and(|(_, _, roles)| roles.contains(&Viewer))
 }
 
 /// Returns the method at a gRPC path, or `None` if it is unknown.
@@ -223,7 +265,7 @@ mod tests {
         ];
         assert_eq!(methods_of(Host), host);
         assert_eq!(methods_of(CsiNode), worker);
-        assert_eq!(methods_of(Console), ["CredentialService/GetCaller"]);
+        assert_eq!(methods_of(Console), ["CredentialService/GetCaller", REDEEM_LOGIN]);
     }
 
     #[test]

@@ -15,9 +15,11 @@ use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_server::CredentialService;
 use ashlar_proto::v1::{
-    CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
-    CredentialVolume, DeleteCredentialRequest, DeleteCredentialResponse, GetCallerRequest, GetCallerResponse,
-    ListCredentialsRequest, ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
+    CreateCredentialRequest, CreateCredentialResponse, CreateLoginRequest, CreateLoginResponse, Credential,
+    CredentialRole as ProtoRole, CredentialVolume, DeleteCredentialRequest, DeleteCredentialResponse,
+    EndLoginRequest, EndLoginResponse, GetCallerRequest, GetCallerResponse, ListCredentialsRequest,
+    ListCredentialsResponse, RedeemLoginRequest, RedeemLoginResponse, UpdateCredentialRequest,
+    UpdateCredentialResponse,
 };
 use ashlar_workflows as workflows;
 use ashlar_workflows::lookup::{resolve_in, resource_id};
@@ -27,11 +29,12 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
-use crate::authorization::{client_certificate, credential_expiry_ms, credential_name};
+use crate::authorization::{client_certificate, credential_expiry_ms, credential_name, login, roles};
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::features::hosts::attachments::check_own_nqn;
 use crate::features::hosts::service::redact;
+use crate::features::logins;
 
 /// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;
@@ -92,7 +95,32 @@ fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> 
         host_nqn: credential.host.as_ref().map(|scope| scope.nqn.clone()).unwrap_or_default(),
         volumes,
         project: credential.project.clone().unwrap_or_default(),
+        login: None,
     }
+}
+
+/// Returns `None` if the user's credential has just been deleted.
+fn login_to_proto(state: &State, login: &credentials::Login) -> Option<Credential> {
+    let details = ashlar_proto::v1::Login {
+        user: login.user.clone(),
+        origin_url: login.origin.clone(),
+        console: login.console().unwrap_or_default().to_owned(),
+        start_time: login.started_at_ms().map(|time_ms| timestamp(time_ms / 1000)),
+    };
+    Some(Credential {
+        expire_time: Some(timestamp(login.expires_at_ms / 1000)),
+        login: Some(details),
+        ..to_proto(state, &login.name, state.credentials.get(&login.user)?)
+    })
+}
+
+/// Returns the unexpired logins of the users of `project`, or of all users, ordered by user.
+fn list_logins(state: &State, project: Option<&str>) -> Vec<Credential> {
+    let now_ms = now_ms();
+    let mut unexpired = Vec::from_iter(state.logins.values().filter(|login| !login.has_expired(now_ms)));
+    unexpired.sort_by_key(|login| (login.user.clone(), login.expires_at_ms));
+    let described = unexpired.into_iter().filter_map(|login| login_to_proto(state, login));
+    described.filter(|login| project.is_none_or(|project| login.project == project)).collect()
 }
 
 /// Describes a volume that a credential lists, unless it is gone or outside `scope`.
@@ -232,21 +260,18 @@ fn parse_request(
 }
 
 /// Returns the name under which a new credential is stored.
-fn stored_name(
-    state: &State,
-    scope: &Scope,
-    name: &str,
-    new: &credentials::Credential,
-) -> Result<String, Status> {
+fn stored_name(state: &State, scope: &Scope, name: &str) -> Result<String, Status> {
     let Some(project) = scope.limit() else { return Ok(name.to_owned()) };
     if find(state, scope, name).is_ok_and(|(_, existing)| existing.expires_at_ms > now_ms()) {
         return Err(Reason::NameTaken.status(format!("credential {name} already exists")));
     }
-    // The holder of that certificate would otherwise act in this project.
-    if credentials::authenticate(state, &new.certificate, now_ms()).is_some() {
-        return Err(Reason::InvalidField.status("certificate: another credential has it; generate a new key"));
-    }
     Ok(format!("{project}/{name}"))
+}
+
+/// Describes the login that has this code or secret. After the read, this node accepts it from its local state.
+async fn describe_login(api: &Api, secret: &str) -> Result<Option<Credential>, Status> {
+    let hash = fingerprint(secret.as_bytes());
+    api.plane.read(|state| login_to_proto(state, state.logins.get(&hash)?)).await
 }
 
 #[tonic::async_trait]
@@ -262,6 +287,7 @@ impl CredentialService for Api {
         });
         let mut credentials =
             Vec::from_iter(listed.map(|(name, credential)| to_proto(&state, name, credential)));
+        credentials.extend(list_logins(&state, self.scope.project()));
         redact(&request, credentials.iter_mut().map(|credential| &mut credential.host_nqn));
         Ok(Response::new(ListCredentialsResponse { credentials }))
     }
@@ -272,11 +298,26 @@ impl CredentialService for Api {
     ) -> Result<Response<CreateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let creator_expiry_ms = credential_expiry_ms(&request);
+        let is_shared_console = login::is_from_shared_console(&request);
         let request = request.into_inner();
+        if is_shared_console && request.role() != ProtoRole::Host {
+            return Err(login::refusal("create other credentials than those of hosts"));
+        }
+        if is_shared_console && request.outlive_creator {
+            return Err(login::refusal("create a credential that outlives that of its user"));
+        }
         let state = self.plane.read(State::clone).await?;
         let credential = parse_request(&state, &self.scope, &request, creator_expiry_ms)?;
         self.plane.wait_for_certificate().await?;
-        let name = stored_name(&state, &self.scope, &request.display_name, &credential)?;
+        let name = stored_name(&state, &self.scope, &request.display_name)?;
+        // The holder of that certificate would otherwise act with the role and the project of the new credential.
+        if (is_shared_console || self.scope.limit().is_some())
+            && credentials::authenticate(&state, &credential.certificate, now_ms()).is_some()
+        {
+            return Err(
+                Reason::InvalidField.status("certificate: another credential has it; generate a new key")
+            );
+        }
         let created = to_proto(&state, &name, &credential);
         workflows::submit(self, Command::Credential(CredentialCommand::Add { name, credential })).await?;
         let read = self.plane.read(|state| {
@@ -295,6 +336,9 @@ impl CredentialService for Api {
     ) -> Result<Response<UpdateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let UpdateCredentialRequest { name, add_volumes, remove_volumes } = request.get_ref();
+        if !add_volumes.is_empty() {
+            login::require_recent(&request, roles::GIVE_ACCESS)?;
+        }
         let name = resource_id("credentials", name)?;
         let state = self.plane.read(State::clone).await?;
         let (name, credential) = find(&state, &self.scope, name)?;
@@ -317,12 +361,18 @@ impl CredentialService for Api {
     ) -> Result<Response<DeleteCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let state = self.plane.read(State::clone).await?;
-        let (name, credential) =
-            find(&state, &self.scope, resource_id("credentials", &request.get_ref().name)?)?;
-        // Unlike a cluster administrator, a tenant cannot get a new credential on a node.
-        if client_certificate(&request).is_some_and(|own| fingerprint(own) == credential.certificate) {
-            self.scope.check_unlimited(&format!("delete credential {name} in a call that uses it"))?;
-        }
+        let given = resource_id("credentials", &request.get_ref().name)?;
+        let name = if list_logins(&state, self.scope.limit()).iter().any(|login| login.display_name == given)
+        {
+            given.to_owned()
+        } else {
+            let (name, credential) = find(&state, &self.scope, given)?;
+            // Unlike a cluster administrator, a tenant cannot get a new credential on a node.
+            if client_certificate(&request).is_some_and(|own| fingerprint(own) == credential.certificate) {
+                self.scope.check_unlimited(&format!("delete credential {name} in a call that uses it"))?;
+            }
+            name
+        };
         self.commit(Command::Credential(CredentialCommand::Remove { name })).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
@@ -334,11 +384,45 @@ impl CredentialService for Api {
         self.check_caller(request.metadata()).await?;
         // Callers on the local socket have no credential.
         let role = request.extensions().get().copied().unwrap_or(CredentialRole::Admin);
+        let login = match login::shared_login(&request) {
+            Some(login) => self.plane.read_local(|state| login_to_proto(state, login)).await?,
+            None => None,
+        };
         Ok(Response::new(GetCallerResponse {
             display_name: credential_name(&request).unwrap_or("local").to_owned(),
             role: role_to_proto(role).into(),
             project: self.scope.limit().unwrap_or_default().to_owned(),
+            login,
         }))
+    }
+
+    async fn create_login(
+        &self,
+        request: Request<CreateLoginRequest>,
+    ) -> Result<Response<CreateLoginResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let code = logins::create(self, &request).await?;
+        let credential = describe_login(self, &code).await?;
+        Ok(Response::new(CreateLoginResponse { credential, code }))
+    }
+
+    async fn redeem_login(
+        &self,
+        request: Request<RedeemLoginRequest>,
+    ) -> Result<Response<RedeemLoginResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let secret = logins::redeem(self, &request).await?;
+        let credential = describe_login(self, &secret).await?;
+        Ok(Response::new(RedeemLoginResponse { credential, secret }))
+    }
+
+    async fn end_login(
+        &self,
+        request: Request<EndLoginRequest>,
+    ) -> Result<Response<EndLoginResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        logins::end(self, &request).await?;
+        Ok(Response::new(EndLoginResponse {}))
     }
 }
 

@@ -14,6 +14,7 @@ mod health;
 mod hosts;
 mod integrity;
 mod latency;
+mod logins;
 pub(crate) mod nodes;
 pub(crate) mod notifications;
 mod operations;

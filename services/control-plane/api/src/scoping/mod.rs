@@ -17,7 +17,8 @@ use ashlar_control::credentials::CredentialRole;
 use ashlar_control::projects::{self, KUBERNETES_PROJECT, is_project_name};
 use ashlar_control::state::State as ClusterState;
 use ashlar_control_server::ControlPlane;
-use ashlar_proto::delegation::DELEGATION_HEADER;
+use ashlar_control_server::clock::now_ms;
+use ashlar_proto::login::LOGIN_HEADER;
 use ashlar_proto::project::PROJECT_HEADER;
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::scope::Scope;
@@ -32,7 +33,7 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 
 use crate::audit::set_project;
-use crate::authorization::delegation::{Delegated, is_delegated, not_a_console};
+use crate::authorization::login::{ConsoleLogin, is_from_shared_console, not_a_console};
 use crate::authorization::roles::{self, Reach};
 use crate::context::Api;
 
@@ -40,12 +41,24 @@ use crate::context::Api;
 #[derive(Debug, Clone)]
 pub(crate) struct ProjectLimit(pub(crate) String);
 
-fn scope_of(request: &Request) -> Result<Scope, Status> {
-    // A node's socket verifies no delegations. Ignoring one would give any visitor of a console full access.
-    if request.headers().contains_key(DELEGATION_HEADER) && request.extensions().get::<Delegated>().is_none()
-    {
+/// Handles the headers of consoles that authorization has not handled, such as on a node's socket.
+fn check_login(request: &mut Request) -> Result<(), Status> {
+    if request.extensions().get::<ConsoleLogin>().is_some() {
+        return Ok(());
+    }
+    // A node's socket verifies no logins. Ignoring one would give any visitor of a console full access.
+    if request.headers().contains_key(LOGIN_HEADER) {
         return Err(not_a_console());
     }
+    let Some(login) = ConsoleLogin::local(request.headers()) else { return Ok(()) };
+    if let Some((name, ..)) = roles::lookup(request.uri().path()) {
+        login.check_method(name, now_ms())?;
+    }
+    request.extensions_mut().insert(login);
+    Ok(())
+}
+
+fn scope_of(request: &Request) -> Result<Scope, Status> {
     let header = request.headers().get(PROJECT_HEADER).map(|value| String::from_utf8_lossy(value.as_bytes()));
     let selected = header.filter(|name| !name.is_empty());
     if let Some(name) = &selected
@@ -88,7 +101,7 @@ async fn check_exists(plane: &ControlPlane, project: &str) -> Result<(), Status>
 }
 
 async fn set_scope(State(plane): State<Arc<ControlPlane>>, mut request: Request, next: Next) -> Response {
-    let scope = match scope_of(&request) {
+    let scope = match check_login(&mut request).and_then(|()| scope_of(&request)) {
         Ok(scope) => scope,
         Err(status) => return status.into_http(),
     };
@@ -119,7 +132,7 @@ impl Api {
 
     /// Returns the protection that the caller can waive for a copy (CONTROL C70).
     pub(crate) fn authority<T>(&self, request: &tonic::Request<T>) -> Authority {
-        if is_delegated(request) {
+        if is_from_shared_console(request) {
             return Authority::None;
         }
         // Callers on the local socket have no role.

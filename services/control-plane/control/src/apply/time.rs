@@ -9,8 +9,9 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
         return;
     }
     state.now_ms = to_ms;
-    // Expired tokens would become valid again, and recent ones would be valid for far too long.
+    // Expired tokens and logins would become valid again, and recent ones would be valid for far too long.
     state.tokens.retain(|_, _| false);
+    state.logins.retain(|_, _| false);
     state.requests.rewind(to_ms);
     policies::rewind_time(state, to_ms);
     backups::rewind_time(state, to_ms);

@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::backups::Backups;
 use crate::cluster::{ControlMember, FeatureLevel, JoinToken};
-use crate::credentials::Credential;
+use crate::credentials::{Credential, Login};
 use crate::encryption::EncryptionSettings;
 use crate::failover::VolumePaths;
 use crate::health::{ConditionKey, IncidentKey, IncidentRecord, PastIncidents};
@@ -87,6 +87,8 @@ pub struct State {
     pub deleted_projects: Table<String, DeletedProject>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
+    /// Logins to web consoles, by the hash of their code or secret.
+    pub logins: Table<String, Login>,
     /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
     pub registered_hosts: Table<String, Registration>,
     /// The time of revocation of host keys, by the hash of the secret, qualified with the project (CONTROL C24).
@@ -170,6 +172,7 @@ impl State {
             projects: Table::default(),
             deleted_projects: Table::default(),
             credentials: Table::default(),
+            logins: Table::default(),
             registered_hosts: Table::default(),
             revoked_host_keys: Table::default(),
             nodes: Table::default(),

@@ -136,6 +136,7 @@ impl State {
         changes.take("project", &mut self.projects)?;
         changes.take("deleted_project", &mut self.deleted_projects)?;
         changes.take("credential", &mut self.credentials)?;
+        changes.take("login", &mut self.logins)?;
         changes.take("host", &mut self.registered_hosts)?;
         changes.take("revoked_host_key", &mut self.revoked_host_keys)?;
         changes.take("node", &mut self.nodes)?;
@@ -199,6 +200,7 @@ impl State {
         put_all("project", &self.projects, &mut rows)?;
         put_all("deleted_project", &self.deleted_projects, &mut rows)?;
         put_all("credential", &self.credentials, &mut rows)?;
+        put_all("login", &self.logins, &mut rows)?;
         put_all("host", &self.registered_hosts, &mut rows)?;
         put_all("revoked_host_key", &self.revoked_host_keys, &mut rows)?;
         put_all("node", &self.nodes, &mut rows)?;
@@ -274,6 +276,7 @@ impl State {
                 b"project" => restore(&mut state.projects, key, value),
                 b"deleted_project" => restore(&mut state.deleted_projects, key, value),
                 b"credential" => restore(&mut state.credentials, key, value),
+                b"login" => restore(&mut state.logins, key, value),
                 b"host" => restore(&mut state.registered_hosts, key, value),
                 b"revoked_host_key" => restore(&mut state.revoked_host_keys, key, value),
                 b"node" => restore(&mut state.nodes, key, value),

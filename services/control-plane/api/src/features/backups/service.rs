@@ -10,7 +10,7 @@ use ashlar_workflows::backups::list_targets;
 use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
-use crate::authorization::delegation;
+use crate::authorization::login;
 use crate::context::Api;
 use crate::features::volumes::requests::describe_volume;
 use crate::pagination::{sign_token, verify_token};
@@ -133,7 +133,7 @@ impl BackupService for Api {
         &self,
         request: Request<v1::RestoreBackupRequest>,
     ) -> Reply<v1::RestoreBackupResponse> {
-        delegation::check_copy(&request, request.get_ref().volume.as_ref())?;
+        login::check_copy(&request, request.get_ref().volume.as_ref())?;
         let authority = self.authority(&request);
         let request = request.into_inner();
         let id = self

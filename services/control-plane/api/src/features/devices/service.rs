@@ -39,7 +39,7 @@ use super::default_pools::{Deployment, default_pool};
 use super::disk_scan::scan_nodes;
 use super::format::{blocking, check_lanes, prepare_device};
 use super::overwrite_policy::{Caller, OverwritePolicy};
-use crate::authorization::delegation;
+use crate::authorization::login;
 use crate::context::node_timeouts::NodeTimeouts;
 use crate::context::{Api, RequestOrigin};
 use crate::convert::{timestamp, to_status};
@@ -333,8 +333,8 @@ impl DeviceService for Api {
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        if delegation::is_delegated(&request) && request.get_ref().force {
-            return Err(delegation::refusal("format a disk that is not blank"));
+        if login::is_from_shared_console(&request) && request.get_ref().force {
+            return Err(login::refusal("format a disk that is not blank"));
         }
         let is_local = request.extensions().get::<UdsConnectInfo>().is_some();
         let caller = if is_local { Caller::Socket } else { Caller::Network };

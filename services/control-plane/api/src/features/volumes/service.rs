@@ -40,8 +40,8 @@ use super::requests::{
 };
 use super::status::{add_observed_status, check_no_connected_hosts};
 use super::usage::add_usage;
-use crate::authorization::delegation;
 use crate::authorization::host_scope::check_host_may_format;
+use crate::authorization::login;
 use crate::context::Api;
 use crate::features::failover::refresh_host_paths;
 use crate::features::hosts::bindings::bind_attachment;
@@ -60,8 +60,8 @@ use crate::features::operations::{
 const PAGE_MAX: usize = 1000;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// The fields, with their subfields, that the CSI controller plugin may update.
-const CSI_FIELDS: [&str; 3] = ["size_bytes", "replica_count", "io_limits"];
+/// The fields, with their subfields, that the CSI controller plugin and a shared console may update.
+const ROUTINE_FIELDS: [&str; 3] = ["size_bytes", "replica_count", "io_limits"];
 
 /// The order of a listing: project, name and ID. Names can collide during control plane recovery.
 type SortKey<'a> = (&'a str, &'a str, VolumeId);
@@ -181,6 +181,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
+        login::check_new_volume(&request, request.get_ref())?;
         // The state machine must be deterministic, so the proposer chooses the ID.
         let volume = VolumeId(Uuid::new_v4());
         let new = validate_create(&self.scope, request.into_inner())?;
@@ -193,7 +194,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CloneVolumeRequest>,
     ) -> Result<Response<CloneVolumeResponse>, Status> {
-        delegation::check_copy(&request, request.get_ref().volume.as_ref())?;
+        login::check_copy(&request, request.get_ref().volume.as_ref())?;
         let authority = self.authority(&request);
         let api = self.clone();
         let request = request.into_inner();
@@ -286,19 +287,34 @@ impl VolumeService for Api {
         request: Request<UpdateVolumeRequest>,
     ) -> Result<Response<UpdateVolumeResponse>, Status> {
         let role = request.extensions().get().copied();
-        let is_delegated = delegation::is_delegated(&request);
+        let is_shared_console = login::is_from_shared_console(&request);
+        let may_lower_replicas = login::require_recent(&request, "lower the replica count of a volume");
         let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
         let volume = volume.unwrap_or_default();
         let mask = update_mask.unwrap_or_default();
-        if is_delegated && mask.paths != ["size_bytes"] {
-            return Err(delegation::refusal("update other fields than size_bytes"));
-        }
-        let is_csi_field = |path: &String| {
-            mask_field(path).split('.').next().is_some_and(|field| CSI_FIELDS.contains(&field))
+        let is_routine = |path: &String| {
+            mask_field(path).split('.').next().is_some_and(|field| ROUTINE_FIELDS.contains(&field))
         };
-        if role == Some(CredentialRole::CsiController) && !mask.paths.iter().all(is_csi_field) {
-            let fields = CSI_FIELDS.join(", ");
-            return Err(Reason::NotAllowed.status(format!("this credential's role can only update {fields}")));
+        if !mask.paths.iter().all(is_routine) {
+            let fields = ROUTINE_FIELDS.join(", ");
+            if is_shared_console {
+                return Err(login::refusal(&format!("update other fields than {fields}")));
+            }
+            if role == Some(CredentialRole::CsiController) {
+                return Err(
+                    Reason::NotAllowed.status(format!("this credential's role can only update {fields}"))
+                );
+            }
+        }
+        if let Err(refusal) = may_lower_replicas
+            && mask.paths.iter().any(|path| mask_field(path) == "replica_count")
+        {
+            let id = resolve_volume(self, resource_id("volumes", &volume.name)?).await?;
+            let current = self.plane.read(|state| state.volumes.get(&id).map(|item| item.spec.replica_count));
+            let wanted = volume.spec.as_ref().map_or(0, |spec| spec.replica_count);
+            if current.await?.is_some_and(|current| wanted < current) {
+                return Err(refusal);
+            }
         }
         let volume = update_fields(self, resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
@@ -477,8 +493,8 @@ impl VolumeService for Api {
         if role == Some(CredentialRole::CsiController) && request.get_ref().purge {
             return Err(Reason::NotAllowed.status("this credential's role cannot purge volumes"));
         }
-        if delegation::is_delegated(&request) && request.get_ref().purge {
-            return Err(delegation::refusal("purge volumes"));
+        if login::is_from_shared_console(&request) && request.get_ref().purge {
+            return Err(login::refusal("purge volumes"));
         }
         let volume = resolve_volume(self, resource_id("volumes", &request.get_ref().name)?).await?;
         let DeleteVolumeRequest { force, purge, .. } = request.into_inner();

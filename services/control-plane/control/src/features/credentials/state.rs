@@ -34,7 +34,7 @@ pub enum CredentialRole {
     CsiNode,
     /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`].
     Host,
-    /// For `ashlar console`: calls the API only with a user's delegation.
+    /// For `ashlar console`: calls the API only for the users who log in.
     Console,
 }
 

@@ -30,6 +30,8 @@ pub fn reset_for_recovery(
     state.last_member = state.last_member.max(id);
     state.replica_moves.retain(|_, _| false);
     state.tokens.retain(|_, _| false);
+    // A login may have been revoked since, and its user can easily create another.
+    state.logins.retain(|_, _| false);
     state.failures.retain(|_, _| false);
     state.outage_ages = OutageAges::default();
     // A volume may have been undeleted and deleted again since, so every retention starts over.

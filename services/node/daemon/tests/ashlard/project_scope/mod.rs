@@ -1,6 +1,6 @@
 //! Every method with every role, inside and outside the project of the credential (CONTROL C69).
 
-mod delegation;
+mod logins;
 mod open_volumes;
 mod requests;
 mod tenant;
@@ -156,8 +156,10 @@ async fn check_inside(caller: &Caller, role: Role, own: &Tenant, others: &[Tenan
 
 #[test]
 fn every_method_with_every_role_stays_within_its_project() {
-    let limited =
-        METHODS.iter().filter(|(name, reach, _)| *reach == Reach::Project && !name.starts_with('/'));
+    // The methods of logins name no object, and have tests of their own.
+    let limited = METHODS.iter().filter(|(name, reach, _)| {
+        *reach == Reach::Project && !name.starts_with('/') && !name.ends_with("Login")
+    });
     assert_eq!(
         BTreeSet::from_iter(REQUESTS.iter().map(|(method, _)| *method)),
         BTreeSet::from_iter(limited.map(|(method, ..)| *method)),
@@ -181,7 +183,7 @@ fn every_method_with_every_role_stays_within_its_project() {
     for (name, console_project, user_project) in [("a", "", "red"), ("b", "red", "")] {
         let console = fixture.credential(&format!("console-{name}"), console_project, Role::Console, "");
         let user = fixture.credential(&format!("user-{name}"), user_project, Role::Viewer, "");
-        let caller = fixture.delegated(&console, &user);
+        let caller = fixture.logged_in(&console, &user);
         runtime.block_on(check_inside(&caller, Role::Viewer, &red, &others));
         runtime.block_on(check_outside(&caller, Role::Viewer, &others));
     }
@@ -200,7 +202,7 @@ fn every_method_with_every_role_stays_within_its_project() {
         assert_eq!(inventories(), before, "{role} has changed another project");
     }
     let console = fixture.credential("console-c", "red", Role::Console, "");
-    let caller = fixture.delegated(&console, &fixture.credential("user-c", "", Role::Admin, ""));
+    let caller = fixture.logged_in(&console, &fixture.credential("user-c", "", Role::Admin, ""));
     runtime.block_on(check_outside(&caller, Role::Admin, &others));
     assert_eq!(inventories(), before, "a console has changed another project");
 }

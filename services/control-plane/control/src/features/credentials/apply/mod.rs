@@ -1,5 +1,6 @@
 //! Applies the commands that change the credentials of the management API.
 
+mod logins;
 mod records;
 
 use super::CredentialCommand;
@@ -11,5 +12,9 @@ pub(crate) fn apply(state: &mut State, command: &CredentialCommand) -> Result<()
         CredentialCommand::Add { name, credential } => records::add(state, name, credential),
         CredentialCommand::Update { name, add, remove } => records::update(state, name, add, remove),
         CredentialCommand::Remove { name } => records::remove(state, name),
+        CredentialCommand::AddLogin(new) => logins::add(state, new),
+        CredentialCommand::RedeemLogin { code_hash, secret_hash, certificate } => {
+            logins::redeem(state, code_hash, secret_hash, certificate)
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::logins;
 use crate::credentials::Credential;
 use crate::ids::VolumeId;
 use crate::projects::{self, SharedTable};
@@ -40,6 +41,8 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
         projects::check_room(state, SharedTable::Credentials, project)?;
         projects::require(state, project)?;
     }
+    // The logins of an expired credential must not pass to its successor.
+    logins::remove_expired(state);
     state.credentials.insert(name.to_owned(), credential);
     Ok(())
 }
@@ -81,10 +84,11 @@ pub(super) fn update(
 }
 
 pub(super) fn remove(state: &mut State, name: &str) -> Result<(), Rejection> {
-    state
-        .credentials
-        .remove(&name.to_owned())
-        .ok_or_else(|| Rejection::NotFound(format!("credential {name}")))?;
+    let is_login = state.logins.values().any(|login| login.name == name);
+    if !is_login && state.credentials.remove(&name.to_owned()).is_none() {
+        return Err(Rejection::NotFound(format!("credential {name}")));
+    }
+    state.logins.retain(|_, login| login.name != name && login.user != name && login.console() != Some(name));
     Ok(())
 }
 
