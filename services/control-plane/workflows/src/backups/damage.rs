@@ -5,6 +5,7 @@ use ashlar_control::backups::{BackupCommand, Chain, DamagedPart, Series, SeriesC
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::State;
 use ashlar_io::Bug;
+use ashlar_proto::reason::Reason;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
@@ -40,8 +41,31 @@ pub(super) async fn record_damage(
     record_part(client, series, number, part, damage.cause.clone()).await
 }
 
-/// Reads the manifest of a backup of this cluster. The inner error is damage, which has been recorded.
+/// Returns whether the latest state has the complete or pending backup with this number. A deletion changes the state
+/// before the target, so an object that is missing is damage only if this still holds afterward.
+async fn backup_exists(client: &impl DataClient, series: &SeriesRef, number: u64) -> Result<bool, Status> {
+    let state = client.read().await?;
+    let Ok(current) = series.find(&state) else { return Ok(false) };
+    Ok(state.backups.all_of(current).any(|(other, _)| other == number))
+}
+
+/// Like [`verify_manifest`], for a request that needs the backup. Fails if it has been deleted meanwhile.
 pub(super) async fn read_own_manifest<C: DataClient>(
+    client: &C,
+    series: &SeriesRef,
+    repository: &Repository<C::Bucket>,
+    name: &BackupName,
+) -> Result<Result<Manifest, BackupError>, Status> {
+    let manifest = verify_manifest(client, series, repository, name).await?;
+    if matches!(manifest, Err(BackupError::Missing(_))) && !backup_exists(client, series, name.number).await?
+    {
+        return Err(Reason::NoSuchResource.status(format!("backup {name} has been deleted")));
+    }
+    Ok(manifest)
+}
+
+/// Reads the manifest of a backup of this cluster. The inner error is damage, which has been recorded.
+async fn verify_manifest<C: DataClient>(
     client: &C,
     series: &SeriesRef,
     repository: &Repository<C::Bucket>,
@@ -65,6 +89,9 @@ async fn record_part(
     part: DamagedPart,
     cause: String,
 ) -> Result<(), Status> {
+    if !backup_exists(client, series, number).await? {
+        return Ok(());
+    }
     tracing::warn!(target = series.key.target, series = %series.id, number, cause, "found a damaged backup");
     change_series(client, series, SeriesChange::RecordDamage { number, part, cause }).await
 }
@@ -77,7 +104,7 @@ pub(super) async fn verify_manifests<C: DataClient>(
     backups: Vec<BackupName>,
 ) -> Result<(), Status> {
     let reads = stream::iter(backups)
-        .map(|name| async move { read_own_manifest(client, series, repository, &name).await.map(drop) });
+        .map(|name| async move { verify_manifest(client, series, repository, &name).await.map(drop) });
     reads.buffer_unordered(READS_MAX).try_collect().await
 }
 
