@@ -139,6 +139,22 @@ fn parse_secrets(secrets: BackupSecrets) -> Result<TargetSecrets, Status> {
     })
 }
 
+/// Validates the CA certificates of a target or a receiver. They are stored in clear text, and those of a target are
+/// listed to all its projects, so the file that a server has for its certificate and its key must not get in.
+///
+/// # Errors
+/// Fails if the text has a private key, or no certificate.
+pub fn parse_ca_certificates(pem: String) -> Result<Option<String>, Status> {
+    if pem.contains("PRIVATE KEY-----") {
+        return Err(Reason::InvalidField
+            .status("ca_certificates: contains a private key; give only the certificates"));
+    }
+    if !pem.is_empty() && !pem.contains("-----BEGIN CERTIFICATE-----") {
+        return Err(Reason::InvalidField.status("ca_certificates: expected certificates in PEM format"));
+    }
+    Ok(optional(pem))
+}
+
 fn parse_limit(bytes_per_second: u64) -> Result<Option<NonZeroU64>, Status> {
     if (1..BANDWIDTH_LIMIT_MIN).contains(&bytes_per_second) {
         return Err(Reason::InvalidField.status(format!(
@@ -177,7 +193,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         region: optional(region),
         addressing,
         bandwidth_limit,
-        ca_certificates: optional(ca_certificates),
+        ca_certificates: parse_ca_certificates(ca_certificates)?,
         is_read_only: read_only,
         projects: parse_projects(projects)?,
         verify_interval_s,

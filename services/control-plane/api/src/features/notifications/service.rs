@@ -14,6 +14,7 @@ use ashlar_proto::v1::{
     self, DeleteReceiverRequest, DeleteReceiverResponse, ListReceiversRequest, ListReceiversResponse,
     MailSettings, ReceiverSecrets, SetReceiverRequest, SetReceiverResponse,
 };
+use ashlar_workflows::backups::parse_ca_certificates;
 use ashlar_workflows::encryption::cipher_status;
 use ashlar_workflows::lookup::resource_id;
 use ashlar_workflows::{Client as _, submit};
@@ -96,11 +97,8 @@ fn parse_settings(
         (None, Some(url), None) => (parse_webhook(&url)?, Some(url)),
         _ => return Err(invalid("specify either the settings for mail or the URL of a webhook")),
     };
-    if !ca_certificates.is_empty() && !ca_certificates.contains("-----BEGIN CERTIFICATE-----") {
-        return Err(invalid("ca_certificates: expected certificates in PEM format"));
-    }
     let secret = secret.map(|secret| ReceiverSecret::Plain(Secret(secret)));
-    Ok(ReceiverSettings { channel, ca_certificates: optional(ca_certificates), secret })
+    Ok(ReceiverSettings { channel, ca_certificates: parse_ca_certificates(ca_certificates)?, secret })
 }
 
 /// The error does not repeat the URL, which is secret.
