@@ -1,5 +1,8 @@
 //! Administration of volumes, nodes, devices and credentials through the CLI.
 
+use std::fs;
+
+use ashlar_tests::cluster::device;
 use ashlar_tests::command::{ashlar, succeed, wait_until};
 use serde_json::Value;
 
@@ -198,4 +201,19 @@ fn cli_replaces_a_device() {
     fixture.expect_failure(&["device", "show", &old], 3);
     assert!(!fixture.run(&["operation", "list"]).contains("remove-"));
     fixture.expect_failure(&["operation", "watch", &format!("remove-{old}")], 3);
+}
+
+/// The node gives the failed device up by itself once the new one is added, which can precede the command's removal.
+#[test]
+fn failed_device_is_replaced_by_a_disk_with_the_same_path() {
+    let mut fixture = Fixture::start("3", &["--host", HOST]);
+    let [old] = <[String; 1]>::try_from(devices(&fixture, NAMES[0])).expect("one device");
+    let path = device(fixture.node(0).directory());
+    fs::remove_file(&path).expect("remove device");
+    wait_until("the device is missing", || fixture.run(&["device", "show", &old]).contains("missing since"));
+    fs::File::create(&path).and_then(|file| file.set_len(1 << 30)).expect("create blank disk");
+    fixture.run(&["device", "replace", &old, path.to_str().expect("valid UTF-8"), "--timeout", "4m"]);
+    fixture.wait_until_healthy();
+    let remaining = devices(&fixture, NAMES[0]);
+    assert!(remaining.len() == 1 && remaining[0] != old, "{remaining:?}");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{AddDeviceRequest, Device, RemoveDeviceRequest};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::api::is_outcome_unknown;
 
@@ -46,8 +46,11 @@ impl Replacement<'_> {
         if new.uid == old.uid {
             return Err(Status::invalid_argument("the new disk is the device that is to be replaced"));
         }
-        let Err(error) = within(call_timeout, remove_device(channel.clone(), &old.uid)).await else {
-            return Ok(new);
+        let error = match within(call_timeout, remove_device(channel.clone(), &old.uid)).await {
+            Ok(()) => return Ok(new),
+            // A node gives up a device that is overdue as soon as its pool has another to rebuild on.
+            Err(error) if error.code() == Code::NotFound => return Ok(new),
+            Err(error) => error,
         };
         // Do not roll back if the response was lost: the removal may have started.
         let keep_new = is_outcome_unknown(&error) || devices.iter().any(|device| device.uid == new.uid);
