@@ -387,6 +387,7 @@ test('runbook commands work', () => {
   const survivor = NODES.find((node) => node !== idle && node !== dead);
   useNode(survivor);
   const names = {
+    DEVICE_UUID: ashlarJson('device', 'list').devices.find(({ node }) => node === idle).uid,
     VOLUME: 'db',
     SNAPSHOT: 'nightly',
     NODE: idle,

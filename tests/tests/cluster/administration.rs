@@ -41,7 +41,7 @@ fn check_listings(fixture: &Fixture) {
 
 #[test]
 fn cli_manages_the_volume_lifecycle() {
-    let fixture = Fixture::start("2", &["--host", "nqn.2014-08.org.example:first"]);
+    let mut fixture = Fixture::start("2", &["--host", "nqn.2014-08.org.example:first"]);
     check_listings(&fixture);
     cli_checks::check_host_activity(&fixture, "nqn.2014-08.org.example:first");
     cli_checks::check_capacity_queries(&fixture);
@@ -96,11 +96,11 @@ fn cli_manages_the_volume_lifecycle() {
             .expect_failure(&["volume", "create", "huge", "--size", "8388607t", "--host", HOST], 2)
             .contains("exceeds the maximum")
     );
-    check_last_replica_protection(&fixture);
+    check_last_replica_protection(&mut fixture);
 }
 
 /// A live node that stores a volume's only replica cannot be removed.
-fn check_last_replica_protection(fixture: &Fixture) {
+fn check_last_replica_protection(fixture: &mut Fixture) {
     let created = fixture.run(&["volume", "create", "single", "--size", "64m", "--replicas", "1"]);
     assert!(created.contains("no host can connect yet"), "{created}");
     wait_until("the volume is healthy", || fixture.is_healthy("single"));
@@ -123,7 +123,11 @@ fn check_last_replica_protection(fixture: &Fixture) {
     // Any other node can be removed, even through its own API.
     let (_, name) = member(&|node| node != primary);
     let index = NAMES.iter().position(|known| name == *known).expect("known node name");
-    assert!(fixture.run_on(index, &["cluster", "remove", NAMES[index]]).contains(" removed"));
+    let removal = fixture.node(index).cli(&["cluster", "remove", NAMES[index]]).output();
+    let removal = removal.expect("run command");
+    let stderr = String::from_utf8_lossy(&removal.stderr);
+    assert!(removal.status.success() && stderr.contains("tolerates no failure"), "{stderr}");
+    assert!(String::from_utf8_lossy(&removal.stdout).contains(" removed"));
     let primary_index = NAMES.iter().position(|known| primary == *known).expect("known node name");
     assert!(!fixture.run_on(primary_index, &["node", "list"]).contains(&format!("\n {} ", NAMES[index])));
 }

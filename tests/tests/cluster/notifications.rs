@@ -156,7 +156,7 @@ fn test_passes_through_tls_and_secrets_stay_hidden() {
         format!("notification add admin --mail root --server smtp://localhost:{}", mail.address.port());
     mail.is_refusing.store(true, Ordering::SeqCst);
     expect_error(&mut command(&add_mail), 5, "550 relay not permitted");
-    assert!(succeed(&mut command("notification list")).contains("nobody is notified"));
+    assert!(succeed(&mut command("notification list")).contains("no receivers are configured"));
     mail.is_refusing.store(false, Ordering::SeqCst);
     succeed(&mut command(&add_mail));
     mail.wait_for(&[

@@ -213,6 +213,11 @@ fn check_groups_and_policies(cli: &Cli) {
     cli.refuses("snapshot delete both", 2, "volumes db, large");
     cli.assert_diff("three --base both", &[]);
     assert!(cli.run("snapshot create db@one db@one").contains("of db already exists"));
+    cli.retry("volume revoke large --all");
+    let revert =
+        cli.cluster.command(&["volume", "revert", "large@both", "--yes"]).output().expect("run command");
+    let notes = String::from_utf8_lossy(&revert.stderr);
+    assert!(revert.status.success() && notes.contains("taken of 2 volumes together"), "{notes}");
     cli.run("snapshot delete db@both --yes");
     assert_eq!(cli.query("snapshot show both")["volume"], "large");
     cli.run("snapshot delete both --yes");

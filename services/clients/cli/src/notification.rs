@@ -137,7 +137,9 @@ fn destination(receiver: &Receiver) -> String {
 
 fn render(all: &ListReceiversResponse) -> String {
     if all.receivers.is_empty() {
-        return "nobody is notified of incidents; see `ashlar notification add --help`\n".to_owned();
+        return "no receivers are configured, so incidents are not reported; see \
+                `ashlar notification add --help`\n"
+            .to_owned();
     }
     let mut rows = table(&[
         Column::Id("receiver"),

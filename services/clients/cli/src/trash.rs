@@ -150,7 +150,7 @@ fn purge(args: &PurgeArgs) -> Outcome {
     if !yes {
         return Err(Failure::usage(
             "purging the trash",
-            "all data will be lost, except for manual snapshots",
+            "all data will be lost, except for backups and manual snapshots",
         )
         .hint("use --yes to confirm"));
     }

@@ -21,7 +21,10 @@ fn classify(action: &str, error: &(dyn Error + 'static)) -> BackupError {
     let text = format!("failed to {action}: {}", describe(error));
     match causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
         Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => BackupError::Full(text),
-        Some(ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => BackupError::Denied(text),
+        Some(ErrorKind::PermissionDenied) => BackupError::Denied(text),
+        Some(ErrorKind::ReadOnlyFilesystem) => BackupError::Invalid(format!(
+            "{text}; on every node, mount the directory writable and list it in ReadWritePaths of ashlard.service"
+        )),
         _ => BackupError::Unreachable(text),
     }
 }
@@ -155,5 +158,17 @@ impl Directory {
             }
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_only_directory_names_the_sandbox_of_the_service() {
+        let error =
+            classify("write ashlar.json", &io::Error::from(ErrorKind::ReadOnlyFilesystem)).to_string();
+        assert!(error.contains("ReadWritePaths") && !error.contains("credentials"), "{error}");
     }
 }

@@ -56,7 +56,7 @@ pub(super) fn restore(
     output::print_updated(
         &volume,
         &format!(
-            "volume {name} restored; give hosts access with `ashlar volume grant`\n{undo}, until you delete that \
+            "volume {name} restored; attach it again on its host\n{undo}, until you delete that \
              snapshot"
         ),
     )

@@ -12,6 +12,9 @@ use clap::Args;
 
 use crate::lookup::find_node;
 
+/// The fewest nodes that keep a quorum when any one of them fails.
+const FAULT_TOLERANT_NODES_MIN: usize = 3;
+
 /// Options of `ashlar cluster remove`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RemoveArgs {
@@ -33,6 +36,12 @@ pub(super) fn run(RemoveArgs { name, node }: &RemoveArgs) -> Outcome {
     let member = select(&action, name, &members, &nodes)?;
     let request = RemoveMemberRequest { member_id: member.id };
     node.call(&action, async |channel| ClusterServiceClient::new(channel).remove_member(request).await)?;
+    if members.len() == FAULT_TOLERANT_NODES_MIN {
+        output::note(
+            "ashlar: warning: with two nodes, the control plane tolerates no failure; join a third with a token from \
+             `ashlar cluster token`",
+        );
+    }
     let removed = format!("node {} removed", super::node_name(member));
     // A reachable node is refused while volumes need it, and may be the contacted one, which can no longer answer.
     let dead = nodes.iter().find(|known| known.member_id == member.id && known.unreachable);

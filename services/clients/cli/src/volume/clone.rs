@@ -5,8 +5,12 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::parse_volume_size;
+use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, RevertVolumeRequest};
+use ashlar_proto::v1::{
+    CloneVolumeRequest, CreateVolumeRequest, FlattenVolumeRequest, GetSnapshotRequest, RevertVolumeRequest,
+    Snapshot,
+};
 use clap::Args;
 
 use super::create::{NewVolumeOptions, print_created};
@@ -116,6 +120,22 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
     output::print_updated(&volume, &summary)
 }
 
+/// Says so if a snapshot belongs to a group. The revert has started, so a failure of this query must not end it.
+fn warn_of_group(wait: &WaitArgs, volume: &str, snapshot: &str) {
+    let name = format!("volumes/{volume}/snapshots/{snapshot}");
+    let request = GetSnapshotRequest { name, include_space: false };
+    let response = wait.start().call("getting the snapshot", async |channel| {
+        SnapshotServiceClient::new(channel).get_snapshot(request).await
+    });
+    let found = response.ok().and_then(|response| response.into_inner().snapshot);
+    if let Some(Snapshot { group_size: size @ 2.., .. }) = found {
+        output::note(&format!(
+            "ashlar: warning: snapshot {snapshot} was taken of {size} volumes together, but only {volume} is reverted; \
+             revert the others too, so that they agree"
+        ));
+    }
+}
+
 /// Runs `ashlar volume revert`.
 pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let RevertArgs { name, yes, no_wait, wait } = args;
@@ -129,12 +149,12 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let started = wait.call_after_flatten(&action, async |channel| {
         Ok(VolumeServiceClient::new(channel).revert_volume(request.clone()).await?.into_inner())
     })?;
+    warn_of_group(wait, name, snapshot);
     if *no_wait {
         return output::print_updated(&started, &format!("revert of volume {name} started"));
     }
     wait.for_operation(&action, "reverting", &started.operation)?;
     let volume = wait_for(&wait.start(), name, Condition::Available)?;
-    let summary =
-        format!("volume {name} reverted to snapshot {snapshot}; restore access with `ashlar volume grant`");
+    let summary = format!("volume {name} reverted to snapshot {snapshot}; attach it again on its host");
     output::print_updated(&volume, &summary)
 }

@@ -142,7 +142,7 @@ fn delete(args: &DeleteArgs) -> Outcome {
         let when = if args.purge { "" } else { ", once it is purged from the trash" };
         return Err(Failure::usage(
             action,
-            format!("all data will be lost, except for manual snapshots{when}"),
+            format!("all data will be lost, except for backups and manual snapshots{when}"),
         )
         .hint("use --yes to confirm"));
     }

@@ -290,8 +290,9 @@ fn pool_is_critical_only_if_writes_can_fail() {
             device.failure = failure.map(str::to_owned);
         });
         expect(&seen, VolumeHealth::Healthy, expected);
+        let command = if failure.is_some() { "device replace" } else { "device add --pool p1 n1:PATH" };
         for Condition { remedy, .. } in seen.conditions() {
-            assert!(remedy.contains("`ashlar device add --pool p1 n1:PATH`"), "{remedy}");
+            assert!(remedy.contains(command), "{remedy}");
         }
     }
 }

@@ -178,8 +178,11 @@ pub async fn delete_series(client: &impl DataClient, name: &str) -> Result<(), S
     let all = repository.series().await.map_err(target_status(&target))?;
     let whole = short_id::expand(id, all.iter().map(|series| series.id))?;
     let series = all.into_iter().find(|series| series.id.to_string() == id || whole == Some(series.id));
-    let series =
-        series.ok_or_else(|| Reason::NoSuchResource.status(format!("backup series {id} not found")))?;
+    let Some(series) = series else {
+        let message =
+            format!("no backup series has the ID {id}; `ashlar backup show` prints a backup's series");
+        return Err(Reason::NoSuchResource.status(message));
+    };
     // The series may have been created since the first read.
     let state = client.read().await?;
     if is_own(&state, &series) {

@@ -132,7 +132,10 @@ impl fmt::Display for InsufficientCapacity {
             write!(f, ": {}", self.eligible.join(", "))?;
         }
         write!(f, "{}", self.refusals)?;
-        let remedy = if !self.is_pinned {
+        let remedy = if !self.is_pinned && self.needed == 1 {
+            "add devices, choose a smaller size, or make reserved volumes thin with `--provisioning thin`, whose writes \
+             fail when the pool is full"
+        } else if !self.is_pinned {
             "add nodes or devices, use fewer replicas, or, if space is lacking, make reserved volumes thin with \
              `--provisioning thin`"
         } else if self.needed > 1 {

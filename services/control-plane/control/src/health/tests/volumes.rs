@@ -232,7 +232,7 @@ fn each_step_in_removing_a_dead_node_names_the_next() {
         }
     };
     seen.live_nodes = nodes([2, 3]);
-    assert!(find(&seen, Kind::NodeDown).remedy.ends_with("lost, run `ashlar cluster remove n1`"));
+    assert!(find(&seen, Kind::NodeDown).remedy.ends_with("and run `ashlar cluster remove n1`"));
     seen.state.members.remove(&MemberId(1));
     assert!(find(&seen, Kind::NodeDown).remedy.ends_with("lost, run `ashlar node remove n1`"));
     segment(&mut seen, |segment| {

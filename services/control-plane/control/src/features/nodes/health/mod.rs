@@ -142,7 +142,10 @@ fn unreachable_condition(
     let mut remedy = RESTART_REMEDY.to_owned();
     // A removal needs a quorum.
     if observation.has_leader {
-        remedy += &format!("; if it is permanently lost, run `ashlar cluster remove {}`", node.name);
+        remedy += &format!(
+            "; if it is permanently lost, join its replacement if there is one, and run `ashlar cluster remove {}`",
+            node.name
+        );
     }
     Kind::NodeDown.on(Object::Node(id), cause, remedy)
 }

@@ -54,9 +54,9 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let report = node_report.and_then(|node_report| node_report.summary.devices.get(id));
         let failure = report.and_then(|report| report.failure.as_deref());
         if (device.is_missing || failure.is_some()) && !awaits_resources(view, *id, device) {
-            let add = add_device(view.state, device.pool);
             let mut remedy = format!(
-                "reattach the device or, if it is permanently lost, {add} and run `ashlar device remove {id}`"
+                "reattach the device or, if it is permanently lost, run `ashlar device replace {id} PATH` with a new \
+                 disk, or `ashlar device remove {id}` without one"
             );
             let mut in_pool = view
                 .state
@@ -65,7 +65,7 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 .filter(|(other_id, other)| *other_id != id && other.pool == device.pool);
             if let Some((old, _)) = in_pool.find(|(_, other)| other.draining.is_some() && !other.is_missing) {
                 remedy += &format!(
-                    "; to go back to the old device instead of adding one, run `ashlar device remove --cancel {old}`"
+                    "; to go back to the old device instead, run `ashlar device remove --cancel {old}`"
                 );
             }
             let mut cause = failure.unwrap_or("missing").to_owned();
