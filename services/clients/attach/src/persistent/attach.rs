@@ -91,8 +91,9 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     pub async fn attach(&self, request: &AttachRequest) -> Result<Attached, Status> {
         let _commands = self.store.lock_commands()?;
         let directory = self.check_host(request).await?;
+        self.check_not_refused(&request.volume).await?;
         let api = self.select_api(&request.endpoint, &request.volume)?;
-        let existing = self.query(&api, &request.volume, &request.host_nqn).await;
+        let existing = self.query(&api, &request.volume, &request.host_nqn, None).await;
         let existing = existing.map_err(|status| match &request.endpoint {
             Endpoint::Default(socket) if *socket == api => with_hint(
                 &status,
@@ -185,7 +186,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                     continue;
                 }
                 Standing::Current(response) => other = self.follow(&other, &response).await?,
-                Standing::Unknown(_) => {}
+                Standing::Refused(_) | Standing::Unknown(_) => {}
             }
             if conflicts(&other) {
                 let Record { name, volume, .. } = other;
@@ -267,9 +268,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             return Err(same_identity(&request.volume));
         }
         if attachment.keys_lost {
-            return Err(Status::failed_precondition(
-                "the cluster has lost or revoked the keys of this attachment; detach the volume first",
-            ));
+            return Err(Status::failed_precondition(format!(
+                "the cluster has lost or revoked the keys of this attachment; detach the volume first, and if that \
+                 does not help, run `ashlar volume revoke {} {}` on a node",
+                request.volume, request.host_name
+            )));
         }
         if attachment.keys.is_some()
             && let Some(volume) = &attachment.volume
@@ -332,6 +335,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     ) -> Result<Attached, Status> {
         self.apply_link(&record).await?;
         self.install_service(&request.program).await?;
+        self.take_over(&record).await?;
         let mut warnings = self.connect_every_path(&record).await?;
         let params = record.connect_params(&self.host);
         let disk = paths::connect_volume(&self.host, &params, &record.addresses).await?;

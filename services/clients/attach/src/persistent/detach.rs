@@ -4,10 +4,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use ashlar_proto::v1::DetachVolumeRequest;
+use ashlar_proto::v1::{Attachment, DetachVolumeRequest};
 use tonic::Status;
 use uuid::Uuid;
 
+use super::holder::Refusal;
 use super::reconcile::Standing;
 use super::{Attacher, Cluster, Endpoint, MountRecord, Record, resource_name, volume_id, with_hint};
 use crate::host::{Disk, Host};
@@ -35,6 +36,8 @@ pub enum Detached {
     Completely,
     /// The detach was forced, and the cluster still has the attachment because of this error.
     OnlyOnHost(String),
+    /// Another system has a copy of the record, and keeps the attachment.
+    LeftToHolder,
     NotAttached,
 }
 
@@ -52,7 +55,7 @@ fn in_use(users: &str) -> Status {
 /// Explains the failure to unmount a directory.
 fn busy(status: &Status, directory: &Path) -> Status {
     let hint = format!("stop the processes that `fuser -vm {}` lists", directory.display());
-    Status::failed_precondition(format!("{}; {hint}", status.message()))
+    Status::failed_precondition(format!("{}; {hint}", status.message().trim_end_matches('.')))
 }
 
 impl<H: Host, C: Cluster> Attacher<H, C> {
@@ -72,7 +75,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let named = self.store.find(&request.volume, self.project.as_deref())?;
         let host_nqn = named.as_ref().map_or(&request.host_nqn, |record| &record.host_nqn);
         // The cluster's name is preferred, because the record of a renamed volume lags behind.
-        let current = self.query(&api, &request.volume, host_nqn).await;
+        let current = self.query(&api, &request.volume, host_nqn, None).await;
         let current = current.map(|response| response.and_then(|response| response.attachment));
         let volume = match (&current, &named) {
             (Ok(Some(attachment)), _) => volume_id(attachment)?,
@@ -84,19 +87,19 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let _volume = self.store.lock_volume(volume)?;
         let Some(mut record) = self.store.load(volume)? else {
             // An attach was interrupted before it saved its record, or another machine has the same NQN.
-            if current.is_ok_and(|current| current.is_some_and(|attachment| attachment.connected)) {
-                return Err(Status::failed_precondition(
-                    "the volume is connected by a host with this NQN, but this host has no record of it; detach it \
-                     there, or run `ashlar volume revoke` as an administrator",
-                ));
+            if let Ok(Some(attachment)) = &current {
+                self.check_not_held(&api, attachment, host_nqn).await?;
             }
             self.release(&api, &volume.to_string(), host_nqn).await?;
             return Ok(Detached::Completely);
         };
+        if !request.is_forced {
+            self.take_over_to_detach(&record).await?;
+        }
         let unreachable = if request.is_forced { Unreachable::Discard } else { Unreachable::Refuse };
         self.disconnect(&mut record, unreachable).await?;
         let detached = match self.release_recorded(&api, &record).await {
-            Ok(()) => Detached::Completely,
+            Ok(detached) => detached,
             Err(status) if request.is_forced => Detached::OnlyOnHost(status.message().to_owned()),
             Err(status) => {
                 let hint = "the volume is disconnected, but the cluster still reserves it for this host: repeat the \
@@ -106,6 +109,25 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         };
         self.store.remove(volume)?;
         Ok(detached)
+    }
+
+    /// Fails if an attachment of which this host has no record may belong to another machine.
+    async fn check_not_held(
+        &self,
+        api: &Path,
+        attachment: &Attachment,
+        host_nqn: &str,
+    ) -> Result<(), Status> {
+        let volume = volume_id(attachment)?.to_string();
+        let response = self.query(api, &volume, host_nqn, Some(&attachment.host_id)).await?;
+        let current = response.and_then(|response| response.attachment).unwrap_or_default();
+        if current.connected || Refusal::of(&current).is_some() {
+            return Err(Status::failed_precondition(
+                "the volume is attached to another system with this NQN, and this one has no record of it; detach it \
+                 there, or run `ashlar volume revoke` as an administrator",
+            ));
+        }
+        Ok(())
     }
 
     /// Gives up an attachment that was to last until a reboot. Leaves it for a later call while a command runs, which
@@ -129,11 +151,15 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         self.cluster.detach(api, request).await
     }
 
-    /// Like [`Self::release`], but spares a later attachment by another machine with the same NQN.
-    async fn release_recorded(&self, api: &Path, record: &Record) -> Result<(), Status> {
+    /// Like [`Self::release`], but spares an attachment that another system has made with the same NQN, or holds.
+    async fn release_recorded(&self, api: &Path, record: &Record) -> Result<Detached, Status> {
         match self.standing(api, record).await {
-            Standing::Current(_) => self.release(api, &record.volume.to_string(), &record.host_nqn).await,
-            Standing::Ended => Ok(()),
+            Standing::Current(_) => {
+                self.release(api, &record.volume.to_string(), &record.host_nqn).await?;
+                Ok(Detached::Completely)
+            }
+            Standing::Refused(_) => Ok(Detached::LeftToHolder),
+            Standing::Ended => Ok(Detached::Completely),
             Standing::Unknown(status) => Err(status),
         }
     }

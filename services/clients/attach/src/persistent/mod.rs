@@ -11,6 +11,7 @@
 
 mod attach;
 mod detach;
+mod holder;
 mod reconcile;
 mod store;
 mod system;
@@ -33,8 +34,8 @@ pub use self::detach::{DetachRequest, Detached};
 use self::store::Store;
 pub use self::store::{Keys, Lifetime, MountRecord, Record};
 pub use self::system::link_by_name;
-use crate::host::{Disk, Host};
-use crate::paths;
+use crate::host::{Disk, Host, boot_host_id};
+use crate::{io_error, paths};
 
 /// The cluster as a host sees it. `api` is the path of a socket or a credential file.
 pub trait Cluster {
@@ -132,18 +133,22 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         Ok(record.map_or_else(|| socket.clone(), |record| record.api))
     }
 
-    /// Returns the attachment that the cluster has for a host, if there is one.
+    /// Returns the attachment that the cluster has for a host, if there is one. Given the attachment's UUID, the
+    /// response says whether this boot holds it.
     async fn query(
         &self,
         api: &Path,
         volume: &str,
         host_nqn: &str,
+        attachment_id: Option<&str>,
     ) -> Result<Option<GetAttachmentResponse>, Status> {
+        let boot = attachment_id.map(|id| boot_host_id(&self.host, id, &self.host.machine_identity()));
+        let boot = boot.transpose().map_err(io_error("read the boot ID"))?;
         let request = GetAttachmentRequest {
             name: resource_name(volume),
             host_nqn: host_nqn.to_owned(),
             include_usage: false,
-            boot_host_id: String::new(),
+            boot_host_id: boot.map(|id| id.to_string()).unwrap_or_default(),
         };
         match self.cluster.get(api, request).await {
             Err(status) if status.code() == Code::NotFound => Ok(None),

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use tonic::Status;
 use uuid::Uuid;
 
+use super::holder::{AWAITING_TAKEOVER, Refusal, is_successor};
 use super::{Attacher, Cluster, Keys, Lifetime, Record};
 use crate::host::Host;
 use crate::paths;
@@ -23,16 +24,29 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// What the API says about a recorded attachment.
 pub(super) enum Standing {
     Current(Box<GetAttachmentResponse>),
+    /// Another system has a copy of the record, and holds the attachment.
+    Refused(Refusal),
     /// The volume was deleted or taken from this host.
     Ended,
     /// The API is unreachable, has no quorum, or refuses the credential.
     Unknown(Status),
 }
 
+pub(super) fn ended_message(record: &Record) -> String {
+    let cause = "it was deleted or taken from this host";
+    match record.lifetime {
+        Lifetime::UntilDetached => {
+            format!("{cause}; run `ashlar volume detach {}`, or attach it again", record.name)
+        }
+        Lifetime::UntilReboot => cause.to_owned(),
+    }
+}
+
 impl<H: Host, C: Cluster> Attacher<H, C> {
     pub(super) async fn standing(&self, api: &Path, record: &Record) -> Standing {
         let volume = record.volume.to_string();
-        let response = tokio::time::timeout(QUERY_TIMEOUT, self.query(api, &volume, &record.host_nqn)).await;
+        let query = self.query(api, &volume, &record.host_nqn, Some(&record.host_id));
+        let response = tokio::time::timeout(QUERY_TIMEOUT, query).await;
         match response.unwrap_or_else(|_| Err(Status::unavailable("the API did not respond"))) {
             Ok(Some(response)) if response.stale => {
                 Standing::Unknown(Status::unavailable("the cluster has no quorum"))
@@ -40,7 +54,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             Ok(Some(response))
                 if response.attachment.as_ref().is_some_and(|current| current.nqn == record.nqn) =>
             {
-                Standing::Current(Box::new(response))
+                match response.attachment.as_ref().and_then(Refusal::of) {
+                    Some(refusal) => Standing::Refused(refusal),
+                    None => Standing::Current(Box::new(response)),
+                }
             }
             // An attachment with another NQN was made by another machine that identifies itself like this one.
             Ok(_) => Standing::Ended,
@@ -129,6 +146,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
         let mut problems = Vec::new();
         let mut params = record.connect_params(&self.host);
+        let mut awaits_takeover = false;
         let desired;
         let mut obsolete;
         match standing {
@@ -136,10 +154,17 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 paths::disconnect_revoked(&self.host, record.volume, &controllers).await?;
                 if record.lifetime == Lifetime::UntilReboot {
                     self.store.mark_expired(record.volume)?;
-                    return Ok(vec!["it was deleted or taken from this host".to_owned()]);
                 }
-                let remedy = format!("run `ashlar volume detach {}`, or attach it again", record.name);
-                return Ok(vec![format!("it was deleted or taken from this host; {remedy}")]);
+                return Ok(vec![ended_message(record)]);
+            }
+            Standing::Refused(refusal) => {
+                if refusal.is_fenced {
+                    paths::disconnect_revoked(&self.host, record.volume, &controllers).await?;
+                } else {
+                    // The attempts fail, but make the cluster report the conflict.
+                    paths::connect(&self.host, &params, paths::missing(&controllers, &known)).await;
+                }
+                return Ok(vec![refusal.message]);
             }
             Standing::Current(response) => {
                 let attachment = response.attachment.clone().unwrap_or_default();
@@ -152,6 +177,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                         .push("the cluster has lost or revoked its keys; detach and attach it".to_owned());
                 }
                 let updated = self.updated(record, &attachment)?;
+                awaits_takeover = is_successor(&attachment);
                 params = updated.connect_params(&self.host);
                 desired = updated.addresses;
                 obsolete = paths::obsolete(&controllers, &desired);
@@ -170,7 +196,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         }
         paths::disable_loss_timeouts(&self.host, &controllers)?;
         let errors = paths::connect(&self.host, &params, paths::missing(&controllers, &desired)).await;
-        problems.extend(errors.iter().map(|error| format!("failed to connect to {error}")));
+        if awaits_takeover && !errors.is_empty() {
+            problems.push(AWAITING_TAKEOVER.to_owned());
+        } else {
+            problems.extend(errors.iter().map(|error| format!("failed to connect to {error}")));
+        }
         paths::disconnect(&self.host, &obsolete).await?;
         Ok(problems)
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ashlar_proto::credential::Credential;
 use ashlar_proto::v1::{
-    AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, GetAttachmentRequest,
-    GetAttachmentResponse, RecordFormatRequest, RequiredSecurity, Volume,
+    AttachVolumeRequest, AttachVolumeResponse, Attachment, AttachmentHolder, BootRole, DetachVolumeRequest,
+    GetAttachmentRequest, GetAttachmentResponse, RecordFormatRequest, RequiredSecurity, Volume,
 };
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -30,6 +30,8 @@ struct FakeCluster {
     fake: FakeHost,
     /// What every API call fails with.
     outage: Arc<Mutex<Option<Code>>>,
+    /// What the host is to the holder of the attachment, and whether that one is connected.
+    other_holder: Arc<Mutex<Option<(BootRole, bool)>>>,
 }
 
 impl FakeCluster {
@@ -40,10 +42,16 @@ impl FakeCluster {
         let state = self.fake.state();
         let volume = &state.volume;
         let is_named = [&volume.uid, &volume.display_name].iter().any(|own| name == format!("volumes/{own}"));
+        let other_holder = *self.other_holder.lock();
         let attachment = volume.host_nqns.first().map(|nqn| Attachment {
             nqn: nqn.clone(),
             keys: volume.keyed_host_nqns.contains(nqn).then(|| keys_of(nqn)),
-            connected: !state.controllers.is_empty(),
+            connected: other_holder.map_or(!state.controllers.is_empty(), |(_, is_connected)| is_connected),
+            holder: other_holder.map(|(role, _)| AttachmentHolder {
+                host_name: "web1".to_owned(),
+                address: "10.0.0.9".to_owned(),
+                caller_role: role.into(),
+            }),
             volume: Some(volume.clone()),
             ..Attachment::default()
         });
@@ -133,7 +141,8 @@ impl Fixture {
             mount_flags: Vec::new(),
             mkfs: Mkfs::Any,
         };
-        let cluster = FakeCluster { fake: fake.clone(), outage: Arc::default() };
+        let cluster =
+            FakeCluster { fake: fake.clone(), outage: Arc::default(), other_holder: Arc::default() };
         let attacher = Attacher::new(fake.clone(), cluster, root.path().to_owned());
         Self { root, fake, attacher, request }
     }
@@ -167,6 +176,10 @@ impl Fixture {
 
     fn set_outage(&self, code: Option<Code>) {
         *self.attacher.cluster.outage.lock() = code;
+    }
+
+    fn set_other_holder(&self, holder: Option<(BootRole, bool)>) {
+        *self.attacher.cluster.other_holder.lock() = holder;
     }
 
     fn reboot(&self) {
@@ -484,6 +497,48 @@ async fn attachment_of_a_machine_with_the_same_nqn_is_left_alone() {
     assert!(revoked.connected().is_empty());
     revoked.detach().await.expect("remove the record");
     assert_eq!(revoked.fake.state().volume.host_nqns, twin);
+}
+
+#[tokio::test]
+async fn copy_of_a_machine_is_told_who_holds_the_volume_and_cannot_detach_it_there() {
+    for holder in [(BootRole::OtherMachine, false), (BootRole::Successor, true), (BootRole::Fenced, false)] {
+        let fixture = Fixture::attached().await;
+        fixture.reboot();
+        fixture.fake.state().is_unreachable = true;
+        fixture.set_other_holder(Some(holder));
+        let refusal = fixture.attach().await.expect_err("held by another system").message().to_owned();
+        for text in [refusal, fixture.reconcile().await] {
+            assert!(
+                text.contains("web1 at 10.0.0.9") && text.contains("`ashlar volume revoke db web1`"),
+                "{text}"
+            );
+        }
+        assert_eq!(fixture.detach().await.ok(), Some(Detached::LeftToHolder));
+        assert!(fixture.detach().await.is_err(), "a second detach must not free the volume either");
+        assert_eq!(fixture.fake.state().volume.host_nqns.len(), 1);
+        assert!(fixture.files("etc").is_empty());
+    }
+}
+
+#[tokio::test]
+async fn new_boot_waits_for_its_takeover_to_attach_or_detach() {
+    let fixture = Fixture::attached().await;
+    let reboot = || {
+        fixture.reboot();
+        fixture.set_other_holder(Some((BootRole::Successor, false)));
+    };
+    let after_attempt = async |holder| {
+        while fixture.connected().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        fixture.set_other_holder(holder);
+    };
+    reboot();
+    tokio::join!(fixture.attach(), after_attempt(None)).0.expect("attach after the takeover");
+
+    reboot();
+    let (detached, ()) = tokio::join!(fixture.detach(), after_attempt(Some((BootRole::Successor, true))));
+    assert_eq!(detached.ok(), Some(Detached::LeftToHolder), "the holder has reconnected");
 }
 
 /// Records outlive the program that wrote them, so their format must not change by accident.

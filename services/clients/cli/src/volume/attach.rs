@@ -145,6 +145,7 @@ pub(super) fn detach(args: &DetachArgs) -> Outcome {
     let action = format!("detaching volume {name}");
     let summary = match attachments::run(&action, async |attacher| attacher.detach(&request).await)? {
         Detached::Completely => format!("volume {name} detached"),
+        Detached::LeftToHolder => format!("volume {name} detached here; the system that holds it keeps it"),
         Detached::NotAttached => format!("volume {name} is not attached to this host"),
         Detached::OnlyOnHost(error) => format!(
             "volume {name} detached, but the cluster still reserves it for this host ({error}); run \
