@@ -149,3 +149,8 @@ pub(crate) fn reconcile() -> Outcome {
         }
     })
 }
+
+/// Runs `ashlar host shutdown`.
+pub(crate) fn shut_down() -> Outcome {
+    run("disconnecting the attached volumes", async |attacher| attacher.shut_down(&output::note).await)
+}

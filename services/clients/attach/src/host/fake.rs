@@ -13,7 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use super::{
-    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind, Usage,
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Layer, LayerKind, Mount,
+    MountPointKind, Traffic, Usage,
 };
 use crate::filesystem::FormatProgress;
 
@@ -40,6 +41,8 @@ pub struct FakeState {
     pub users: Vec<String>,
     /// The disk is mounted in another mount namespace.
     pub is_mounted_elsewhere: bool,
+    /// What `systemctl is-system-running` prints.
+    pub system_state: &'static str,
     /// udev has not made the volume's link lead to the disk.
     pub is_link_stale: bool,
     /// All of the volume's addresses are unreachable.
@@ -119,6 +122,7 @@ impl FakeHost {
             overlay: None,
             users: Vec::new(),
             is_mounted_elsewhere: false,
+            system_state: "running",
             is_link_stale: false,
             is_unreachable: false,
             multipath_disabled: false,
@@ -296,6 +300,23 @@ impl Host for FakeHost {
         Ok(self.state().users.clone())
     }
 
+    fn stack(&self, disk: &Disk) -> io::Result<Vec<Layer>> {
+        Ok(vec![Layer {
+            path: disk.path(),
+            number: disk.number.clone(),
+            kind: LayerKind::Plain,
+            is_swap: false,
+        }])
+    }
+
+    async fn processes(&self, _: &BTreeSet<String>) -> io::Result<Vec<u32>> {
+        Ok(Vec::new())
+    }
+
+    fn traffic(&self, controller: &Controller) -> Traffic {
+        Traffic { is_usable: controller.is_live, ..Traffic::default() }
+    }
+
     async fn is_claimed(&self, _: &Disk) -> io::Result<bool> {
         let state = self.state();
         Ok(state.is_mounted_elsewhere || !state.mounts.is_empty())
@@ -396,7 +417,10 @@ impl Host for FakeHost {
             "mkfs.ext4" | "mkfs.xfs" if arguments == ["-V"] => {}
             "mkfs.ext4" => self.format("ext4")?,
             "mkfs.xfs" => self.format("xfs")?,
-            "e2fsck" | "modprobe" | "systemctl" | "udevadm" => self.apply_effect(|_| ())?,
+            "systemctl" if arguments == ["is-system-running"] => {
+                output.stdout = self.state().system_state.into()
+            }
+            "e2fsck" | "modprobe" | "sync" | "systemctl" | "udevadm" => self.apply_effect(|_| ())?,
             "dmsetup" => self.apply_effect(|state| {
                 state.overlay = if state.mounts.is_empty() { None } else { Some(Overlay::Released) };
             })?,
@@ -405,6 +429,7 @@ impl Host for FakeHost {
             "umount" if self.state().is_unreachable && !self.state().controllers.is_empty() => {
                 self.state().time_out(limit)?;
             }
+            "umount" if arguments[0] == "--all-targets" => self.apply_effect(|state| state.mounts.clear())?,
             "umount" => self.apply_effect(|state| {
                 let last =
                     state.mounts.iter().rposition(|mount| arguments == [mount.mount_point.to_string_lossy()]);

@@ -1,5 +1,6 @@
 //! The Linux implementation of [`Host`]. Uses sysfs and `/dev/nvme-fabrics` directly, without udev or nvme-cli.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -16,8 +17,8 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::{
-    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION, Usage, boot_host_id, mountinfo, users,
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Layer, Mount, MountPointKind,
+    NO_AUTHENTICATION, Traffic, Usage, boot_host_id, mountinfo, stack, users,
 };
 use crate::locks::OperationLocks;
 
@@ -151,6 +152,19 @@ fn read_controller(directory: &Path) -> Option<Controller> {
         io_queues: queues.saturating_sub(1),
         is_live: attribute(directory, "state").as_deref() == Some("live"),
         reconnects_forever: attribute(directory, "ctrl_loss_tmo").as_deref() == Some("off"),
+    })
+}
+
+/// Reads the hidden block device of a path (Linux, Documentation/block/stat.rst).
+fn read_traffic(directory: &Path) -> Option<Traffic> {
+    // A path has no such state until it has a namespace.
+    let state = attribute(directory, "ana_state")?;
+    let text = attribute(directory, "stat")?;
+    let field = |index: usize| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+    Some(Traffic {
+        is_usable: matches!(state.as_str(), "optimized" | "non-optimized"),
+        in_flight: field(8)?,
+        sectors: field(2)?.wrapping_add(field(6)?).wrapping_add(field(13)?),
     })
 }
 
@@ -324,6 +338,21 @@ impl Host for Linux {
 
     fn users(&self, disk: &Disk) -> io::Result<Vec<String>> {
         users::find(Path::new("/"), disk, &self.mounts()?)
+    }
+
+    fn stack(&self, disk: &Disk) -> io::Result<Vec<Layer>> {
+        stack::layers(Path::new("/"), disk)
+    }
+
+    async fn processes(&self, devices: &BTreeSet<String>) -> io::Result<Vec<u32>> {
+        let devices = devices.clone();
+        run_blocking(SYSCALL_TIMEOUT, move || stack::processes(Path::new("/"), &devices)).await
+    }
+
+    fn traffic(&self, controller: &Controller) -> Traffic {
+        let children = directories(Path::new("/sys/class/nvme").join(&controller.name)).unwrap_or_default();
+        let traffic = children.iter().find_map(|child| read_traffic(child)).unwrap_or_default();
+        Traffic { is_usable: traffic.is_usable && controller.is_live, ..traffic }
     }
 
     async fn is_claimed(&self, disk: &Disk) -> io::Result<bool> {

@@ -4,8 +4,10 @@
 pub mod fake;
 mod linux;
 mod mountinfo;
+mod stack;
 mod users;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::future::Future;
 use std::io;
@@ -71,6 +73,15 @@ pub trait Host: Debug + Send + Sync + 'static {
     /// Describes what uses a disk or its partitions, other than mounts of the whole disk: "held by dm-3".
     fn users(&self, disk: &Disk) -> io::Result<Vec<String>>;
 
+    /// Lists a disk, its partitions and all devices that are stacked on them, each before those that it uses.
+    fn stack(&self, disk: &Disk) -> io::Result<Vec<Layer>>;
+
+    /// Lists the processes that use one of these devices, or a file on it. Devices are given as `MAJOR:MINOR`.
+    fn processes(&self, devices: &BTreeSet<String>) -> impl Future<Output = io::Result<Vec<u32>>> + Send;
+
+    /// Returns the state of a controller's I/O, without sending any.
+    fn traffic(&self, controller: &Controller) -> Traffic;
+
     /// Returns whether the kernel has a disk open exclusively, for example for a mount in any namespace.
     fn is_claimed(&self, disk: &Disk) -> impl Future<Output = io::Result<bool>> + Send;
 
@@ -135,6 +146,17 @@ pub struct Controller {
     pub reconnects_forever: bool,
 }
 
+/// The I/O on one path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Traffic {
+    /// Whether the kernel would send I/O on this path. Without a usable path, it queues I/O where that is not counted.
+    pub is_usable: bool,
+    /// The requests that await a response.
+    pub in_flight: u64,
+    /// The sectors that were read, written or discarded so far.
+    pub sectors: u64,
+}
+
 /// Parameters for connecting the controllers of one attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectParams {
@@ -176,6 +198,29 @@ impl Disk {
     pub fn path(&self) -> String {
         format!("/dev/{}", self.name)
     }
+}
+
+/// A block device in the stack on a disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Layer {
+    /// The path of the device node.
+    pub path: String,
+    /// The device number, as `MAJOR:MINOR`.
+    pub number: String,
+    pub kind: LayerKind,
+    pub is_swap: bool,
+}
+
+/// The driver that provides a [`Layer`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LayerKind {
+    /// The disk itself, or a partition.
+    Plain,
+    /// A device-mapper device with this name, for example of LVM or LUKS.
+    Mapper(String),
+    /// An md array.
+    Array,
+    Loop,
 }
 
 /// An entry in the mount table.

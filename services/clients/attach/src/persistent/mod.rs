@@ -1,11 +1,12 @@
 //! Attachments that survive a reboot, as made by `ashlar volume attach` (design decision 76).
 //!
 //! The cluster grants the attachment, and the host keeps a [`Record`] of it with everything needed to connect. From
-//! then on, three things work without a command, and none of them needs the API:
+//! then on, these things work without a command, and none of them needs the API:
 //!
 //! - a service keeps the paths connected ([`Attacher::reconcile`]);
 //! - a udev rule gives the device a link with the volume's name;
-//! - systemd mounts the file system whenever the device appears.
+//! - systemd mounts the file system whenever the device appears;
+//! - another service disconnects the volume when the host shuts down ([`Attacher::shut_down`]).
 //!
 //! Only [`Attacher::attach`] asks for access, so a host that returns after its volume was given to another stays out.
 
@@ -13,6 +14,7 @@ mod attach;
 mod detach;
 mod holder;
 mod reconcile;
+mod shutdown;
 mod store;
 mod system;
 #[cfg(test)]

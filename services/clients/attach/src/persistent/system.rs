@@ -17,14 +17,17 @@ use crate::host::{Disk, Host, MountPointKind};
 use crate::mounts::{self, find_mount};
 use crate::{io_error, paths, run};
 
-const SERVICE: &str = "ashlar-attach.service";
+pub(super) const SERVICE: &str = "ashlar-attach.service";
+
+/// A unit of its own, so that a restart of the other one disconnects nothing.
+pub(super) const SHUTDOWN_SERVICE: &str = "ashlar-shutdown.service";
 
 /// The first line of every generated file.
 const HEADER: &str =
     "# Written by `ashlar volume attach`, and removed by `ashlar volume detach`. Do not edit.";
 
 /// Timeout for a request to systemd or udev.
-const REQUEST_TIMEOUT: Duration = Duration::from_mins(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns the link that udev creates for every NVMe namespace.
 fn link_by_id(volume: Uuid) -> String {
@@ -77,7 +80,7 @@ fn service_text(program: &Path) -> String {
 [Unit]
 Description=Paths to attached Ashlar volumes
 ConditionFileIsExecutable={program}
-Wants=network-online.target remote-fs-pre.target
+Wants=network-online.target remote-fs-pre.target {SHUTDOWN_SERVICE}
 # On a storage node, this unmounts all network file systems before ashlard stops at shutdown.
 After=network-online.target ashlard.service
 Before=remote-fs-pre.target
@@ -90,6 +93,27 @@ RestartSec=5s
 
 [Install]
 WantedBy=multi-user.target
+"#
+    )
+}
+
+/// No target may want this unit, because that would order the target after it, and delay its stop.
+fn shutdown_service_text(program: &Path) -> String {
+    let program = literal(&program.to_string_lossy());
+    format!(
+        r#"{HEADER}
+[Unit]
+Description=Disconnection of Ashlar volumes at shutdown
+After=network.target network-online.target ashlard.service tlshd.service
+IgnoreOnIsolate=yes
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStop="{program}" host shutdown
+# The command waits for other units, which have their own timeouts.
+TimeoutStopSec=infinity
+StandardError=journal+console
 "#
     )
 }
@@ -154,6 +178,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         } else {
             Ok(())
         }
+    }
+
+    /// Stops a unit at once. During a shutdown, its ordinary stop job may be waiting for the caller's unit.
+    pub(super) async fn stop_unit(&self, unit: &str) -> Result<(), Status> {
+        self.systemctl(&["stop", "--job-mode=ignore-dependencies", unit]).await
     }
 
     /// Loads the NVMe/TCP driver, unless it is loaded or built in.
@@ -221,20 +250,25 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         self.systemctl(&["daemon-reload"]).await
     }
 
-    /// Installs and starts the service that runs `program host reconcile`.
+    /// Installs and starts the services that run `program host reconcile` and `program host shutdown`.
     pub(super) async fn install_service(&self, program: &Path) -> Result<(), Status> {
+        write_file(&self.unit_path(SHUTDOWN_SERVICE), shutdown_service_text(program).as_bytes(), 0o644)?;
         self.install_unit(SERVICE, &service_text(program), "multi-user.target").await?;
         // The unit is ordered after others that may still be starting.
         self.systemctl(&["start", "--no-block", SERVICE]).await
     }
 
     pub(super) async fn remove_service(&self) -> Result<(), Status> {
-        if !self.unit_path(SERVICE).exists() {
+        let mut units = vec![SERVICE, SHUTDOWN_SERVICE];
+        units.retain(|unit| self.unit_path(unit).exists());
+        if units.is_empty() {
             return Ok(());
         }
-        self.systemctl(&["stop", SERVICE]).await?;
         remove_file(&self.unit_path("multi-user.target.wants").join(SERVICE))?;
-        remove_file(&self.unit_path(SERVICE))?;
+        for unit in units {
+            self.stop_unit(unit).await?;
+            remove_file(&self.unit_path(unit))?;
+        }
         self.systemctl(&["daemon-reload"]).await
     }
 

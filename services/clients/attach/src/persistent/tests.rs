@@ -229,7 +229,7 @@ async fn interrupted_commands_are_completed_by_repeating_them() {
         assert_eq!(fixture.connected().len(), 2);
         assert_eq!(fixture.fake.state().mounts.len(), 1, "after {effects} effects");
         assert!(!fixture.fake.state().volume.formatting);
-        assert_eq!(fixture.files("etc").len(), 6, "a rule, two units with their links, and a timeout");
+        assert_eq!(fixture.files("etc").len(), 7, "a rule, three units, two links and a timeout");
 
         fixture.fake.state().effects_left = Some(effects);
         let detached = fixture.detach().await;
@@ -304,6 +304,21 @@ async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_moun
             .path()
             .join("etc/systemd/system/multi-user.target.wants/ashlar-attach.service")])
     );
+}
+
+#[tokio::test]
+async fn only_a_shutdown_disconnects_and_the_volume_stays_attached() {
+    let fixture = Fixture::attached().await;
+    let report = |problem: &str| panic!("{problem}");
+    let attached = fixture.fake.state().clone();
+    fixture.attacher.shut_down(&report).await.expect("stop the unit by hand");
+    assert_eq!(*fixture.fake.state(), attached);
+
+    fixture.fake.state().system_state = "stopping";
+    fixture.attacher.shut_down(&report).await.expect("shut down");
+    assert!(fixture.connected().is_empty() && fixture.fake.state().mounts.is_empty());
+    assert_eq!(fixture.reconcile().await, "");
+    assert_eq!(fixture.connected().len(), 2);
 }
 
 #[tokio::test]
@@ -385,7 +400,7 @@ async fn detach_refuses_a_device_in_use_and_changes_nothing() {
             let refusal = fixture.attacher.detach(&request).await.expect_err("device is in use");
             assert!(refusal.message().contains("in use"), "{refusal}");
             assert_eq!(*fixture.fake.state(), used);
-            assert_eq!(fixture.files("etc").len(), 6);
+            assert_eq!(fixture.files("etc").len(), 7);
         }
     }
 }

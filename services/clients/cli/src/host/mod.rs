@@ -35,6 +35,8 @@ pub(crate) enum HostCommand {
     Nqn,
     /// Keep this host's attached volumes connected. `ashlar volume attach` runs this as a service
     Reconcile,
+    /// Disconnect this host's attached volumes if it is shutting down. `ashlar volume attach` makes systemd run this
+    Shutdown,
 }
 
 /// Runs `ashlar host`.
@@ -50,6 +52,7 @@ pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
         HostCommand::Delete(args) => keys::delete(args),
         HostCommand::Nqn => print_nqn(format),
         HostCommand::Reconcile => attachments::reconcile(),
+        HostCommand::Shutdown => attachments::shut_down(),
     }
 }
 
