@@ -420,7 +420,9 @@ impl Host for FakeHost {
             "systemctl" if arguments == ["is-system-running"] => {
                 output.stdout = self.state().system_state.into()
             }
-            "e2fsck" | "modprobe" | "sync" | "systemctl" | "udevadm" => self.apply_effect(|_| ())?,
+            "e2fsck" | "modprobe" | "sync" | "systemctl" | "udevadm" | "unshare" => {
+                self.apply_effect(|_| ())?
+            }
             "dmsetup" => self.apply_effect(|state| {
                 state.overlay = if state.mounts.is_empty() { None } else { Some(Overlay::Released) };
             })?,

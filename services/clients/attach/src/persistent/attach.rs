@@ -362,6 +362,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         if let Some(mount) = &attached.record.mount {
             self.install_mount(attached.record.volume, mount).await?;
             self.ensure_mounted(&disk, mount).await?;
+            attached.warnings.extend(self.protect_mount_point(&mount.directory).await);
         }
         Ok(attached)
     }

@@ -13,9 +13,9 @@ use uuid::Uuid;
 use super::store::{remove_file, write_file};
 use super::{Attacher, Cluster, MountRecord, Record, with_hint};
 use crate::filesystem::{self, LONG_TIMEOUT};
-use crate::host::{Disk, Host, MountPointKind};
+use crate::host::{CommandOutput, Disk, Host, MountPointKind};
 use crate::mounts::{self, find_mount};
-use crate::{io_error, paths, run};
+use crate::{SHORT_TIMEOUT, io_error, paths, run};
 
 pub(super) const SERVICE: &str = "ashlar-attach.service";
 
@@ -143,7 +143,19 @@ Options={options},nofail
     )
 }
 
+/// Extends `fstrim.service`, which by itself trims only what is in `/etc/fstab`.
+fn trim_text(directory: &Path) -> String {
+    let directory = literal(&directory.to_string_lossy()).replace('"', "\\\"").replace('$', "$$");
+    format!("{HEADER}\n[Service]\nExecStart=-fstrim --verbose \"{directory}\"\n")
+}
+
 impl MountRecord {
+    fn needs_trim(&self) -> bool {
+        // fstrim(8) defines this option for `/etc/fstab`.
+        let mut options = self.flags.iter().flat_map(|flags| flags.split(','));
+        !self.is_read_only && !options.any(|option| option == "X-fstrim.notrim")
+    }
+
     fn options(&self) -> String {
         // systemd unmounts a file system with `_netdev` before it stops the network.
         let flags = [self.flags.as_slice(), &["_netdev".to_owned()]].concat();
@@ -161,6 +173,10 @@ impl Record {
 impl<H: Host, C: Cluster> Attacher<H, C> {
     fn unit_path(&self, unit: &str) -> PathBuf {
         self.root.join("etc/systemd/system").join(unit)
+    }
+
+    fn trim_path(&self, volume: Uuid) -> PathBuf {
+        self.unit_path(&format!("fstrim.service.d/ashlar-{volume}.conf"))
     }
 
     fn rules_path(&self, volume: Uuid) -> PathBuf {
@@ -286,9 +302,12 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     /// never appears delays only the services that require its mount.
     pub(super) async fn install_mount(&self, volume: Uuid, mount: &MountRecord) -> Result<(), Status> {
         let device = device_unit(volume);
-        // Those services wait this long for a cluster that starts after the host.
-        let timeout = format!("{HEADER}\n[Unit]\nJobRunningTimeoutSec=10min\n");
+        // Those services wait for a cluster that starts after the host. Nothing would start them again after a timeout.
+        let timeout = format!("{HEADER}\n[Unit]\nJobRunningTimeoutSec=infinity\n");
         write_file(&self.unit_path(&format!("{device}.d/ashlar.conf")), timeout.as_bytes(), 0o644)?;
+        if mount.needs_trim() {
+            write_file(&self.trim_path(volume), trim_text(&mount.directory).as_bytes(), 0o644)?;
+        }
         self.install_unit(&mount_unit(&mount.directory), &mount_text(volume, mount), &device).await
     }
 
@@ -302,7 +321,36 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             let _ = fs::remove_dir(directory);
         }
         remove_file(&self.unit_path(&unit))?;
+        remove_file(&self.trim_path(volume))?;
+        // The directory may be gone, or may never have had the flag.
+        let _ = self.change_mount_point(&mount.directory, "-i").await;
         self.systemctl(&["daemon-reload"]).await
+    }
+
+    /// Changes the immutable flag of the directory itself, even if a mount hides it.
+    async fn change_mount_point(&self, directory: &Path, change: &str) -> Result<(), Status> {
+        let parent = directory.parent().unwrap_or(directory).to_string_lossy();
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
+        // A bind mount of the parent omits the mounts below it. It ends with its private namespace.
+        let script = r#"mount --no-mtab --bind "$1" /run && chattr "$2" "/run/$3""#;
+        let arguments = ["--mount", "sh", "-c", script, "sh", &parent, change, &name];
+        let output = self.host.run("unshare", &arguments, SHORT_TIMEOUT).await;
+        match output.map_err(io_error("run unshare"))? {
+            CommandOutput { code: 0, .. } => Ok(()),
+            CommandOutput { stderr, .. } => Err(Status::internal(stderr)),
+        }
+    }
+
+    /// Keeps all users, including root, from writing to a mount point while the volume is not mounted. Returns a
+    /// warning if that fails, because not every file system has the flag.
+    pub(super) async fn protect_mount_point(&self, directory: &Path) -> Option<String> {
+        let status = self.change_mount_point(directory, "+i").await.err()?;
+        Some(format!(
+            "failed to make {} immutable, so programs can write to it while the volume is not mounted: {}; install \
+             e2fsprogs, or choose a directory on ext4, XFS or Btrfs",
+            directory.display(),
+            status.message()
+        ))
     }
 
     /// Checks and mounts a file system, unless it is mounted.
@@ -346,6 +394,12 @@ pub(super) fn already_mounted(directory: &Path) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directory_is_quoted_for_the_trim_command() {
+        let text = trim_text(Path::new(r#"/srv/"a" 5%${b}"#));
+        assert!(text.ends_with(concat!(r#" "/srv/\"a\" 5%%$${b}""#, "\n")), "{text}");
+    }
 
     #[test]
     fn unit_names_are_escaped_like_systemd_does() {

@@ -229,7 +229,7 @@ async fn interrupted_commands_are_completed_by_repeating_them() {
         assert_eq!(fixture.connected().len(), 2);
         assert_eq!(fixture.fake.state().mounts.len(), 1, "after {effects} effects");
         assert!(!fixture.fake.state().volume.formatting);
-        assert_eq!(fixture.files("etc").len(), 7, "a rule, three units, two links and a timeout");
+        assert_eq!(fixture.files("etc").len(), 8, "a rule, three units, two links and two drop-ins");
 
         fixture.fake.state().effects_left = Some(effects);
         let detached = fixture.detach().await;
@@ -400,7 +400,7 @@ async fn detach_refuses_a_device_in_use_and_changes_nothing() {
             let refusal = fixture.attacher.detach(&request).await.expect_err("device is in use");
             assert!(refusal.message().contains("in use"), "{refusal}");
             assert_eq!(*fixture.fake.state(), used);
-            assert_eq!(fixture.files("etc").len(), 7);
+            assert_eq!(fixture.files("etc").len(), 8);
         }
     }
 }
