@@ -64,6 +64,20 @@ pub struct AttachRequest {
     pub mkfs: Mkfs,
 }
 
+impl AttachRequest {
+    /// Returns whether the units and rules of an ended attachment suit this request. They then stay in place, because a
+    /// service that waits for the mount would otherwise start on the bare directory.
+    fn continues(&self, ended: &Record, directory: Option<&Path>) -> bool {
+        let suits = |mount: &MountRecord| {
+            let is_same =
+                directory.is_none_or(|new| mount.directory == new && mount.flags == self.mount_flags);
+            let is_safe = mount.is_read_only || !(self.is_read_only || self.is_shared);
+            is_same && is_safe
+        };
+        !ended.is_detaching && ended.mount.as_ref().is_none_or(suits)
+    }
+}
+
 /// The result of a successful attach.
 #[derive(Debug, Clone)]
 pub struct Attached {
@@ -79,6 +93,11 @@ fn is_plain(text: &str) -> bool {
     text.trim() == text && !text.chars().any(|character| character.is_control() || character == '\\')
 }
 
+fn earlier_attachment_error(record: &Record, status: &Status) -> Status {
+    let reason = format!("failed to remove the earlier attachment of {}: {}", record.name, status.message());
+    Status::new(status.code(), reason)
+}
+
 fn same_identity(volume: &str) -> Status {
     Status::failed_precondition(format!(
         "the volume is attached to a host with this NQN, but not to this one; if this machine is a copy of another, \
@@ -92,7 +111,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let _commands = self.store.lock_commands()?;
         let directory = self.check_host(request).await?;
         self.check_not_refused(&request.volume).await?;
-        let api = self.select_api(&request.endpoint, &request.volume)?;
+        let api = self.select_api(&request.endpoint, &request.volume, &request.host_nqn).await?;
         let existing = self.query(&api, &request.volume, &request.host_nqn, None).await;
         let existing = existing.map_err(|status| match &request.endpoint {
             Endpoint::Default(socket) if *socket == api => with_hint(
@@ -111,14 +130,20 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         if existing.is_some() && own.is_none() && !self.store.is_pending(&request.volume) {
             return Err(same_identity(&request.volume));
         }
-        self.clear_conflicts(request, own.as_ref(), directory.as_deref()).await?;
+        let ended = self.clear_conflicts(request, own.as_ref(), directory.as_deref()).await?;
         if let Some(directory) = &directory {
-            self.check_directory(request, own.as_ref(), directory)?;
+            self.check_directory(request, own.as_ref().or(ended.as_ref()), directory)?;
         }
 
         let attachment = self.request_access(request, &api, own.as_ref()).await?;
-        let _volume = self.store.lock_volume(volume_id(&attachment)?)?;
-        let record = self.record_attachment(request, &api, &attachment).await?;
+        let volume = volume_id(&attachment)?;
+        // The name now belongs to another volume.
+        if let Some(ended) = ended.filter(|ended| ended.volume != volume) {
+            let _volume = self.store.lock_volume(ended.volume)?;
+            self.forget_ended(ended).await?;
+        }
+        let _volume = self.store.lock_volume(volume)?;
+        let record = self.record_attachment(request, &api, &attachment, directory.as_deref()).await?;
         let completed = self.complete(request, record, &attachment, directory).await;
         completed.map_err(|status| {
             let remedy = format!("repeat the command, or run `ashlar volume detach {}`", request.volume);
@@ -165,12 +190,14 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     }
 
     /// Frees the link and the directory from other records, which may be of a volume that was renamed or deleted.
+    /// Returns the record of an ended attachment that the request continues, which is only disconnected.
     async fn clear_conflicts(
         &self,
         request: &AttachRequest,
         own: Option<&Record>,
         directory: Option<&Path>,
-    ) -> Result<(), Status> {
+    ) -> Result<Option<Record>, Status> {
+        let mut continued = None;
         let conflicts = |other: &Record| {
             let has_directory =
                 other.mount.as_ref().is_some_and(|mount| Some(mount.directory.as_path()) == directory);
@@ -181,6 +208,15 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             let _volume = self.store.lock_volume(other.volume)?;
             let Some(mut other) = self.store.load(other.volume)? else { continue };
             match self.standing(&other.api, &other).await {
+                Standing::Ended
+                    if continued.is_none()
+                        && other.is_named(&request.volume, self.project.as_deref())
+                        && request.continues(&other, directory) =>
+                {
+                    self.disconnect_ended(&other).await?;
+                    continued = Some(other);
+                    continue;
+                }
                 Standing::Ended => {
                     self.forget_ended(other).await?;
                     continue;
@@ -195,16 +231,20 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 )));
             }
         }
-        Ok(())
+        Ok(continued)
+    }
+
+    /// Disconnects an attachment that the cluster has ended, but leaves its units and rules.
+    async fn disconnect_ended(&self, record: &Record) -> Result<(), Status> {
+        let released = self.release_device(record, Unreachable::Refuse).await;
+        released.map_err(|status| earlier_attachment_error(record, &status))?;
+        paths::disconnect(&self.host, &paths::of_attachment(&self.host, record.volume, &record.nqn)?).await
     }
 
     /// Removes what is left of an attachment that the cluster has ended.
     async fn forget_ended(&self, mut record: Record) -> Result<(), Status> {
-        self.disconnect(&mut record, Unreachable::Refuse).await.map_err(|status| {
-            let reason =
-                format!("failed to remove the earlier attachment of {}: {}", record.name, status.message());
-            Status::new(status.code(), reason)
-        })?;
+        let disconnected = self.disconnect(&mut record, Unreachable::Refuse).await;
+        disconnected.map_err(|status| earlier_attachment_error(&record, &status))?;
         self.store.remove(record.volume)
     }
 
@@ -292,11 +332,17 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         request: &AttachRequest,
         api: &Path,
         attachment: &Attachment,
+        directory: Option<&Path>,
     ) -> Result<Record, Status> {
         let volume = volume_id(attachment)?;
         let mut mount = None;
         match self.store.load(volume)? {
             Some(earlier) if earlier.nqn == attachment.nqn => mount = earlier.mount,
+            Some(earlier) if request.continues(&earlier, directory) => {
+                // If the volume was renamed since, `clear_conflicts` has not found this record.
+                self.disconnect_ended(&earlier).await?;
+                mount = earlier.mount;
+            }
             Some(earlier) => self.forget_ended(earlier).await?,
             None => {}
         }

@@ -71,7 +71,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     }
 
     async fn detach_volume(&self, request: &DetachRequest) -> Result<Detached, Status> {
-        let api = self.select_api(&request.endpoint, &request.volume)?;
+        let api = self.select_api(&request.endpoint, &request.volume, &request.host_nqn).await?;
         let named = self.store.find(&request.volume, self.project.as_deref())?;
         let host_nqn = named.as_ref().map_or(&request.host_nqn, |record| &record.host_nqn);
         // The cluster's name is preferred, because the record of a renamed volume lags behind.
@@ -107,6 +107,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 return Err(with_hint(&status, hint));
             }
         };
+        self.store.keep_credential(&record)?;
         self.store.remove(volume)?;
         Ok(detached)
     }
@@ -164,10 +165,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         }
     }
 
-    /// Removes an attachment from the host, except for its record. The caller holds the volume's lock.
-    pub(super) async fn disconnect(
+    /// Unmounts a volume, unless something else uses it. The caller holds the volume's lock.
+    pub(super) async fn release_device(
         &self,
-        record: &mut Record,
+        record: &Record,
         unreachable: Unreachable,
     ) -> Result<(), Status> {
         let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
@@ -183,7 +184,16 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         if let Some(disk) = paths::disk(&self.host, record.volume)? {
             self.stop_using(record, &disk, unreachable).await?;
         }
+        Ok(())
+    }
 
+    /// Removes an attachment from the host, except for its record. The caller holds the volume's lock.
+    pub(super) async fn disconnect(
+        &self,
+        record: &mut Record,
+        unreachable: Unreachable,
+    ) -> Result<(), Status> {
+        self.release_device(record, unreachable).await?;
         record.is_detaching = true;
         self.store.save(record)?;
         if let Some(mount) = &record.mount {

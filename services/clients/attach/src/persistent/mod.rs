@@ -74,8 +74,8 @@ pub trait Cluster {
 pub enum Endpoint {
     /// The socket or credential file that the user has chosen.
     Chosen(PathBuf),
-    /// The socket of the local node, which is used unless the host has stored a credential. A host that has installed
-    /// the package has such a socket without belonging to a cluster.
+    /// The socket of the local node. A host that has installed the package has such a socket without belonging to a
+    /// cluster, and uses a credential that it has stored instead.
     Default(PathBuf),
 }
 
@@ -123,16 +123,23 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     }
 
     /// Returns the socket or credential file for a command that names `volume`.
-    fn select_api(&self, endpoint: &Endpoint, volume: &str) -> Result<PathBuf, Status> {
+    async fn select_api(&self, endpoint: &Endpoint, volume: &str, host_nqn: &str) -> Result<PathBuf, Status> {
         let socket = match endpoint {
             Endpoint::Chosen(path) => return Ok(path.clone()),
             Endpoint::Default(socket) => socket,
         };
-        let record = match self.store.find(volume, self.project.as_deref())? {
-            Some(record) => Some(record),
-            None => self.store.records()?.into_iter().find(|record| record.api != *socket),
+        let project = self.project.as_deref();
+        if let Some(record) = self.store.find(volume, project)? {
+            return Ok(record.api);
+        }
+        let attached = self.store.records()?.into_iter().map(|record| record.api).find(|api| api != socket);
+        let stored = self.store.credential_of_detached(volume, project).or(attached);
+        let Some(stored) = stored.or_else(|| self.store.latest_credential()) else {
+            return Ok(socket.clone());
         };
-        Ok(record.map_or_else(|| socket.clone(), |record| record.api))
+        // The host may have become a storage node since it got the credential.
+        let is_node = socket.exists() && self.query(socket, volume, host_nqn, None).await.is_ok();
+        Ok(if is_node { socket.clone() } else { stored })
     }
 
     /// Returns the attachment that the cluster has for a host, if there is one. Given the attachment's UUID, the

@@ -3,7 +3,8 @@
 //! ```text
 //! /var/lib/ashlar-attach/    only for root, because it holds keys
 //!   volumes/ID               a record
-//!   credentials/DIGEST       a copy of each credential file that a record uses
+//!   credentials/DIGEST       a copy of each credential file that a record or a detached volume has used
+//!   detached                 the credentials with which volumes were last attached
 //!   pending                  the volume for which an attach has called the cluster, until its record is saved
 //! /run/ashlar-attach/        locks
 //!   ID.attached              the volume was attached since the host started
@@ -29,6 +30,9 @@ use crate::io_error;
 
 /// Shortest prefix that identifies a volume by its ID.
 const ID_PREFIX_MIN: usize = 8;
+
+/// Number of detached volumes whose credential is remembered.
+const DETACHED_MAX: usize = 256;
 
 /// What a host knows about one attachment. It suffices to connect and mount without the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +62,22 @@ pub struct Record {
     /// A detach has begun, so the volume must not be connected again.
     pub is_detaching: bool,
     pub lifetime: Lifetime,
+}
+
+/// The credential with which a volume was last attached, so that it can be attached again without `--api`.
+#[derive(Debug, Serialize, Deserialize)]
+struct DetachedVolume {
+    name: String,
+    project: String,
+    api: PathBuf,
+}
+
+/// Returns whether `NAME` or `PROJECT/NAME` can mean a volume. Without a selected project, `NAME` matches any.
+fn matches_name(argument: &str, selected: Option<&str>, own_project: &str, own_name: &str) -> bool {
+    match argument.split_once('/') {
+        Some((project, name)) => own_name == name && own_project == project,
+        None => own_name == argument && selected.is_none_or(|project| own_project == project),
+    }
 }
 
 /// How long an attachment lasts.
@@ -96,12 +116,8 @@ pub struct MountRecord {
 }
 
 impl Record {
-    /// Returns whether `NAME` or `PROJECT/NAME` can mean this volume. Without a selected project, `NAME` matches any.
     pub(super) fn is_named(&self, name: &str, selected: Option<&str>) -> bool {
-        match name.split_once('/') {
-            Some((project, name)) => self.name == name && self.project == project,
-            None => self.name == name && selected.is_none_or(|project| self.project == project),
-        }
+        matches_name(name, selected, &self.project, &self.name)
     }
 
     pub(super) fn connect_params(&self, host: &impl Host) -> ConnectParams {
@@ -296,10 +312,45 @@ impl Store {
             return Ok(api);
         }
         let credential = read_credential(&api)?;
-        let digest = Uuid::new_v5(&Uuid::NAMESPACE_X500, credential.certificate.as_bytes());
-        let copy = self.directory.join("credentials").join(digest.to_string());
+        let copy = self.credential_path(&credential);
         write_secret(&copy, &credential)?;
         Ok(copy)
+    }
+
+    fn credential_path(&self, credential: &Credential) -> PathBuf {
+        let digest = Uuid::new_v5(&Uuid::NAMESPACE_X500, credential.certificate.as_bytes());
+        self.directory.join("credentials").join(digest.to_string())
+    }
+
+    /// Returns the detached volumes, oldest first. The list is a convenience, so a damaged one counts as empty.
+    fn detached(&self) -> Vec<DetachedVolume> {
+        let text = fs::read(self.directory.join("detached")).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// Keeps the credential of a record that is about to be removed. The caller holds the lock of the commands.
+    pub(super) fn keep_credential(&self, record: &Record) -> Result<(), Status> {
+        // A hypervisor passes its credential with each command.
+        if record.lifetime == Lifetime::UntilReboot || !record.api.starts_with(&self.directory) {
+            return Ok(());
+        }
+        let mut detached = self.detached();
+        detached.retain(|volume| volume.name != record.name || volume.project != record.project);
+        let Record { name, project, api, .. } = record.clone();
+        detached.push(DetachedVolume { name, project, api });
+        let surplus = detached.len().saturating_sub(DETACHED_MAX);
+        write_secret(&self.directory.join("detached"), &detached.split_off(surplus))
+    }
+
+    /// Returns the credential with which a volume of this name was last attached.
+    pub(super) fn credential_of_detached(&self, name: &str, project: Option<&str>) -> Option<PathBuf> {
+        let is_named = |volume: &DetachedVolume| matches_name(name, project, &volume.project, &volume.name);
+        self.detached().into_iter().rfind(is_named).map(|volume| volume.api)
+    }
+
+    /// Returns the credential of the volume that was detached last.
+    pub(super) fn latest_credential(&self) -> Option<PathBuf> {
+        self.detached().pop().map(|volume| volume.api)
     }
 
     /// Lets a stored credential follow the cluster to new nodes and a new CA.
@@ -318,11 +369,12 @@ impl Store {
         if current == stored { Ok(()) } else { write_secret(api, &current) }
     }
 
-    /// Deletes the credentials that no record uses. The caller holds the lock of the commands.
+    /// Deletes the credentials that no record or detached volume uses. The caller holds the lock of the commands.
     pub(super) fn remove_unused_credentials(&self) -> Result<(), Status> {
-        let records = self.records()?;
+        let mut used = BTreeSet::from_iter(self.detached().into_iter().map(|volume| volume.api));
+        used.extend(self.records()?.into_iter().map(|record| record.api));
         let mut files = list(&self.directory.join("credentials"))?;
-        files.retain(|file| records.iter().all(|record| record.api != *file));
+        files.retain(|file| !used.contains(file));
         files.iter().try_for_each(|file| remove_file(file))
     }
 

@@ -178,6 +178,11 @@ impl Fixture {
         *self.attacher.cluster.outage.lock() = code;
     }
 
+    /// The fake host does not run mount units, so this makes the attacher mount by itself.
+    fn stop_systemd(&self) {
+        fs::remove_dir(self.root.path().join("run/systemd/system")).expect("remove directory");
+    }
+
     fn set_other_holder(&self, holder: Option<(BootRole, bool)>) {
         *self.attacher.cluster.other_holder.lock() = holder;
     }
@@ -211,7 +216,10 @@ impl Fixture {
     }
 
     fn assert_detached(&self) {
-        assert_eq!([self.files("etc"), self.files("var")].concat(), Vec::<PathBuf>::new());
+        assert_eq!(
+            [self.files("etc"), self.files("var/lib/ashlar-attach/volumes")].concat(),
+            Vec::<PathBuf>::new()
+        );
         let state = self.fake.state();
         assert!(state.controllers.is_empty() && state.mounts.is_empty() && state.volume.host_nqns.is_empty());
     }
@@ -494,8 +502,27 @@ async fn host_does_not_take_a_revoked_volume_back_until_it_is_attached_again() {
     fixture.reboot();
     assert!(fixture.reconcile().await.contains("taken from this host"));
     assert!(fixture.connected().is_empty() && fixture.fake.state().volume.host_nqns.is_empty());
+    fixture.stop_systemd();
     fixture.attach().await.expect("attach again");
     assert_eq!(fixture.fake.state().mounts.len(), 1);
+}
+
+#[tokio::test]
+async fn attach_after_a_revocation_keeps_the_mount() {
+    let mut fixture = Fixture::attached().await;
+    let units = fixture.text("etc/systemd");
+    fixture.stop_systemd();
+    fixture.fake.state().volume.host_nqns.clear();
+    fixture.request.mount = None;
+    fixture.request.mkfs = Mkfs::Never;
+    fixture.attach().await.expect("attach again");
+    assert_eq!(fixture.fake.state().mounts.len(), 1);
+    assert_eq!(fixture.text("etc/systemd"), units);
+
+    fixture.fake.state().volume.host_nqns.clear();
+    fixture.request.is_shared = true;
+    fixture.attach().await.expect("attach as a shared volume");
+    assert!(fixture.fake.state().mounts.is_empty(), "two hosts must not mount it");
 }
 
 #[tokio::test]
@@ -554,6 +581,16 @@ async fn new_boot_waits_for_its_takeover_to_attach_or_detach() {
     reboot();
     let (detached, ()) = tokio::join!(fixture.detach(), after_attempt(Some((BootRole::Successor, true))));
     assert_eq!(detached.ok(), Some(Detached::LeftToHolder), "the holder has reconnected");
+}
+
+#[tokio::test]
+async fn volume_is_attached_again_with_the_credential_that_it_had() {
+    let mut fixture = Fixture::attached().await;
+    let stored = fixture.attacher.store.load(ID).expect("load record").expect("record exists").api;
+    fixture.detach().await.expect("detach volume");
+    fs::remove_file(fixture.root.path().join("web1.json")).expect("remove the original");
+    fixture.request.endpoint = Endpoint::Default("/nonexistent".into());
+    assert_eq!(fixture.attacher.attach(&fixture.request).await.expect("attach again").record.api, stored);
 }
 
 /// Records outlive the program that wrote them, so their format must not change by accident.
