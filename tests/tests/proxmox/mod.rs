@@ -1,4 +1,5 @@
 //! The storage plugin for Proxmox VE.
 
+mod linux;
 mod plugin;
 mod storage;

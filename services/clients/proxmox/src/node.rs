@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use ashlar_attach::host::Host;
 use ashlar_attach::io_error;
 use ashlar_attach::persistent::{
-    AttachRequest, Attacher, Cluster, DetachRequest, Endpoint, Lifetime, Mkfs, link_by_name,
+    AttachRequest, Attached, Attacher, Cluster, DetachRequest, Endpoint, Lifetime, Mkfs, link_by_name,
 };
+use ashlar_client::output;
 use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
@@ -117,12 +118,16 @@ impl<H: Host, C: Cluster> Node for LinuxNode<'_, H, C> {
             // An exclusive attachment would keep out the target of a live migration.
             is_shared: true,
             is_read_only: access == Access::ReadOnly,
+            is_for_guest: true,
             lifetime: Lifetime::UntilReboot,
             mount: None,
             mount_flags: Vec::new(),
             mkfs: Mkfs::Never,
         };
-        let record = self.attacher.attach(&request).await?.record;
+        let Attached { record, warnings, .. } = self.attacher.attach(&request).await?;
+        for warning in warnings {
+            output::note(&format!("ashlar: warning: {warning}"));
+        }
         let link = link_by_name(name);
         if record.volume.to_string() != volume.uid || record.device() != link {
             return Err(Status::aborted(format!("{link} belongs to another volume; try again")));

@@ -57,6 +57,8 @@ pub struct AttachRequest {
     pub program: PathBuf,
     pub is_shared: bool,
     pub is_read_only: bool,
+    /// Hide the contents from this host's LVM, md and ZFS until the volume is detached.
+    pub is_for_guest: bool,
     pub lifetime: Lifetime,
     /// The directory on which to mount the file system.
     pub mount: Option<PathBuf>,
@@ -72,7 +74,7 @@ impl AttachRequest {
             let is_same =
                 directory.is_none_or(|new| mount.directory == new && mount.flags == self.mount_flags);
             let is_safe = mount.is_read_only || !(self.is_read_only || self.is_shared);
-            is_same && is_safe
+            is_same && is_safe && !self.is_for_guest
         };
         !ended.is_detaching && ended.mount.as_ref().is_none_or(suits)
     }
@@ -364,6 +366,9 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             lifetime: request.lifetime,
         };
         let record = self.updated(&new, attachment)?;
+        if request.is_for_guest {
+            self.add_guest_rules(volume).await?;
+        }
         self.store.mark_attached(volume)?;
         self.store.save(&record)?;
         self.store.clear_pending()?;
@@ -379,6 +384,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         attachment: &Attachment,
         directory: Option<PathBuf>,
     ) -> Result<Attached, Status> {
+        let filter_warning = if request.is_for_guest { self.extend_lvm_filter() } else { None };
         self.apply_link(&record).await?;
         self.install_service(&request.program).await?;
         self.take_over(&record).await?;
@@ -390,6 +396,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             warnings
                 .push("systemd is not running, so nothing follows new paths or mounts at boot".to_owned());
         }
+        warnings.extend(filter_warning);
         if !record.has_link {
             warnings.push(format!("/dev/ashlar/{} belongs to another attached volume", record.name));
         }

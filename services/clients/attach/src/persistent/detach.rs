@@ -202,6 +202,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         paths::disconnect(&self.host, &paths::of_attachment(&self.host, record.volume, &record.nqn)?).await?;
         record.mount = None;
         record.has_link = false;
+        self.remove_guest_rules(record.volume)?;
         self.apply_link(record).await?;
         self.store.save(record)
     }

@@ -12,6 +12,7 @@
 
 mod attach;
 mod detach;
+mod guest;
 mod holder;
 mod reconcile;
 mod shutdown;

@@ -23,7 +23,7 @@ pub(super) const SERVICE: &str = "ashlar-attach.service";
 pub(super) const SHUTDOWN_SERVICE: &str = "ashlar-shutdown.service";
 
 /// The first line of every generated file.
-const HEADER: &str =
+pub(super) const HEADER: &str =
     "# Written by `ashlar volume attach`, and removed by `ashlar volume detach`. Do not edit.";
 
 /// Timeout for a request to systemd or udev.

@@ -136,6 +136,7 @@ impl Fixture {
             program: "/usr/bin/ashlar".into(),
             is_shared: false,
             is_read_only: false,
+            is_for_guest: false,
             lifetime: Lifetime::UntilDetached,
             mount: Some(root.path().join("data")),
             mount_flags: Vec::new(),
@@ -312,6 +313,60 @@ async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_moun
             .path()
             .join("etc/systemd/system/multi-user.target.wants/ashlar-attach.service")])
     );
+}
+
+#[tokio::test]
+async fn disk_of_a_guest_is_hidden_whenever_the_service_could_connect_it() {
+    for effects in 0.. {
+        let mut fixture = Fixture::new();
+        let is_hidden = |fixture: &Fixture| fixture.text("etc/udev").contains("ashlar-guest/");
+        fixture.request.is_for_guest = true;
+        fixture.request.mount = None;
+        fixture.request.mkfs = Mkfs::Never;
+        fixture.fake.state().effects_left = Some(effects);
+        // Failed connections are retried after a delay, which this test need not wait for.
+        let attached = tokio::time::timeout(Duration::from_millis(200), fixture.attach()).await;
+        fixture.fake.state().effects_left = None;
+        fixture.reconcile().await;
+        assert!(fixture.connected().is_empty() || is_hidden(&fixture), "after {effects} effects");
+        if matches!(attached, Ok(Ok(()))) {
+            fixture.request.is_for_guest = false;
+            fixture.attach().await.expect("attach again, as to replace the credential");
+            assert!(is_hidden(&fixture));
+            fixture.detach().await.expect("detach volume");
+            fixture.assert_detached();
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn lvm_filter_is_added_once_and_never_replaces_that_of_the_host() {
+    let mut fixture = Fixture::new();
+    fixture.request.is_for_guest = true;
+    let path = fixture.root.path().join("etc/lvm/lvmlocal.conf");
+    fs::create_dir_all(fixture.root.path().join("etc/lvm")).expect("create directory");
+    let warnings =
+        async || fixture.attacher.attach(&fixture.request).await.expect("attach").warnings.concat();
+
+    let own = "devices { filter=[\"r|sdb|\"] }\n";
+    fs::write(&path, own).expect("write configuration");
+    assert!(warnings().await.contains("already sets a filter"));
+    assert_eq!(fixture.text("etc/lvm"), own);
+
+    let own = "devices {\n# filter = []\nglobal_filter = [\"r|sdb|\"]\n}";
+    fs::write(&path, own).expect("write configuration");
+    for _ in 0..2 {
+        assert_eq!(warnings().await, "");
+        let text = fixture.text("etc/lvm");
+        assert!(text.starts_with(own) && text.matches("r|^/dev/ashlar-guest/|").count() == 1, "{text}");
+    }
+
+    let main = path.with_file_name("lvm.conf");
+    fs::write(&main, "devices {\nglobal_filter = [\"a|.*|\"]\n}").expect("write configuration");
+    assert_eq!(warnings().await, "");
+    fs::write(&main, "devices {\nfilter = [\"a|.*|\"]\n}").expect("write configuration");
+    assert!(warnings().await.contains("accepts every name"));
 }
 
 #[tokio::test]

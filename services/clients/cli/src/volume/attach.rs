@@ -59,6 +59,9 @@ pub(crate) struct AttachArgs {
     /// Make the volume write protected for this host
     #[arg(long)]
     read_only: bool,
+    /// The volume is a virtual machine's disk: hide its contents from this host's LVM, md and ZFS until it is detached
+    #[arg(long, conflicts_with_all = ["mount", "mkfs"])]
+    guest: bool,
     #[command(flatten)]
     host: ThisHostArgs,
 }
@@ -86,6 +89,7 @@ pub(super) fn attach(args: &AttachArgs, format: Format) -> Outcome {
         program: std::env::current_exe().map_err(|error| Failure::file(&action, &error))?,
         is_shared: args.shared,
         is_read_only: args.read_only,
+        is_for_guest: args.guest,
         lifetime: Lifetime::UntilDetached,
         mount: args.mount.clone(),
         mount_flags: args.mount_options.clone(),
