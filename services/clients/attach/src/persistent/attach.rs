@@ -380,7 +380,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     async fn complete(
         &self,
         request: &AttachRequest,
-        record: Record,
+        mut record: Record,
         attachment: &Attachment,
         directory: Option<PathBuf>,
     ) -> Result<Attached, Status> {
@@ -392,6 +392,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let params = record.connect_params(&self.host);
         let disk = paths::connect_volume(&self.host, &params, &record.addresses).await?;
         self.wait_for_links(&record, &disk).await?;
+        warnings.extend(self.limit_duplicate(&mut record, &disk).await?);
         if !self.has_systemd() {
             warnings
                 .push("systemd is not running, so nothing follows new paths or mounts at boot".to_owned());

@@ -12,6 +12,7 @@
 
 mod attach;
 mod detach;
+mod duplicates;
 mod guest;
 mod holder;
 mod reconcile;
