@@ -19,6 +19,9 @@ use crate::names::Name;
 use crate::project::PROJECT_HEADER;
 use crate::trace;
 
+/// Where a host keeps its attachments, and in `credentials` the files with which it has made them.
+pub const HOST_STATE_DIRECTORY: &str = "/var/lib/ashlar-attach";
+
 /// A connection to the API.
 pub type Channel = InterceptedService<tonic::transport::Channel, RequestHeaders>;
 

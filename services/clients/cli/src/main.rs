@@ -34,6 +34,7 @@ mod snapshot;
 mod status;
 mod support;
 mod telemetry;
+mod this_host;
 mod top;
 mod trash;
 mod volume;

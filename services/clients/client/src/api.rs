@@ -2,11 +2,11 @@
 
 use std::cell::Cell;
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, ConnectError, connect_from};
+use ashlar_proto::credential::{Channel, ConnectError, HOST_STATE_DIRECTORY, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::SpanKind;
 use clap::Args;
@@ -140,6 +140,7 @@ impl EndpointArgs {
                     let reason = format!("{path} is not an API socket or a credential file: {error}");
                     Failure::usage(action, reason).hint("create a credential with `ashlar credential create`")
                 }
+                _ if is_socket_of_host(&api) && !api.exists() => host_failure(action),
                 _ => unreachable(error.to_string()),
             })?;
             let address = &connection.address;
@@ -151,11 +152,24 @@ impl EndpointArgs {
                     format!("no response from {address} within {timeout:?}"),
                 )
             };
-            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, address, &status))
+            response.map_err(timed_out)?.map_err(|status| match Reason::from_status(&status) {
+                Some(Reason::NotInCluster) if is_socket_of_host(&api) => host_failure(action),
+                _ => status_to_failure(action, address, &status),
+            })
         };
         let error = |outcome: &Outcome<()>| outcome.as_ref().err().map(Failure::to_string);
         runtime.block_on(ashlar_telemetry::in_span(action, SpanKind::Client, work, error))
     }
+}
+
+/// Returns whether `api` is the default socket, on a machine that has attached volumes with a credential.
+fn is_socket_of_host(api: &Path) -> bool {
+    api == Path::new(DEFAULT_SOCKET) && Path::new(HOST_STATE_DIRECTORY).join("credentials").exists()
+}
+
+fn host_failure(action: &str) -> Failure {
+    Failure::new(Exit::Precondition, action, "this machine is a host, and runs no node of a cluster")
+        .hint("run the command on a node, or pass an administrator's credential with --api")
 }
 
 /// Converts a gRPC status to a failure with an exit code and a hint.

@@ -17,6 +17,7 @@ mod guest;
 mod holder;
 mod reconcile;
 mod shutdown;
+mod status;
 mod store;
 mod system;
 #[cfg(test)]
@@ -35,6 +36,7 @@ use uuid::Uuid;
 
 pub use self::attach::{AttachRequest, Attached, Mkfs};
 pub use self::detach::{DetachRequest, Detached};
+pub use self::status::{AttachmentStatus, PathStatus};
 use self::store::Store;
 pub use self::store::{Keys, Lifetime, MountRecord, Record};
 pub use self::system::link_by_name;
@@ -122,6 +124,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     /// Returns the block device of a volume, unless it is not connected.
     pub fn disk(&self, volume: Uuid) -> Result<Option<Disk>, Status> {
         paths::disk(&self.host, volume)
+    }
+
+    /// Returns whether this host has attached a volume with this credential file, or with any.
+    pub fn has_credential(&self, file: Option<&Path>) -> Result<bool, Status> {
+        self.store.has_credential(file)
     }
 
     /// Returns the socket or credential file for a command that names `volume`.

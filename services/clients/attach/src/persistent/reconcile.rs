@@ -16,7 +16,7 @@ use crate::host::Host;
 use crate::paths;
 
 /// Number of volumes reconciled concurrently. Each takes seconds while nodes are down.
-const RECONCILE_CONCURRENCY: usize = 32;
+pub(super) const RECONCILE_CONCURRENCY: usize = 32;
 
 /// How long to wait for the API before discovery is used instead.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use std::num::NonZero;
 use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use ashlar_proto::credential::Credential;
+use ashlar_proto::credential::{Credential, HOST_STATE_DIRECTORY};
 use ashlar_proto::v1::{GetAttachmentResponse, HostKeys};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -190,7 +190,10 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn new(root: &Path) -> Self {
-        Self { directory: root.join("var/lib/ashlar-attach"), locks: root.join("run/ashlar-attach") }
+        Self {
+            directory: root.join(HOST_STATE_DIRECTORY.trim_start_matches('/')),
+            locks: root.join("run/ashlar-attach"),
+        }
     }
 
     fn lock_file(&self, name: &str) -> io::Result<File> {
@@ -320,6 +323,18 @@ impl Store {
     fn credential_path(&self, credential: &Credential) -> PathBuf {
         let digest = Uuid::new_v5(&Uuid::NAMESPACE_X500, credential.certificate.as_bytes());
         self.directory.join("credentials").join(digest.to_string())
+    }
+
+    /// Returns whether there is a copy of this credential file, or of any.
+    pub(super) fn has_credential(&self, file: Option<&Path>) -> Result<bool, Status> {
+        let stored = list(&self.directory.join("credentials"))?;
+        match file {
+            Some(file) if file.is_file() => {
+                Ok(stored.contains(&self.credential_path(&read_credential(file)?)))
+            }
+            Some(_) => Ok(false),
+            None => Ok(!stored.is_empty()),
+        }
     }
 
     /// Returns the detached volumes, oldest first. The list is a convenience, so a damaged one counts as empty.

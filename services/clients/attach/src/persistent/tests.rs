@@ -188,6 +188,10 @@ impl Fixture {
         *self.attacher.cluster.other_holder.lock() = holder;
     }
 
+    async fn problems(&self) -> String {
+        self.attacher.statuses(Some("db")).await.expect("get status")[0].problems.join("\n")
+    }
+
     fn reboot(&self) {
         let mut state = self.fake.state();
         state.controllers.clear();
@@ -604,7 +608,7 @@ async fn copy_of_a_machine_is_told_who_holds_the_volume_and_cannot_detach_it_the
         fixture.fake.state().is_unreachable = true;
         fixture.set_other_holder(Some(holder));
         let refusal = fixture.attach().await.expect_err("held by another system").message().to_owned();
-        for text in [refusal, fixture.reconcile().await] {
+        for text in [refusal, fixture.reconcile().await, fixture.problems().await] {
             assert!(
                 text.contains("web1 at 10.0.0.9") && text.contains("`ashlar volume revoke db web1`"),
                 "{text}"
@@ -631,6 +635,7 @@ async fn new_boot_waits_for_its_takeover_to_attach_or_detach() {
         fixture.set_other_holder(holder);
     };
     reboot();
+    assert!(fixture.problems().await.contains("previous boot"));
     tokio::join!(fixture.attach(), after_attempt(None)).0.expect("attach after the takeover");
 
     reboot();
@@ -645,7 +650,21 @@ async fn volume_is_attached_again_with_the_credential_that_it_had() {
     fixture.detach().await.expect("detach volume");
     fs::remove_file(fixture.root.path().join("web1.json")).expect("remove the original");
     fixture.request.endpoint = Endpoint::Default("/nonexistent".into());
+    assert_eq!(fixture.attacher.has_credential(None).ok(), Some(true));
     assert_eq!(fixture.attacher.attach(&fixture.request).await.expect("attach again").record.api, stored);
+}
+
+#[tokio::test]
+async fn status_reports_missing_paths_and_mounts_and_an_unknown_health() {
+    let fixture = Fixture::attached().await;
+    assert_eq!(fixture.problems().await, "");
+    fixture.fake.state().controllers.remove(0);
+    fixture.fake.state().mounts.clear();
+    fixture.set_outage(Some(Code::Unauthenticated));
+    let problems = fixture.problems().await;
+    for expected in ["not connected to 10.0.0.1:4420;", "not mounted at", "failed to query the cluster"] {
+        assert!(problems.contains(expected), "{problems}");
+    }
 }
 
 /// Records outlive the program that wrote them, so their format must not change by accident.

@@ -28,6 +28,7 @@ use tonic::{Code, Status};
 
 use self::summary::Summary;
 use crate::operation::all_operations;
+use crate::this_host;
 use crate::top::fetch_statistics;
 use crate::watch::ListArgs;
 
@@ -58,6 +59,9 @@ struct Responses {
 pub(crate) fn run(args: &ListArgs, format: Format) -> Outcome {
     let is_health_known = Cell::new(true);
     args.watch.show(|| {
+        if this_host::is_host(&args.node)? {
+            return this_host::status(format);
+        }
         let Some(responses) = fetch(&args.node)? else { return render_unjoined(format) };
         is_health_known.set(responses.health.is_ok());
         let summary = Summary::new(responses);
@@ -74,9 +78,10 @@ pub(crate) fn run(args: &ListArgs, format: Format) -> Outcome {
 }
 
 fn render_unjoined(format: Format) -> Outcome<String> {
-    const NEXT_STEPS: [&str; 2] = [
+    const NEXT_STEPS: [&str; 3] = [
         "to create a cluster, run `ashlar cluster init --address IP` with this server's address",
         "to join one, run `ashlar cluster token` on one of its nodes, and here the command that it prints",
+        "to only use volumes here, run `ashlar volume attach VOLUME --api FILE` with a host's credential",
     ];
     match format {
         Format::Table => Ok(format!("This node is not in a cluster yet.\n  {}\n", NEXT_STEPS.join("\n  "))),

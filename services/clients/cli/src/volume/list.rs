@@ -9,12 +9,16 @@ use ashlar_client::requests::all_volumes_with_usage;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{ListVolumesResponse, Volume};
 
+use crate::this_host;
 use crate::watch::ListArgs;
 
 /// Runs `ashlar volume list`.
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing volumes";
     args.watch.show(|| {
+        if this_host::is_host(&args.node)? {
+            return this_host::list(format);
+        }
         let (volumes, naming) = args.node.call(action, async |channel| {
             Ok((all_volumes_with_usage(channel.clone()).await?, Naming::fetch(channel).await))
         })?;

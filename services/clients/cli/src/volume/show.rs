@@ -15,6 +15,7 @@ use serde_json::json;
 use super::{details, integrity, latency, reservation};
 use crate::backup::damage;
 use crate::health::render_conditions;
+use crate::this_host;
 use crate::watch::WatchArgs;
 
 /// The settings that need no note, because the tables or the details show them.
@@ -38,6 +39,9 @@ pub(super) fn run(args: &ShowArgs, format: Format) -> Outcome {
 }
 
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
+    if this_host::is_host(&args.node)? {
+        return this_host::show(args.name.as_deref(), format);
+    }
     let (volumes, snapshots) = match &args.name {
         Some(name) => {
             let (volume, snapshots) = details::fetch(&args.node, name)?;

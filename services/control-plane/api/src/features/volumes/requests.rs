@@ -52,9 +52,6 @@ pub(crate) async fn select_volumes(
 
 /// Like [`resolve_in`], but also accepts the display name of a hidden volume, so that operators can maintain it.
 pub(crate) async fn resolve_volume(api: &Api, name_or_id: &str) -> Result<VolumeId, Status> {
-    if api.plane.is_unjoined() {
-        return Err(volume_not_found(name_or_id));
-    }
     let state = api.plane.read(State::clone).await?;
     resolve_in(&state, &api.scope, name_or_id).or_else(|error| {
         let hidden = snapshots::find_hidden(&state, &api.scope.stored_name(&state, name_or_id));
