@@ -108,6 +108,13 @@ subtest 'allocates exact sizes under the names that Proxmox VE generates' => sub
     is(scalar(grep { tainted($_) } $path, @info, @listed), 0, 'no result is tainted');
 };
 
+subtest 'allocates thin disks with the option sparse' => sub {
+    my @arguments = (105, 'raw', undef, 4 << 20);
+    isnt(error_of { $plugin->alloc_image('fast', $scfg, @arguments) }, 'no error', 'the pool is too small');
+    is($plugin->alloc_image('fast', { %$scfg, sparse => 1 }, @arguments), 'vm-105-disk-0');
+    $plugin->free_image('fast', $scfg, 'vm-105-disk-0');
+};
+
 subtest 'takes, restores and deletes snapshots' => sub {
     my @disk = ($scfg, 'fast', taint('vm-100-disk-0'));
     my @names = qw(Before_Upgrade vzdump);

@@ -296,6 +296,78 @@ async fn disk_keeps_its_contents_through_snapshots_templates_and_renames() {
 }
 
 #[tokio::test]
+async fn linked_clones_and_sparse_disks_reserve_no_space() {
+    let cluster = start_cluster();
+    let node = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let storage = node.storage(STORAGE);
+    let available = storage.capacity(&one_replica()).await.expect("get capacity").available;
+    let bytes = available / 3 * 2;
+    let disk: DiskName =
+        parse(&storage.allocate(100, None, bytes, &one_replica()).await.expect("allocate").name);
+    storage.allocate(100, None, bytes, &one_replica()).await.expect_err("a second reservation does not fit");
+
+    let snapshot: SnapshotName = parse("monday");
+    storage.create_snapshot(&disk, &snapshot).await.expect("take snapshot");
+    storage.clone_disk(&disk, Some(&snapshot), 101).await.expect("clone the snapshot");
+    let template: DiskName = parse(&storage.make_template(&disk).await.expect("make template").name);
+    storage.clone_disk(&template, None, 102).await.expect("clone the template");
+    let mut sparse = ashlar();
+    sparse.args(["proxmox", "--storage", STORAGE, "--credential"]).arg(&node.credential);
+    succeed(sparse.args(["allocate", "--vmid=103", "--replicas=1", "--thin", "--size", &bytes.to_string()]));
+}
+
+async fn volnames(storage: &Storage<&TestNode>) -> Vec<String> {
+    let mut names = Vec::from_iter(storage.list().await.expect("list").into_iter().map(|disk| disk.volname));
+    names.sort();
+    names
+}
+
+#[tokio::test]
+async fn restored_cloned_and_imported_volumes_are_disks() {
+    let cluster = start_cluster();
+    let run = |line: &str| cluster.run(&Vec::from_iter(line.split(' ').chain(["--project=pve"])));
+    let directory = tempfile::tempdir().expect("create directory");
+    let image = directory.path().join("image");
+    let target = directory.path().join("backups");
+    std::fs::write(&image, "a".repeat(1 << 20)).expect("write image");
+    std::fs::create_dir(&target).expect("create directory");
+    cluster.run(&["backup", "target", "add", "nas", &target.to_string_lossy(), "--projects=pve"]);
+    let node = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let fast = node.storage(STORAGE);
+    let slow = node.storage("slow");
+    let original = allocate(&fast, 100).await;
+    let volume = volume_name(&original, None);
+    fast.activate(&original).await.expect("activate");
+    node.write(&volume, "a");
+    run(&format!("backup create {volume}@monday"));
+    fast.create_snapshot(&original, &parse("monday")).await.expect("take snapshot");
+    node.write(&volume, "b");
+
+    assert!(run(&format!("backup restore {volume}@monday other")).contains("other vm-VMID-disk-N"));
+    assert!(run(&format!("backup restore {volume}@monday vm-101-disk-0")).contains("fast:vm-101-disk-0"));
+    run(&format!("backup restore {volume}@monday vm-100-disk-0"));
+    run(&format!("volume clone {volume}@pve.monday vm-101-disk-1"));
+    run(&format!("volume import vm-101-disk-2 {} --replicas=1", image.display()));
+    let all = ["vm-100-disk-0", "vm-101-disk-0", "vm-101-disk-1", "vm-101-disk-2"];
+    assert_eq!(volnames(&fast).await, all);
+    assert_eq!(volnames(&slow).await, all[2..], "only a restored backup has the label of an entry");
+    assert_eq!(allocate(&fast, 101).await, parse("vm-101-disk-3"));
+    let duplicate = fast.allocate(101, Some(&parse(all[1])), EFI_BYTES, &one_replica()).await;
+    assert_eq!(duplicate.map_err(|status| status.code()), Err(Code::AlreadyExists));
+
+    for (disk, letter) in all.map(parse::<DiskName>).iter().zip(["b", "a", "a", "a"]) {
+        fast.activate(disk).await.expect("activate");
+        assert_eq!(node.read(&volume_name(disk, None)), letter, "{disk}");
+    }
+    assert!(volnames(&slow).await.is_empty());
+
+    // The backup that has waited under the original's name takes its place.
+    fast.free(&original).await.expect("free");
+    fast.activate(&original).await.expect("activate");
+    assert_eq!(node.read(&volume), "a");
+}
+
+#[tokio::test]
 async fn entries_see_only_their_own_disks_and_concurrent_allocations_get_distinct_names() {
     let cluster = start_cluster();
     let node = TestNode::new(&cluster, "first", GuestRole::Owner);

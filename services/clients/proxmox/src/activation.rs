@@ -10,6 +10,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::is_outcome_unknown;
+use ashlar_client::display::describe_population;
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
@@ -48,6 +49,15 @@ impl<N: Node> Storage<N> {
     /// Makes a disk available at [`crate::StorageId::device_path`], until it is deactivated or the node restarts.
     pub async fn activate(&self, name: &DiskName) -> Result<(), Status> {
         let disk = self.disk(name).await?;
+        if let Some(state) = describe_population(&disk.volume) {
+            return Err(Status::failed_precondition(format!(
+                "volume {} is not complete ({}); wait until it is, or run `ashlar volume promote` on a standby",
+                disk.volume.display_name,
+                state.trim_end()
+            )));
+        }
+        // The device's link has the name of the volume.
+        let disk = self.claim(disk).await?;
         let volume = &disk.volume;
         if !volume.reverting_to.is_empty() {
             return Err(Status::failed_precondition(

@@ -48,7 +48,7 @@ impl<N: Node> Storage<N> {
         snapshot: Option<&SnapshotName>,
         guest: u32,
     ) -> Result<DiskInfo, Status> {
-        let disk = self.disk(source).await?;
+        let disk = self.claim(self.disk(source).await?).await?;
         let origin = match snapshot {
             Some(snapshot) => snapshot.in_ashlar(),
             None if source.is_template() => {
@@ -62,7 +62,7 @@ impl<N: Node> Storage<N> {
         let parent = source.is_template().then_some(source);
         self.with_name(guest, None, async |name| {
             // As on other storage types, a linked clone takes only what its guest changes.
-            let spec = VolumeSpec { thin: parent.is_some().then_some(true), ..VolumeSpec::default() };
+            let spec = VolumeSpec { thin: Some(true), ..VolumeSpec::default() };
             let request = CloneVolumeRequest {
                 source: disk.snapshot_resource(&origin),
                 volume: Some(self.new_volume(&name, parent, spec)),
@@ -179,6 +179,11 @@ impl<N: Node> Storage<N> {
         }
     }
 
+    /// Prepares a disk for its use. A short name becomes a full one, which hides it from other entries.
+    pub(crate) async fn claim(&self, disk: Disk) -> Result<Disk, Status> {
+        if disk.has_short_name() { self.set_name(&disk, disk.name.clone()).await } else { Ok(disk) }
+    }
+
     /// Changes a volume's name and this plugin's labels in one step.
     async fn set_name(&self, disk: &Disk, name: DiskName) -> Result<Disk, Status> {
         let desired = Volume {
@@ -207,6 +212,12 @@ impl<N: Node> Storage<N> {
             if name.guest() != guest {
                 return Err(Status::invalid_argument(format!(
                     "the name {name} belongs to another guest; use one that starts with vm-{guest}-"
+                )));
+            }
+            // The cluster refuses a duplicate only if it has the full name.
+            if if_found(self.disk(name).await)?.is_some_and(|disk| disk.has_short_name()) {
+                return Err(Status::already_exists(format!(
+                    "disk {name} already exists; choose another name"
                 )));
             }
             return Ok(claim(name.clone()).await?.info());

@@ -20,4 +20,4 @@ mod storage;
 pub use self::names::{DiskName, SnapshotName, StorageId};
 pub use self::node::{Access, GuestRole, LinuxNode, Node};
 pub use self::snapshots::SnapshotInfo;
-pub use self::storage::{Capacity, DiskInfo, Storage};
+pub use self::storage::{Capacity, DiskInfo, Storage, next_step};

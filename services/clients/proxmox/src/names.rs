@@ -4,6 +4,9 @@
 //! therefore a volume with a name like `vm-100-state-before-upgrade-3f2a9c01d4e7`, and its exact name is in a label.
 //! The suffix is a hash of the storage entry and the exact name. So a disk is found with one call, its device path is
 //! known before it exists, and the cluster refuses the second of two concurrent allocations.
+//!
+//! An administrator who restores, clones or imports a volume does not know the hash, and calls it `vm-100-disk-0`. That
+//! is a disk too, and gets its full name when it is first activated.
 
 use std::fmt;
 use std::str::FromStr;
@@ -66,6 +69,18 @@ impl StorageId {
         readable.truncate(READABLE_BYTES_MAX);
         let hash = Uuid::new_v5(&Uuid::NAMESPACE_URL, format!("{}:{exact}", self.0).as_bytes());
         format!("{readable}-{}", &hash.simple().to_string()[..HASH_DIGITS])
+    }
+
+    /// Returns the disk that a volume is by its name alone: `vm-100-disk-0`, with or without this entry's hash.
+    pub(crate) fn disk_name(&self, volume_name: &str) -> Option<DiskName> {
+        let is_hash =
+            |text: &str| text.len() == HASH_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match volume_name.rsplit_once('-') {
+            Some((readable, hash)) if is_hash(hash) => {
+                readable.parse().ok().filter(|disk| self.volume_name(disk, None) == volume_name)
+            }
+            _ => volume_name.parse().ok(),
+        }
     }
 
     /// Returns the link to the device of a disk or a snapshot. It exists while that is active.

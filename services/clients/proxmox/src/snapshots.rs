@@ -32,7 +32,7 @@ pub struct SnapshotInfo {
 impl<N: Node> Storage<N> {
     /// Fails if the name is in use, because that snapshot has older contents.
     pub async fn create_snapshot(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
-        let disk = self.disk(name).await?;
+        let disk = self.claim(self.disk(name).await?).await?;
         if self.ensure_snapshot(&disk, &snapshot.in_ashlar()).await?.already_existed {
             return Err(Status::already_exists(format!(
                 "the disk already has a snapshot {snapshot}; delete it, or choose another name"

@@ -1,13 +1,15 @@
 //! A storage entry: its credential, its capacity and the volumes that are its disks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::is_outcome_unknown;
+use ashlar_client::naming::argument;
 use ashlar_client::reconnecting::{Endpoint, ReconnectingClient};
 use ashlar_client::requests::{all_volumes, fetch_volume};
 use ashlar_proto::credential::Channel;
+use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
@@ -85,14 +87,23 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Returns `None` unless the volume is a disk of `storage`. The labels alone do not make it one, because a backup
-    /// that is restored beside the original has them too.
+    /// Returns `None` unless the volume is a disk of `storage`. Without a label for its entry, it is one of each entry.
     fn recognize(storage: &StorageId, volume: Volume) -> Option<Self> {
-        let name = volume.spec().labels.get(NAME_LABEL)?.parse().ok()?;
-        let is_own = volume.spec().labels.get(STORAGE_LABEL)? == storage.as_str()
-            && volume.display_name == storage.volume_name(&name, None);
-        let parent = volume.spec().labels.get(PARENT_LABEL).and_then(|parent| parent.parse().ok());
-        is_own.then_some(Self { name, parent, volume })
+        let labels = &volume.spec().labels;
+        if labels.get(STORAGE_LABEL).is_some_and(|owner| owner != storage.as_str()) {
+            return None;
+        }
+        let label = |key: &str| labels.get(key)?.parse::<DiskName>().ok();
+        // A backup that is restored under another name has the labels of its original.
+        match label(NAME_LABEL).filter(|name| volume.display_name == storage.volume_name(name, None)) {
+            Some(name) => Some(Self { name, parent: label(PARENT_LABEL), volume }),
+            None => Some(Self { name: storage.disk_name(&volume.display_name)?, parent: None, volume }),
+        }
+    }
+
+    /// Returns whether the volume's name has no hash yet.
+    pub(crate) fn has_short_name(&self) -> bool {
+        self.volume.display_name == self.name.to_string()
     }
 
     /// Returns the resource name of the snapshot that has this name in Ashlar.
@@ -113,6 +124,23 @@ impl Disk {
             used: self.volume.used_bytes,
         }
     }
+}
+
+/// Says how to use a new volume in Proxmox, if it has the labels of a disk, as a restored backup of one does.
+pub fn next_step(volume: &Volume) -> Option<String> {
+    let storage: StorageId = volume.spec().labels.get(STORAGE_LABEL)?.parse().ok()?;
+    Some(match Disk::recognize(&storage, volume.clone()) {
+        Some(Disk { name, .. }) => format!(
+            "in Proxmox VE, it is the disk {}:{name}, unless another has that name; add it to guest {} with `qm disk \
+             rescan` or `pct rescan`",
+            storage.as_str(),
+            name.guest()
+        ),
+        None => format!(
+            "to use it in Proxmox VE, give it an unused disk name with `ashlar volume rename {} vm-VMID-disk-N`",
+            argument(volume)
+        ),
+    })
 }
 
 /// Returns the labels that make a volume a disk of `storage`.
@@ -234,7 +262,13 @@ impl<N: Node> Storage<N> {
 
     pub(crate) async fn disks(&self) -> Result<Vec<Disk>, Status> {
         let volumes = self.call(all_volumes).await?;
-        Ok(volumes.into_iter().filter_map(|volume| Disk::recognize(&self.id, volume)).collect())
+        let mut disks =
+            Vec::from_iter(volumes.into_iter().filter_map(|volume| Disk::recognize(&self.id, volume)));
+        // As in `disk`, a volume with a short name never takes the place of a disk that a guest may be using.
+        let established = disks.iter().filter(|disk| !disk.has_short_name());
+        let taken: HashSet<String> = established.map(|disk| disk.name.to_string()).collect();
+        disks.retain(|disk| !taken.contains(&disk.volume.display_name));
+        Ok(disks)
     }
 
     /// Fetches a volume by its name in Ashlar, or by its ID.
@@ -243,9 +277,15 @@ impl<N: Node> Storage<N> {
     }
 
     pub(crate) async fn disk(&self, name: &DiskName) -> Result<Disk, Status> {
-        let volume = if_found(self.volume(&self.id.volume_name(name, None)).await)?;
-        let disk = volume.and_then(|volume| Disk::recognize(&self.id, volume));
-        disk.ok_or_else(|| Status::not_found(format!("storage {} has no disk {name}", self.id.as_str())))
+        let candidates = [self.id.volume_name(name, None), name.to_string()];
+        for candidate in candidates.iter().filter(|candidate| Name::parse(candidate).is_ok()) {
+            let volume = if_found(self.volume(candidate).await)?;
+            let disk = volume.and_then(|volume| Disk::recognize(&self.id, volume));
+            if let Some(disk) = disk.filter(|disk| disk.name == *name) {
+                return Ok(disk);
+            }
+        }
+        Err(Status::not_found(format!("storage {} has no disk {name}", self.id.as_str())))
     }
 
     /// Fetches a snapshot by its name in Ashlar.
@@ -294,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_needs_both_the_labels_and_the_name_of_its_entry() {
+    fn disk_is_recognized_by_its_name_unless_it_belongs_to_another_entry() {
         let storage: StorageId = "fast".parse().expect("ID is valid");
         let name: DiskName = "vm-101-disk-0".parse().expect("name is valid");
         let parent: DiskName = "base-100-disk-0".parse().expect("name is valid");
@@ -311,8 +351,20 @@ mod tests {
         assert_eq!(disk.info().vmid, 101);
 
         assert!(Disk::recognize(&"slow".parse().expect("ID is valid"), volume.clone()).is_none());
-        let restored = Volume { display_name: "restored".to_owned(), ..volume.clone() };
-        assert!(Disk::recognize(&storage, restored).is_none());
-        assert!(Disk::recognize(&storage, Volume { spec: None, ..volume }).is_none());
+
+        let slow: StorageId = "slow".parse().expect("ID is valid");
+        let snapshot = "monday".parse().expect("name is valid");
+        for (display_name, spec, expected) in [
+            ("restored".to_owned(), &volume.spec, None),
+            ("vm-102-disk-1".to_owned(), &volume.spec, Some("vm-102-disk-1")),
+            ("vm-102-disk-1".to_owned(), &None, Some("vm-102-disk-1")),
+            (storage.volume_name(&name, None), &None, Some("vm-101-disk-0")),
+            (storage.volume_name(&name, Some(&snapshot)), &None, None),
+            (slow.volume_name(&name, None), &None, None),
+        ] {
+            let copy = Volume { display_name, spec: spec.clone(), ..Volume::default() };
+            let volname = Disk::recognize(&storage, copy.clone()).map(|disk| disk.info().volname);
+            assert_eq!(volname.as_deref(), expected, "{}", copy.display_name);
+        }
     }
 }

@@ -142,7 +142,9 @@ fn placement(volume: &Volume) -> String {
 /// Prints a new volume with its connect commands, or with the command that lets a host connect.
 pub(crate) fn print_created(volume: &Volume, outcome: &str) -> Outcome {
     let name = argument(volume);
-    let next_step = if volume.allow_any_host || !volume.host_nqns.is_empty() {
+    let next_step = if let Some(step) = ashlar_proxmox::next_step(volume) {
+        step
+    } else if volume.allow_any_host || !volume.host_nqns.is_empty() {
         format!("{ATTACH_COMMENT}\n{}", connect_commands(volume))
     } else {
         format!(
