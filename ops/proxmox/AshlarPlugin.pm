@@ -27,8 +27,9 @@ my $NEWEST_API = 16;
 
 # Seconds until the command is killed. The default ends an operation before Proxmox VE aborts the holder of the storage
 # lock, after 60 s. The operations with a longer limit run without that lock. 0 means no limit.
+# An activation waits up to 15 minutes for the cluster, and then reports why it has failed.
 my $DEFAULT_TIMEOUT = 55;
-my %TIMEOUT = (status => 8, activate => 180, resize => 180, rollback => 0);
+my %TIMEOUT = (status => 8, activate => 1200, resize => 180, rollback => 0);
 
 my $STREAM_FORMAT = 'raw+size';
 
@@ -115,7 +116,15 @@ sub run_with_credential {
             [@command, $operation, @arguments],
             timeout => $TIMEOUT{$operation} // $DEFAULT_TIMEOUT,
             outfunc => sub { $output .= $_[0] },
-            errfunc => sub { push @messages, $_[0] },
+            errfunc => sub {
+                my ($line) = @_;
+                # A warning goes to the task's log at once.
+                if ($line =~ /\Aashlar: (warning: .*)/) {
+                    warn "storage '$storeid': $1\n";
+                } else {
+                    push @messages, $line;
+                }
+            },
         );
         JSON::PP::decode_json($output);
     };
@@ -229,7 +238,8 @@ sub on_delete_hook {
     return;
 }
 
-# There is nothing to mount: each volume is connected when it is activated.
+# There is nothing to mount: each volume is connected when it is activated. This must not fail while the cluster is
+# down, because the start of a guest calls it before activate_volume, which waits.
 sub activate_storage {
     return 1;
 }

@@ -190,6 +190,19 @@ subtest 'reports an error in one line' => sub {
     like(error_of { $plugin->alloc_image('fast', $scfg, 100, 'qcow2', undef, 4096) }, qr/use raw/);
 };
 
+subtest 'logs warnings, and keeps them out of an error' => sub {
+    my @warnings;
+    local $SIG{__WARN__} = sub { push @warnings, @_ };
+    no warnings qw(once redefine);
+    local *PVE::Tools::run_command = sub {
+        my ($command, %options) = @_;
+        $options{errfunc}->($_) for 'ashlar: warning: waiting', 'ashlar: gave up';
+        die "failed\n";
+    };
+    is(error_of { $plugin->activate_volume('fast', $scfg, 'vm-100-disk-0') }, "storage 'fast': gave up\n");
+    is_deeply(\@warnings, ["storage 'fast': warning: waiting\n"]);
+};
+
 subtest 'removing a storage deletes only its credential' => sub {
     $plugin->on_delete_hook('other', $scfg) for 1 .. 2;
     is_deeply([glob "$directory/private/*"], ["$directory/private/fast.ashlar"]);

@@ -2,8 +2,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ struct TestNode {
     name: &'static str,
     credential: PathBuf,
     role: Cell<GuestRole>,
+    /// The role that the node has once the plugin has read the current one.
+    next_role: Cell<Option<GuestRole>>,
     /// By the name of the volume. As on a real node, an entry remains when the node is fenced.
     attachments: RefCell<BTreeMap<String, Attachment>>,
     /// The node refuses to attach until it has detached, as with a record that it cannot check.
@@ -52,7 +55,9 @@ impl Node for &TestNode {
     }
 
     fn role(&self, _: u32) -> Result<GuestRole, Status> {
-        Ok(self.role.get())
+        let role = self.role.get();
+        self.role.set(self.next_role.take().unwrap_or(role));
+        Ok(role)
     }
 
     async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
@@ -99,6 +104,7 @@ impl TestNode {
             name,
             credential,
             role: Cell::new(role),
+            next_role: Cell::new(None),
             attachments: RefCell::default(),
             has_leftover: Cell::new(false),
             calls: Cell::new(0),
@@ -207,6 +213,57 @@ async fn restart_elsewhere_fences_the_old_node_and_live_migration_does_not() {
     first.has_leftover.set(true);
     first.storage(STORAGE).activate(&disk).await.expect("activate despite the leftover");
     assert_eq!(first.read(&volume), "c");
+
+    // HA moves the guest away while its start waits for the cluster.
+    second.next_role.set(Some(GuestRole::Other));
+    let refusal = second.storage(STORAGE).activate(&disk).await.expect_err("the guest has moved");
+    assert_eq!(refusal.code(), Code::Aborted, "{refusal}");
+}
+
+#[test]
+#[ignore = "make test-long: waits for three warnings"]
+fn activation_waits_for_the_cluster_its_quorum_and_the_volume() {
+    let mut cluster = Cluster::start(3);
+    cluster.run(&["project", "create", "pve"]);
+    let host = TestNode::new(&cluster, "first", GuestRole::Owner);
+    let plugin = |args: &[&str]| {
+        let mut command = ashlar();
+        command.args(["proxmox", "--storage", STORAGE, "--credential"]).arg(&host.credential);
+        command.arg("--node-directory").arg(host.credential.with_file_name("")).args(args);
+        command
+    };
+    succeed(&mut plugin(&["allocate", "--vmid=100", "--size=4096", "--replicas=1"]));
+    let disk: DiskName = parse("vm-100-disk-0");
+    let volume = format!("pve/{}", volume_name(&disk, None));
+    cluster.wait_until_healthy(&volume);
+    let primary = cluster.primary(&volume);
+    // The command is stopped before it could attach anything to this machine.
+    let first_warning = || {
+        let mut child =
+            plugin(&["activate", "vm-100-disk-0"]).stderr(Stdio::piped()).spawn().expect("run command");
+        let mut lines = BufReader::new(child.stderr.take().expect("stderr is a pipe")).lines();
+        let line = lines.next().and_then(Result::ok).unwrap_or_default();
+        child.kill().expect("stop command");
+        child.wait().expect("wait for command");
+        assert!(line.contains("warning: waiting up to"), "{line}");
+        line
+    };
+
+    for node in &mut cluster.nodes {
+        node.crash().expect("cut the power");
+    }
+    assert!(first_warning().contains("failed to connect"));
+    cluster.nodes[(primary + 1) % 3].restart().expect("start node");
+    assert!(first_warning().contains("quorum"));
+    cluster.nodes[(primary + 2) % 3].restart().expect("start node");
+    wait_until("the wait is for the volume", || first_warning().contains("is unavailable"));
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("start runtime");
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.nodes[primary].restart().expect("start node"));
+        runtime.block_on(host.storage(STORAGE).activate(&disk)).expect("activate once the volume is back");
+    });
+    host.write(&volume_name(&disk, None), "a");
 }
 
 #[tokio::test]

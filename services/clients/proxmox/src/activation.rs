@@ -21,33 +21,33 @@ use tonic::{Code, Status};
 
 use crate::names::{DiskName, SnapshotName, TEMPLATE_SNAPSHOT};
 use crate::node::{Access, GuestRole, Node};
+use crate::outage;
 use crate::storage::{Disk, POLL_INTERVAL, Storage, if_found};
 
 /// How long to retry fencing a host. If it was also the volume's primary, the volume must fail over first.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Attempts to attach or detach. The node has its own connection to the API, which moves to the next member after each
-/// failure, and two of five voters may be cut off.
-const NODE_ATTEMPTS_MAX: usize = 3;
+/// Attempts to detach. The node has its own connection to the API, which moves to the next member after each failure,
+/// and two of five voters may be cut off.
+const DETACH_ATTEMPTS_MAX: usize = 3;
 
 /// No further attempt starts after this time.
-const NODE_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Repeats an attach or a detach whose outcome is unknown. Both complete an earlier attempt.
-async fn with_retries(attempt: impl AsyncFn() -> Result<(), Status>) -> Result<(), Status> {
-    let start = Instant::now();
-    for _ in 1..NODE_ATTEMPTS_MAX {
-        match Box::pin(attempt()).await {
-            Err(status) if is_outcome_unknown(&status) && start.elapsed() < NODE_RETRY_TIMEOUT => {}
-            result => return result,
-        }
-    }
-    Box::pin(attempt()).await
-}
+const DETACH_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl<N: Node> Storage<N> {
-    /// Makes a disk available at [`crate::StorageId::device_path`], until it is deactivated or the node restarts.
+    /// Makes a disk available at [`crate::StorageId::device_path`], until it is deactivated or the node restarts. Waits
+    /// for some minutes while the cluster or the disk is unavailable.
     pub async fn activate(&self, name: &DiskName) -> Result<(), Status> {
+        let first_role = self.role(name)?;
+        outage::retry(outage::wait_limit(), async || self.try_activate(name, first_role).await).await
+    }
+
+    /// Several nodes read a template at once, for example to make full clones of it, so none owns it.
+    fn role(&self, name: &DiskName) -> Result<GuestRole, Status> {
+        if name.is_template() { Ok(GuestRole::Other) } else { self.node.role(name.guest()) }
+    }
+
+    async fn try_activate(&self, name: &DiskName, first_role: GuestRole) -> Result<(), Status> {
         let disk = self.disk(name).await?;
         if let Some(state) = describe_population(&disk.volume) {
             return Err(Status::failed_precondition(format!(
@@ -64,17 +64,25 @@ impl<N: Node> Storage<N> {
                 "the disk is still being rolled back; wait until `ashlar operation list` no longer shows that",
             ));
         }
+        self.check_open(volume)?;
         let own = self.own_attachment(volume).await?;
-        // Several nodes read a template at once, for example to make full clones of it.
-        if !name.is_template() && self.node.role(name.guest())? == GuestRole::Owner {
+        let role = self.role(name)?;
+        // This node would otherwise attach like the target of a migration, and run the guest beside its new owner.
+        if first_role == GuestRole::Owner && role == GuestRole::Other {
+            return Err(Status::aborted(format!(
+                "guest {} has moved to another node meanwhile; start it there",
+                name.guest()
+            )));
+        }
+        if role == GuestRole::Owner {
             self.fence_others(volume, own.as_ref()).await?;
         }
         let is_read_only = match own {
             Some(attachment) => attachment.read_only,
+            None if volume.read_only => true,
             // A disk that was allocated under a template's name has yet to be filled.
             None => name.is_template() && if_found(self.snapshot(&disk, TEMPLATE_SNAPSHOT).await)?.is_some(),
         };
-        self.wait_until_open(volume).await?;
         self.attach(volume, if is_read_only { Access::ReadOnly } else { Access::ReadWrite }).await
     }
 
@@ -83,8 +91,12 @@ impl<N: Node> Storage<N> {
         self.detach(&self.id.volume_name(name, None)).await
     }
 
-    /// Makes a snapshot readable at [`crate::StorageId::device_path`].
+    /// Makes a snapshot readable at [`crate::StorageId::device_path`]. Waits like [`Self::activate`].
     pub async fn activate_snapshot(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
+        outage::retry(outage::wait_limit(), async || self.try_activate_snapshot(name, snapshot).await).await
+    }
+
+    async fn try_activate_snapshot(&self, name: &DiskName, snapshot: &SnapshotName) -> Result<(), Status> {
         let disk = self.disk(name).await?;
         let request = CloneVolumeRequest {
             source: self.snapshot(&disk, &snapshot.in_ashlar()).await?.name,
@@ -97,7 +109,7 @@ impl<N: Node> Storage<N> {
         let response =
             self.call(async |channel| VolumeServiceClient::new(channel).clone_volume(request).await);
         let view = response.await?.into_inner().volume.unwrap_or_default();
-        self.wait_until_open(&view).await?;
+        self.check_open(&view)?;
         self.attach(&view, Access::ReadOnly).await
     }
 
@@ -154,18 +166,26 @@ impl<N: Node> Storage<N> {
     /// The remains of an earlier attachment can be in the way: a grant that a killed command did not record, or a
     /// record that the node cannot check, because its credential was replaced. A detach removes them unless in use.
     async fn attach(&self, volume: &Volume, access: Access) -> Result<(), Status> {
-        let attempt = async || self.node.attach(volume, access).await;
-        match with_retries(&attempt).await {
+        match Box::pin(self.node.attach(volume, access)).await {
             Err(refusal) if refusal.code() == Code::FailedPrecondition => {
-                self.detach(&volume.display_name).await.map_err(|_| refusal)?;
-                with_retries(&attempt).await
+                let detached = self.detach(&volume.display_name).await;
+                detached.map_err(|status| if is_outcome_unknown(&status) { status } else { refusal })?;
+                Box::pin(self.node.attach(volume, access)).await
             }
             result => result,
         }
     }
 
+    /// Repeats a detach whose outcome is unknown, which completes the earlier attempt.
     async fn detach(&self, name: &str) -> Result<(), Status> {
-        with_retries(async || self.node.detach(name).await).await
+        let start = Instant::now();
+        for _ in 1..DETACH_ATTEMPTS_MAX {
+            match Box::pin(self.node.detach(name)).await {
+                Err(status) if is_outcome_unknown(&status) && start.elapsed() < DETACH_RETRY_TIMEOUT => {}
+                result => return result,
+            }
+        }
+        Box::pin(self.node.detach(name)).await
     }
 
     async fn own_attachment(&self, volume: &Volume) -> Result<Option<Attachment>, Status> {

@@ -8,12 +8,14 @@
 //! | `disks` | allocating, cloning, resizing, renaming and freeing disks, and templates |
 //! | `snapshots` | snapshots and rollback |
 //! | `activation` | giving a node access to a disk or a snapshot, and fencing the others |
+//! | `outage` | waiting for the cluster during an activation |
 //! | `node` | the Proxmox node that runs the command: its guests and its devices |
 
 mod activation;
 mod disks;
 mod names;
 mod node;
+mod outage;
 mod snapshots;
 mod storage;
 

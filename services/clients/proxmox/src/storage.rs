@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::is_outcome_unknown;
+use ashlar_client::describe::volume::is_served;
 use ashlar_client::naming::argument;
 use ashlar_client::reconnecting::{Endpoint, ReconnectingClient};
 use ashlar_client::requests::{all_volumes, fetch_volume};
@@ -316,16 +317,23 @@ impl<N: Node> Storage<N> {
 
     /// Gives a volume time to open. If it does not, the next step fails with the cluster's own explanation.
     pub(crate) async fn wait_until_open(&self, volume: &Volume) -> Result<(), Status> {
-        let is_open = |volume: &Volume| {
-            matches!(
-                volume.health(),
-                VolumeHealth::Healthy | VolumeHealth::Resyncing | VolumeHealth::Degraded
-            )
-        };
-        if !is_open(volume) {
-            self.wait_for(volume, OPEN_TIMEOUT, is_open).await?;
+        if !is_served(volume) {
+            self.wait_for(volume, OPEN_TIMEOUT, is_served).await?;
         }
         Ok(())
+    }
+
+    /// Fails unless a volume serves I/O. A guest would otherwise hang at its first read, until Proxmox stops it.
+    pub(crate) fn check_open(&self, volume: &Volume) -> Result<(), Status> {
+        if is_served(volume) {
+            return Ok(());
+        }
+        // Another member may have a report from the primary.
+        if volume.health() == VolumeHealth::Unknown {
+            self.client.leave_member();
+        }
+        let reason = if volume.reason.is_empty() { "no node has reported it open" } else { &volume.reason };
+        Err(Status::unavailable(format!("volume {} is unavailable: {reason}", volume.display_name)))
     }
 }
 
