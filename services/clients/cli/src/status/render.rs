@@ -137,11 +137,16 @@ fn capacity(capacity: &Capacity) -> String {
     let used = format_bytes(capacity.used_bytes);
     let total = format_bytes(capacity.total_bytes);
     let usage = match capacity.unmeasured_pools {
-        0 => format!("{used} of {total} used ({})", percent(capacity.used_bytes, capacity.total_bytes)),
-        count => format!("at least {used} of {total} used (unknown for {})", counted(count, "pool")),
+        0 => format!("{used} written"),
+        count => format!("at least {used} written (unknown for {})", counted(count, "pool")),
     };
     let available = capacity.available_bytes.map_or_else(|| "unknown".to_owned(), format_bytes);
-    format!("{available} available for new volumes with 2 replicas\n{usage}, counting every replica")
+    let committed = format_bytes(capacity.committed_bytes);
+    let share = percent(capacity.committed_bytes, capacity.total_bytes);
+    format!(
+        "{available} available for new volumes with 2 replicas\n\
+         {committed} of {total} reserved or written ({share}), counting every replica; {usage}"
+    )
 }
 
 fn volumes(volumes: &Volumes) -> String {

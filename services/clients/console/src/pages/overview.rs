@@ -156,7 +156,7 @@ fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
             div.grid-4 {
                 (volume_tile)
                 (tile("Nodes reachable", cluster, node_figure))
-                (tile("Used", nodes, |nodes, _| used_figure(&Capacity::of(nodes))))
+                (tile("Reserved or written", nodes, |nodes, _| committed_figure(&Capacity::of(nodes))))
                 (tile("Available", available_bytes, |bytes, _| available_figure(*bytes)))
             }
         },
@@ -228,18 +228,10 @@ fn node_figure(cluster: &Cluster, freshness: Freshness) -> Figure {
     Figure { value: format!("{reachable} of {}", cluster.members.len()), detail }
 }
 
-fn used_figure(capacity: &Capacity) -> Figure {
-    let used = format_bytes(capacity.used_bytes);
-    match capacity.unmeasured_pools {
-        0 => Figure {
-            value: used,
-            detail: view::usage_bar("Used capacity", Some(capacity.used_bytes), capacity.total_bytes),
-        },
-        count if count == capacity.pools => Figure::unknown(),
-        count => {
-            Figure { value: format!("≥ {used}"), detail: html! { "Unknown for " (counted(count, "pool")) } }
-        }
-    }
+fn committed_figure(capacity: &Capacity) -> Figure {
+    let committed = format_bytes(capacity.committed_bytes);
+    let value = if capacity.unmeasured_pools == 0 { committed } else { format!("≥ {committed}") };
+    Figure { value, detail: view::capacity_bar(capacity) }
 }
 
 fn available_figure(bytes: u64) -> Figure {
@@ -251,7 +243,7 @@ fn quota_figure(projects: &ListProjectsResponse, name: &str) -> Figure {
         return Figure::unknown();
     };
     let detail = match project.quota_bytes {
-        Some(quota) => view::usage_bar("Share of the quota", Some(project.provisioned_bytes), quota),
+        Some(quota) => view::usage_bar("Share of the quota", project.provisioned_bytes, quota),
         None => html! { "Counting every replica. The project has no quota." },
     };
     Figure { value: format_bytes(project.provisioned_bytes), detail }
@@ -264,7 +256,7 @@ fn node_table(nodes: &[Node], freshness: Freshness) -> Markup {
         let rank = |node: &Node| (!node.unreachable, node.conditions.is_empty());
         rank(a).cmp(&rank(b)).then_with(|| a.display_name.cmp(&b.display_name))
     });
-    let head = html! { th { "Name" } th { "State" } th { "Used" } };
+    let head = html! { th { "Name" } th { "State" } th { "Reserved or written" } };
     let rows = html! {
         @for node in sorted.into_iter().take(NODES_MAX) {
             @let capacity = Capacity::of(std::slice::from_ref(node));
@@ -275,7 +267,7 @@ fn node_table(nodes: &[Node], freshness: Freshness) -> Markup {
                     @if capacity.pools == 0 {
                         span.muted { "No disks" }
                     } @else {
-                        (view::usage_bar("Used capacity", capacity.total_used_bytes(), capacity.total_bytes))
+                        (view::capacity_bar(&capacity))
                     }
                 }
             }
@@ -313,13 +305,10 @@ mod tests {
     fn unmeasured_pools_do_not_count_as_empty() {
         let capacity = |unmeasured_pools| Capacity {
             pools: 2,
-            used_bytes: 1024,
+            committed_bytes: 1024,
             unmeasured_pools,
             ..Capacity::default()
         };
-        assert_eq!(
-            [0, 1, 2].map(|count| used_figure(&capacity(count)).value),
-            ["1 KiB", "≥ 1 KiB", "Unknown"]
-        );
+        assert_eq!([0, 1].map(|count| committed_figure(&capacity(count)).value), ["1 KiB", "≥ 1 KiB"]);
     }
 }

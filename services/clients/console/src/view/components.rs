@@ -1,5 +1,7 @@
 //! Cards, tables and the other building blocks of pages.
 
+use ashlar_client::describe::capacity::Capacity;
+use ashlar_client::display::counted;
 use ashlar_client::units::format_bytes;
 use maud::{Markup, html};
 
@@ -61,31 +63,67 @@ pub(crate) fn stat(label: &str, value: &str, detail: Markup) -> Markup {
     }
 }
 
-/// Renders a bar and its figures. `label` is for screen readers. Unknown usage is not drawn as an empty bar.
-pub(crate) fn usage_bar(label: &str, used_bytes: Option<u64>, total_bytes: u64) -> Markup {
-    let total = format_bytes(total_bytes);
-    let Some(used_bytes) = used_bytes else {
-        return html! {
-            div.usage { div.bar.unmeasured {} div.usage-text { (total) ", usage unknown" } }
-        };
-    };
-    let percent = used_bytes as f64 * 100.0 / total_bytes.max(1) as f64;
-    let tone = if percent >= USAGE_CRITICAL_PERCENT {
+/// Renders a bar and its figures. `label` is for screen readers.
+pub(crate) fn usage_bar(label: &str, used_bytes: u64, total_bytes: u64) -> Markup {
+    let percent = percent_of(used_bytes, total_bytes);
+    html! {
+        div.usage {
+            (bar(label, usage_tone(percent).class(), percent))
+            div.usage-text {
+                span { (format_bytes(used_bytes)) " of " (format_bytes(total_bytes)) }
+                span { (format!("{percent:.0}%")) }
+            }
+        }
+    }
+}
+
+/// Renders the share of pools that is reserved or written, with the written part in a stronger color. Reservations
+/// alone are no reason for a warning: writes within them cannot fail.
+pub(crate) fn capacity_bar(capacity: &Capacity) -> Markup {
+    let committed_percent = percent_of(capacity.committed_bytes, capacity.total_bytes);
+    let written_percent = percent_of(capacity.used_bytes, capacity.total_bytes);
+    html! {
+        div.usage {
+            div.stacked-bars {
+                (bar("Reserved or written", "reserved", committed_percent))
+                @if capacity.unmeasured_pools < capacity.pools {
+                    (bar("Written", usage_tone(written_percent).class(), written_percent))
+                }
+            }
+            div.usage-text {
+                span { (format_bytes(capacity.committed_bytes)) " of " (format_bytes(capacity.total_bytes)) }
+                span { (format!("{committed_percent:.0}%")) }
+            }
+            div.usage-text {
+                @if let Some(written) = capacity.total_used_bytes() {
+                    (format_bytes(written)) " written, "
+                    (format_bytes(capacity.committed_bytes.saturating_sub(written))) " more reserved"
+                } @else {
+                    "Written data is unknown"
+                    @if capacity.pools > 1 { " for " (counted(capacity.unmeasured_pools, "pool")) }
+                }
+            }
+        }
+    }
+}
+
+fn percent_of(bytes: u64, total_bytes: u64) -> f64 {
+    bytes as f64 * 100.0 / total_bytes.max(1) as f64
+}
+
+fn usage_tone(percent: f64) -> Tone {
+    if percent >= USAGE_CRITICAL_PERCENT {
         Tone::Critical
     } else if percent >= USAGE_WARNING_PERCENT {
         Tone::Warning
     } else {
         Tone::Info
-    };
+    }
+}
+
+fn bar(label: &str, class: &str, percent: f64) -> Markup {
     html! {
-        div.usage {
-            progress class={ "bar " (tone.class()) } aria-label=(label) max="100"
-                value=(format!("{:.1}", percent.min(100.0))) {}
-            div.usage-text {
-                span { (format_bytes(used_bytes)) " of " (total) }
-                span { (format!("{percent:.0}%")) }
-            }
-        }
+        progress class={ "bar " (class) } aria-label=(label) max="100" value=(format!("{:.1}", percent.min(100.0))) {}
     }
 }
 
@@ -125,13 +163,34 @@ pub(crate) fn action_link(cx: &Context, label: &str, url: impl AsRef<str>, style
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::Pool;
+
     use super::*;
 
     #[test]
-    fn usage_bar_tells_unknown_from_empty_and_full() {
+    fn usage_bar_tells_empty_from_full() {
         let render = |used_bytes| usage_bar("Used", used_bytes, 1024).into_string();
-        assert!(!render(None).contains("<progress"));
-        assert!(render(Some(0)).contains("0 B of 1 KiB"));
-        assert!(render(Some(2048)).contains("bar critical"));
+        assert!(render(0).contains("0 B of 1 KiB"));
+        assert!(render(2048).contains("bar critical"));
+    }
+
+    #[test]
+    fn capacity_bar_counts_reservations_and_thin_data_once_each() {
+        let render = |available_bytes, used_bytes| {
+            let pool = Pool {
+                capacity_bytes: 100,
+                provisioned_bytes: 46,
+                available_bytes,
+                used_bytes,
+                ..Pool::default()
+            };
+            capacity_bar(&Capacity::of_pools([&pool])).into_string()
+        };
+        let empty = render(54, Some(0));
+        assert!(empty.contains("46%") && empty.contains("0 B written, 46 B more reserved"), "{empty}");
+        let with_thin_data = render(24, Some(40));
+        assert!(with_thin_data.contains("76%") && with_thin_data.contains("36 B more"), "{with_thin_data}");
+        let unmeasured = render(54, None);
+        assert!(unmeasured.contains("46%") && !unmeasured.contains("0 B written"), "{unmeasured}");
     }
 }

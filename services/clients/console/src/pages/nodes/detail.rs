@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Cluster, Node};
 use axum::extract::Path;
@@ -15,8 +16,8 @@ use crate::cluster::query::Subject;
 use crate::cluster::{Reading, query};
 use crate::context::Context;
 use crate::view::{
-    self, ButtonStyle, Page, Section, action_link, card, conditions, facts, io_charts, not_found, reading,
-    table, url, usage_bar,
+    self, ButtonStyle, Page, Section, action_link, capacity_bar, card, conditions, facts, io_charts,
+    not_found, reading, table, url,
 };
 
 pub(super) async fn show(cx: Context, Path(uid): Path<String>) -> Response {
@@ -140,7 +141,7 @@ fn pools(node: &Node) -> Markup {
     let head = html! {
         th scope="col" { "Pool" }
         th scope="col" { "Class" }
-        th scope="col" { "Capacity" }
+        th scope="col" { "Reserved or written" }
         th.num scope="col" { "Provisioned" }
         th.num scope="col" { "Available" }
     };
@@ -149,7 +150,7 @@ fn pools(node: &Node) -> Markup {
             tr id={ "pool-" (pool.uid) } {
                 td { (pool.display_name) }
                 td { (pool.class) }
-                td.capacity-cell { (usage_bar("Used", pool.used_bytes, pool.capacity_bytes)) }
+                td.capacity-cell { (capacity_bar(&Capacity::of_pools([pool]))) }
                 td.num {
                     (format_bytes(pool.provisioned_bytes))
                 }

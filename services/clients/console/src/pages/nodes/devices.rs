@@ -66,7 +66,7 @@ pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Devi
         let head = html! {
             th scope="col" { "Device" }
             th scope="col" { "Health" }
-            th scope="col" { "Capacity" }
+            th scope="col" { "Written" }
             th.num scope="col" { "Wear" }
             th.num scope="col" { "Temperature" }
             th scope="col" { "Model and serial" }
@@ -128,7 +128,7 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> M
         }
         td.capacity-cell {
             @if describe::device::has_usage(device) {
-                (usage_bar("Used", Some(device.used_bytes), device.used_bytes.saturating_add(device.free_bytes)))
+                (usage_bar("Written", device.used_bytes, device.used_bytes.saturating_add(device.free_bytes)))
             } @else { (unknown()) }
         }
         td.num { @if let Some(smart) = smart { (smart.wear_percent) "%" } @else { (unknown()) } }

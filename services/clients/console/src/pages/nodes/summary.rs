@@ -9,7 +9,7 @@ use ashlar_proto::v1::{Cluster, Drain, Node, Severity};
 use maud::{Markup, html};
 
 use crate::cluster::{Freshness, Reading};
-use crate::view::{Tone, badge, callout, prose, usage_bar};
+use crate::view::{Tone, badge, callout, capacity_bar, prose};
 
 /// Stands for a value that was not reported, so that it is not mistaken for 0.
 pub(super) fn unknown() -> Markup {
@@ -56,8 +56,7 @@ pub(super) fn capacity(node: &Node) -> Markup {
     if node.pools.is_empty() {
         return html! { p.muted { "This node has no devices, so it stores no replicas." } };
     }
-    let capacity = Capacity::of(std::slice::from_ref(node));
-    usage_bar("Used", capacity.total_used_bytes(), capacity.total_bytes)
+    capacity_bar(&Capacity::of_pools(&node.pools))
 }
 
 /// Says why the node is in maintenance, and how far its drain is.
