@@ -63,6 +63,12 @@ fn console_outlives_its_node_and_the_quorum() {
     cluster.nodes[1].crash().expect("kill node");
     user.wait_for("/", "NoLeader");
     user.wait_for("/volumes", "Last known");
+    user.wait_for("/volumes", "aria-describedby=\"no-quorum\"");
+    let page = user.get("/volumes").body;
+    assert!(page.contains("id=\"no-quorum\"") && !page.contains("href=\"/actions/"), "{page}");
+    let fields = user.fill(CREATE_VOLUME, &volume_inputs("late"));
+    let refusal = user.post(CREATE_VOLUME, &fields, &[("origin", &console.origin)]).body;
+    assert!(refusal.contains("was not sent: the control plane has no quorum"), "{refusal}");
 
     cluster.nodes[2].crash().expect("kill node");
     user.wait_for("/volumes", "failed to connect");

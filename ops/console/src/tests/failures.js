@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 
+import { seriousViolations } from '../browser.js';
 import { ashlar, control, findNode, findVolume, run, until } from './harness.js';
 
 // How many polls a page may lag behind the API: one in flight, one for the cache, and three to find another node.
@@ -71,18 +72,21 @@ async function loseQuorum(page) {
     assert.equal((await page.goto(path)).status(), 200, path);
     assert.match(await page.locator('#banner').innerText(), /quorum/, path);
     assert.deepEqual(await page.locator(HEALTHY).allInnerTexts(), [], path);
+    assert.equal(await page.locator('a[href^="/actions/"]').count(), 0, path);
   }
 
   await page.goto('/actions/create-volume?name=late&size=8M');
-  await page.getByRole('button', { name: 'Create volume' }).click();
-  await page.locator('#problem').getByText('The outcome is unknown').waitFor();
-  assert.equal(await page.getByLabel('Name').inputValue(), 'late');
+  const assertNotSubmitted = await markDocument(page);
+  await page.getByRole('button', { name: 'Create volume', disabled: true }).waitFor();
+  await page.getByLabel('Name').press('Enter');
+  assert.deepEqual(await seriousViolations(page), []);
 
-  await page.goto('/volumes');
-  await page.getByRole('link', { name: 'db', exact: true }).waitFor();
   await control('restart b');
   await control('restart c');
   await waitUntilHealthy(page);
+  await page.getByRole('button', { name: 'Create volume', disabled: false }).waitFor();
+  await assertNotSubmitted();
+  await page.goto('/volumes');
   await page.locator(`main ${HEALTHY}`).first().waitFor();
 }
 

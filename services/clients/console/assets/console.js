@@ -179,7 +179,7 @@ document.addEventListener("submit", (event) => {
   if (form.matches("[data-filter]")) {
     event.preventDefault();
     applyFilter(form);
-  } else if (form.hasAttribute("aria-busy")) {
+  } else if (form.hasAttribute("aria-busy") || event.submitter?.hasAttribute("aria-disabled")) {
     event.preventDefault();
   } else {
     form.setAttribute("aria-busy", "true");

@@ -3,13 +3,13 @@
 use std::time::SystemTime;
 
 use ashlar_proto::credential::Channel;
-use ashlar_proto::v1::{CredentialRole, GetCallerResponse};
+use ashlar_proto::v1::{CredentialRole, GetCallerResponse, Health};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use tonic::{Response, Status};
 
-use crate::cluster::{self, Query, Reading};
+use crate::cluster::{self, Query, Reading, query};
 
 /// The identity that the API reports for a session.
 #[derive(Clone, Debug)]
@@ -30,6 +30,23 @@ impl From<&GetCallerResponse> for User {
     }
 }
 
+/// Whether the control plane can commit changes, as far as the console knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Quorum {
+    /// Also while the health is unknown or late, which must not lock an administrator out.
+    Presumed,
+    Lost,
+}
+
+impl Quorum {
+    pub(crate) fn of(health: &Reading<Health>) -> Self {
+        match health.value() {
+            Some(health) if health.counts.contains_key(query::NO_LEADER_KIND) => Self::Lost,
+            _ => Self::Presumed,
+        }
+    }
+}
+
 /// Exists only for requests with a valid session.
 #[derive(Clone)]
 pub(crate) struct Context {
@@ -40,6 +57,7 @@ pub(crate) struct Context {
     /// Every form sends this back in a hidden field named `csrf_token`.
     pub(crate) csrf_token: String,
     pub(crate) cluster: cluster::Client,
+    pub(crate) quorum: Quorum,
 }
 
 impl Context {
@@ -64,6 +82,22 @@ impl Context {
     /// False for a credential that is limited to a project, which sees neither nodes nor devices.
     pub(crate) fn sees_cluster(&self) -> bool {
         self.user.project.is_none()
+    }
+}
+
+#[cfg(test)]
+impl Context {
+    /// Returns a context for rendering. Its cluster cannot be reached.
+    pub(crate) fn example(role: CredentialRole) -> Self {
+        Self {
+            user: User { name: "alice".to_owned(), role, project: None },
+            now: SystemTime::UNIX_EPOCH,
+            uri: Uri::from_static("/"),
+            csrf_token: String::new(),
+            cluster: cluster::Cluster::new("unused.sock".into(), cluster::Mode::Local)
+                .client(cluster::Identity::Local),
+            quorum: Quorum::Presumed,
+        }
     }
 }
 

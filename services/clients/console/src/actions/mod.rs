@@ -30,7 +30,7 @@ use self::action::{Action, Done, Source};
 use self::problem::Problem;
 use self::submissions::{Submission, Submissions};
 use self::values::{PREVIEW, Values};
-use crate::context::Context;
+use crate::context::{Context, Quorum};
 use crate::view::notice;
 
 /// How often a submission reads a stale state again. On a busy cluster, a refresh is sometimes only late.
@@ -109,6 +109,12 @@ async fn show<A: Action>(cx: &Context, mut values: Values, problem: Option<Probl
 }
 
 async fn perform<A: Action>(cx: Context, mut values: Values) -> Result<Done, Problem> {
+    // The call would time out, and leave the user with an unknown outcome.
+    if cx.quorum == Quorum::Lost {
+        return Err(Problem::Unavailable(
+            "Your request was not sent: the control plane has no quorum".to_owned(),
+        ));
+    }
     let action = load_for_submission::<A>(&cx, &values).await?;
     let fields = action.fields(cx.now);
     form::fill_defaults(&fields, &mut values);

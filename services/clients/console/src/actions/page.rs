@@ -8,7 +8,7 @@ use super::form::{Confirmation, Field, Form, Input};
 use super::problem::Problem;
 use super::values::{CONFIRM, PREVIEW, REVIEWED, Values};
 use crate::context::Context;
-use crate::view::{self, Page, Section, Tone};
+use crate::view::{self, ButtonStyle, Page, Section, Tone};
 
 /// A form in its current state.
 pub(super) struct Shown {
@@ -37,7 +37,7 @@ impl Shown {
 pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
     let form = &shown.form;
     let rendered_ns = cx.now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let button_style = if form.confirmation.is_some() { "danger" } else { "primary" };
+    let button_style = if form.confirmation.is_some() { ButtonStyle::Danger } else { ButtonStyle::Primary };
     let body = html! {
         form.card.action method="post" action=(cx.uri) data-preview {
             input type="hidden" name="csrf_token" value=(cx.csrf_token);
@@ -54,7 +54,7 @@ pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
             @for field in &shown.fields { (input(shown, field)) }
             @if let Some(confirmation) = &form.confirmation { (confirm(shown, confirmation)) }
             div.row {
-                button class={ "button " (button_style) } type="submit" { (form.button) }
+                (view::submit_button(cx, form.button, button_style))
                 a.button href=(form.parent.url) { "Cancel" }
             }
             div.stack.tight.action-command {

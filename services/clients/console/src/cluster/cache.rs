@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::answer::Answer;
@@ -76,15 +76,18 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// `source` must fetch values of type `T`, for a login that the API has accepted.
+    /// `source` must fetch values of type `T`, for a login that the API has accepted. `patience` can shorten the wait
+    /// of this reader, but does not change that of the others.
     pub(super) async fn read<T: Send + Sync + 'static>(
         &self,
         key: Key,
         pace: Pace,
+        patience: Duration,
         source: Source,
     ) -> Reading<T> {
         let slot = self.open(key, pace, source, Instant::now());
-        slot.wait().await;
+        // The reading says if the result is late.
+        timeout(patience, slot.wait()).await.ok();
         slot.entry.lock().reading(Instant::now())
     }
 
@@ -223,7 +226,7 @@ mod tests {
     }
 
     async fn read(cache: &Cache, key: Key, source: Source) -> u32 {
-        match cache.read::<u32>(key, PACE, source).await {
+        match cache.read::<u32>(key, PACE, PACE.patience, source).await {
             Reading::Fresh(value) => *value,
             other => panic!("expected a fresh value, got {other:?}"),
         }
@@ -248,13 +251,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn impatient_reader_does_not_wait_for_a_fetch_that_others_wait_for() {
+        let cache = Cache::default();
+        let hung = Source { fetch: Arc::new(|| std::future::pending().boxed()), identity: Identity::Local };
+        let reading = cache.read::<u32>(key(1, 0), PACE, Duration::ZERO, hung.clone()).await;
+        assert!(matches!(reading, Reading::Unknown { .. }));
+        assert!(cache.read::<u32>(key(1, 0), PACE, PACE.patience, hung).now_or_never().is_none());
+    }
+
+    #[tokio::test]
     async fn refusal_of_one_login_is_not_shown_to_another() {
         let cache = Cache::default();
         let revoked = Source {
             fetch: Arc::new(|| async { Err(Status::unauthenticated("revoked")) }.boxed()),
             identity: Identity::User(Login::from_secret(&generate_secret()).expect("parse secret")),
         };
-        let reading = cache.read::<u32>(key(1, 0), PACE, revoked).await;
+        let reading = cache.read::<u32>(key(1, 0), PACE, PACE.patience, revoked).await;
         assert!(matches!(reading, Reading::Forbidden { .. }));
         assert_eq!(read(&cache, key(1, 0), counting(&Arc::default())).await, 1);
     }

@@ -23,7 +23,7 @@ use super::cache::{Cache, Fetch, Key, Source};
 use super::entry::Value;
 use super::identity::{CredentialKey, Identity};
 use super::members::{Alternatives, Members};
-use super::query::{Caller, Query};
+use super::query::{Caller, Query, SLOW_PATIENCE};
 use super::reading::Reading;
 use super::standby::{self, Standby};
 use super::verified::{Validity, VerifiedLogins};
@@ -275,7 +275,7 @@ impl Client {
         self.admit().await?;
         let login = self.identity.login_key();
         let own = login.clone().map_or(CredentialKey::Local, CredentialKey::Login);
-        let reading = self.read_cached(own.clone(), Caller).await;
+        let reading = self.read_cached(own.clone(), Caller, Caller::PACE.patience).await;
         if matches!(reading, Reading::Forbidden { .. }) {
             self.shared.cache.forget(&own);
             if let Some(login) = &login {
@@ -300,21 +300,35 @@ impl Client {
     }
 
     pub(crate) async fn read<Q: Query>(&self, query: Q) -> Reading<Q::Output> {
+        self.read_within(query, Q::PACE.patience).await
+    }
+
+    /// Like [`Self::read`], for what a page can do without.
+    pub(crate) async fn read_briefly<Q: Query>(&self, query: Q) -> Reading<Q::Output> {
+        self.read_within(query, SLOW_PATIENCE).await
+    }
+
+    async fn read_within<Q: Query>(&self, query: Q, patience: Duration) -> Reading<Q::Output> {
         match self.admit().await {
-            Ok(credential) => self.read_cached(credential, query).await,
+            Ok(credential) => self.read_cached(credential, query, patience).await,
             Err(CallerError::Rejected(reason)) => Reading::Forbidden { reason },
             Err(CallerError::Unavailable(reason)) => Reading::Unknown { reason },
         }
     }
 
-    async fn read_cached<Q: Query>(&self, credential: CredentialKey, query: Q) -> Reading<Q::Output> {
+    async fn read_cached<Q: Query>(
+        &self,
+        credential: CredentialKey,
+        query: Q,
+        patience: Duration,
+    ) -> Reading<Q::Output> {
         let key = Key { credential, query: TypeId::of::<Q>(), arguments: format!("{query:?}") };
         let rpc: Rpc = Arc::new(move |channel| {
             let fetched = query.clone().fetch(channel);
             async move { fetched.await.map(|answer| answer.basis.of::<Value>(Arc::new(answer.value))) }
                 .boxed()
         });
-        self.shared.cache.read(key, Q::PACE, self.source(rpc)).await
+        self.shared.cache.read(key, Q::PACE, patience, self.source(rpc)).await
     }
 
     fn source(&self, rpc: Rpc) -> Source {

@@ -27,8 +27,8 @@ use super::entry::Pace;
 /// Longer than the 3 s for which a node waits for a quorum before it answers from its own state.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a page waits for a query that takes seconds. A later poll shows the result.
-const SLOW_PATIENCE: Duration = Duration::from_millis(400);
+/// How long a page waits for a query that takes seconds, or that it can do without. A later poll shows the result.
+pub(super) const SLOW_PATIENCE: Duration = Duration::from_millis(400);
 
 /// For what shows a failure first.
 const URGENT: Pace = Pace { interval: Duration::from_millis(500), patience: PATIENCE };
@@ -46,7 +46,9 @@ const PAGES_MAX: usize = 20;
 const EVENTS_MAX: u32 = 200;
 
 /// The kinds of conditions with which a node reports that it answers without a quorum.
-const NO_QUORUM_KINDS: [&str; 2] = ["NoLeader", "MemberFailed"];
+const NO_QUORUM_KINDS: [&str; 2] = [NO_LEADER_KIND, "MemberFailed"];
+
+pub(crate) const NO_LEADER_KIND: &str = "NoLeader";
 
 type Fetched<T> = Result<Answer<T>, Status>;
 

@@ -14,7 +14,8 @@ use ring::digest::{SHA256, digest};
 
 use super::limits::LIMITS;
 use super::origin::{self, PublicUrl};
-use crate::context::{Context, User};
+use crate::cluster::query;
+use crate::context::{Context, Quorum, User};
 use crate::login::Logins;
 use crate::view::{self, Page, Section};
 
@@ -84,12 +85,15 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
         Ok(login) => login,
         Err(refusal) => return refusal.into_response(),
     };
+    // The page's own queries start only after this one.
+    let health = login.client.read_briefly(query::Health).await;
     let cx = Context {
         user: User::from(&*login.caller),
         now,
         uri: parts.uri.clone(),
         csrf_token: login.csrf_token,
         cluster: login.client,
+        quorum: Quorum::of(&health),
     };
     if parts.uri.path().starts_with("/actions/") && !cx.can_change() {
         let text = "Your credential cannot change the cluster. Log in with an administrator's credential.";

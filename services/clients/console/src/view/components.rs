@@ -8,17 +8,32 @@ use maud::{Markup, html};
 use super::icon::Icon;
 use super::status::Tone;
 use super::text::prose;
-use crate::context::Context;
+use crate::context::{Context, Quorum};
 
 /// Shares of a capacity from which its bar is drawn as a warning, and as critical.
 const USAGE_WARNING_PERCENT: f64 = 80.0;
 const USAGE_CRITICAL_PERCENT: f64 = 95.0;
+
+/// The ID of the banner that says why buttons are disabled. Every page has it while the quorum is lost.
+pub(super) const NO_QUORUM_ID: &str = "no-quorum";
+
+const NO_QUORUM_TOOLTIP: &str = "Not available while the control plane has no quorum";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ButtonStyle {
     Primary,
     Plain,
     Danger,
+}
+
+impl ButtonStyle {
+    fn class(self) -> &'static str {
+        match self {
+            Self::Primary => "button primary",
+            Self::Plain => "button",
+            Self::Danger => "button danger",
+        }
+    }
 }
 
 pub(crate) fn card(title: &str, body: Markup) -> Markup {
@@ -151,19 +166,34 @@ pub(crate) fn command(text: &str) -> Markup {
     }
 }
 
-/// Renders a link to the form of an action, or nothing if the user cannot change anything.
+/// Renders a link to the form of an action, or nothing if the user cannot change anything. Without a quorum it is
+/// disabled, but can still get the focus, so that a screen reader announces the reason.
 pub(crate) fn action_link(cx: &Context, label: &str, url: impl AsRef<str>, style: ButtonStyle) -> Markup {
-    let class = match style {
-        ButtonStyle::Primary => "button primary",
-        ButtonStyle::Plain => "button",
-        ButtonStyle::Danger => "button danger",
-    };
-    html! { @if cx.can_change() { a class=(class) href=(url.as_ref()) { (label) } } }
+    if !cx.can_change() {
+        return html! {};
+    }
+    match cx.quorum {
+        Quorum::Presumed => html! { a class=(style.class()) href=(url.as_ref()) { (label) } },
+        Quorum::Lost => html! {
+            a class=(style.class()) role="link" tabindex="0" aria-disabled="true" aria-describedby=(NO_QUORUM_ID)
+                title=(NO_QUORUM_TOOLTIP) { (label) }
+        },
+    }
+}
+
+/// Renders the button that runs an action. It follows the quorum while the rest of its form stays as it was loaded.
+pub(crate) fn submit_button(cx: &Context, label: &str, style: ButtonStyle) -> Markup {
+    let is_disabled = cx.quorum == Quorum::Lost;
+    html! {
+        button id="run-action" class=(style.class()) type="submit" data-live
+            aria-disabled=[is_disabled.then_some("true")] aria-describedby=[is_disabled.then_some(NO_QUORUM_ID)]
+            title=[is_disabled.then_some(NO_QUORUM_TOOLTIP)] { (label) }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::Pool;
+    use ashlar_proto::v1::{CredentialRole, Pool};
 
     use super::*;
 
@@ -172,6 +202,20 @@ mod tests {
         let render = |used_bytes| usage_bar("Used", used_bytes, 1024).into_string();
         assert!(render(0).contains("0 B of 1 KiB"));
         assert!(render(2048).contains("bar critical"));
+    }
+
+    #[test]
+    fn buttons_are_disabled_with_the_reason_only_without_a_quorum() {
+        let render = |quorum| {
+            let cx = Context { quorum, ..Context::example(CredentialRole::Admin) };
+            let link = action_link(&cx, "Resize", "/actions/resize-volume", ButtonStyle::Plain);
+            link.into_string() + &submit_button(&cx, "Resize", ButtonStyle::Primary).into_string()
+        };
+        let enabled = render(Quorum::Presumed);
+        assert!(enabled.contains("href=") && !enabled.contains("aria-"), "{enabled}");
+        let disabled = render(Quorum::Lost);
+        assert!(!disabled.contains("href="), "{disabled}");
+        assert_eq!(disabled.matches(r#"aria-disabled="true" aria-describedby="no-quorum""#).count(), 2);
     }
 
     #[test]

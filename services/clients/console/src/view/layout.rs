@@ -2,12 +2,12 @@
 //!
 //! `assets/console.js` keeps the elements with `data-live` up to date.
 
-use ashlar_proto::v1::{Cluster, Health};
+use ashlar_proto::v1::Health;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
-use super::components::empty_state;
+use super::components::{NO_QUORUM_ID, empty_state};
 use super::health::health_badge;
 use super::icon::Icon;
 use super::notice;
@@ -15,7 +15,7 @@ use super::status::{Tone, callout};
 use super::text::{capitalize, prose};
 use crate::assets;
 use crate::cluster::{Reading, query};
-use crate::context::Context;
+use crate::context::{Context, Quorum};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Section {
@@ -124,8 +124,7 @@ impl Page {
     }
 
     pub(crate) async fn render(self, cx: &Context) -> Response {
-        let cluster = async { if cx.sees_cluster() { Some(cx.read(query::Cluster).await) } else { None } };
-        let (health, cluster) = tokio::join!(cx.read(query::Health), cluster);
+        let health = cx.read(query::Health).await;
         let body = html! {
             a.skip-link href="#main" { "Skip to content" }
             div.shell {
@@ -133,7 +132,7 @@ impl Page {
                 main id="main" tabindex="-1" {
                     div.banners role="alert" {
                         div id="offline-banner" hidden { (offline_banner()) }
-                        div id="banner" data-live { (banner(&health, cluster.as_ref())) }
+                        div id="banner" data-live { (banner(&health, cx.quorum)) }
                     }
                     div.stack id="content" data-live[self.is_live] {
                         (notice::render(cx))
@@ -255,14 +254,14 @@ fn offline_banner() -> Markup {
     callout(Tone::Critical, message)
 }
 
-fn banner(health: &Reading<Health>, cluster: Option<&Reading<Cluster>>) -> Markup {
-    let is_quorum_lost = cluster.and_then(Reading::value).is_some_and(|cluster| cluster.leader_id == 0);
-    if is_quorum_lost {
+fn banner(health: &Reading<Health>, quorum: Quorum) -> Markup {
+    if quorum == Quorum::Lost {
         let message = html! {
             strong { "The control plane has no quorum." }
-            " Changes and failovers are blocked until a majority of the voters is back. This page may be out of date."
+            " Actions are disabled and failovers are blocked until a majority of the voters is back."
+            " This page may be out of date."
         };
-        return callout(Tone::Critical, message);
+        return html! { div id=(NO_QUORUM_ID) { (callout(Tone::Critical, message)) } };
     }
     match health {
         Reading::Stale { reason, .. } | Reading::Unknown { reason } => {

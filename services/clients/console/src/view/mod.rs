@@ -18,8 +18,8 @@ pub(crate) mod url;
 
 pub(crate) use self::activity::{EventCategory, events, operations};
 pub(crate) use self::components::{
-    ButtonStyle, action_link, capacity_bar, card, card_with, command, empty_state, facts, stat, table,
-    usage_bar,
+    ButtonStyle, action_link, capacity_bar, card, card_with, command, empty_state, facts, stat,
+    submit_button, table, usage_bar,
 };
 pub(crate) use self::health::{conditions, health_badge, incidents};
 pub(crate) use self::io::io_charts;

@@ -16,18 +16,16 @@ use prost_types::Timestamp;
 use super::selection::{Column, Row, Selection};
 use super::topology_graph::{Graph, HostState, PathState, Surroundings};
 use super::{attach, detail, history, latency, list, topology, trash};
-use crate::cluster::{Cluster, Freshness, Identity, Mode, Reading};
-use crate::context::{Context, User};
+use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
 
 const NOW_SECONDS: i64 = 1_000_000;
 
 fn context(role: CredentialRole) -> Context {
     Context {
-        user: User { name: "alice".to_owned(), role, project: None },
         now: UNIX_EPOCH + Duration::from_secs(NOW_SECONDS.unsigned_abs()),
         uri: Uri::from_static("/volumes/uid-db"),
-        csrf_token: String::new(),
-        cluster: Cluster::new("unused.sock".into(), Mode::Local).client(Identity::Local),
+        ..Context::example(role)
     }
 }
 
