@@ -169,7 +169,7 @@ fn missing_device_is_replaced() {
     let form = format!("/actions/replace-disk?device={device}");
     user.wait_for(&form, "is missing");
     let new = blank_disk(&cluster, 0, "new");
-    user.submit(&form, &[("path", &new), ("confirm", &device[..8])]);
+    user.submit(&form, &[("path", &new), ("confirm", "a")]);
     wait_until("the device is gone", || list(&cluster, "device").iter().all(|each| each["uid"] != device));
     assert_eq!(uid(&cluster, "device", "pool", "second"), uid(&cluster, "device", "path", &new));
     cluster.wait_until_healthy("db");

@@ -7,3 +7,4 @@ mod failover;
 mod fixture;
 mod security;
 mod shared;
+mod views;

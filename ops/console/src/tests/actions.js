@@ -143,7 +143,7 @@ async function addAndReplaceDisk(page) {
 
   const second = createBlankDisk('b', 'second');
   await open(page, node, 'replace-disk', old.uid);
-  await succeed(page, { path: second, confirm: old.uid.slice(0, 8) }, /removal of device/);
+  await succeed(page, { path: second, confirm: 'b' }, /removal of device/);
   await until('the old device is gone', async () => !(await findDevice(first)));
   assert.equal((await findDevice(second)).pool, 'fast');
 }

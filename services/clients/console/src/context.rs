@@ -1,5 +1,6 @@
 //! What every page knows about its request: the user, the time and the connection to the cluster.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use ashlar_proto::credential::Channel;
@@ -10,6 +11,7 @@ use axum::http::{StatusCode, Uri};
 use tonic::{Response, Status};
 
 use crate::cluster::{self, Query, Reading, query};
+use crate::names::Names;
 
 /// The identity that the API reports for a session.
 #[derive(Clone, Debug)]
@@ -58,6 +60,8 @@ pub(crate) struct Context {
     pub(crate) csrf_token: String,
     pub(crate) cluster: cluster::Client,
     pub(crate) quorum: Quorum,
+    /// Empty until they have been read.
+    pub(crate) names: Arc<Names>,
 }
 
 impl Context {
@@ -97,6 +101,7 @@ impl Context {
             cluster: cluster::Cluster::new("unused.sock".into(), cluster::Mode::Local)
                 .client(cluster::Identity::Local),
             quorum: Quorum::Presumed,
+            names: Arc::default(),
         }
     }
 }

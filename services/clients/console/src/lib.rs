@@ -8,6 +8,7 @@ mod cluster;
 mod context;
 mod http;
 mod login;
+mod names;
 mod pages;
 mod view;
 

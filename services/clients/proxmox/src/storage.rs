@@ -30,7 +30,7 @@ use crate::node::Node;
 const STORAGE_LABEL: &str = "proxmox-storage";
 
 /// The label with Proxmox's name of a disk.
-const NAME_LABEL: &str = "proxmox-name";
+const NAME_LABEL: &str = ashlar_client::describe::volume::PROXMOX_NAME_LABEL;
 
 /// The label with the name of the template that a linked clone was made from.
 const PARENT_LABEL: &str = "proxmox-parent";

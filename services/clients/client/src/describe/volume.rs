@@ -11,6 +11,15 @@ use ashlar_proto::volume_claim;
 use super::spec;
 use crate::display::{format_interval, machine_name};
 
+/// The volume label that holds the name of a disk in Proxmox VE.
+pub const PROXMOX_NAME_LABEL: &str = "proxmox-name";
+
+/// Returns the name that Proxmox VE has for a volume, which is the start of the volume's own name.
+pub fn proxmox_disk(volume: &Volume) -> Option<&str> {
+    let disk = volume.spec().labels.get(PROXMOX_NAME_LABEL)?;
+    volume.display_name.strip_prefix(disk)?.starts_with('-').then_some(disk)
+}
+
 /// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
 pub fn claim(volume: &Volume) -> Option<String> {
     let claim = volume_claim(|key| volume.spec().labels.get(key).cloned())?;

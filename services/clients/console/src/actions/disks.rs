@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 use ashlar_client::devices::{Replacement, add_device};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::device_path::DevicePath;
-use ashlar_proto::short_id;
 use ashlar_proto::v1::{AddDeviceRequest, Device, DeviceHealth, Node, ScanDisksResponse};
 use maud::{Markup, html};
 use tonic::Response;
@@ -175,7 +174,7 @@ impl Action for Replace {
         let form_url =
             |_: &Node, path: &str| url::action("replace-disk", &[("device", &old.uid), ("path", path)]);
         Form {
-            title: format!("Replace device {} of node {}", short_uid(old), old.node),
+            title: format!("Replace device {} of node {}", old.path, old.node),
             parent: Link::new(&old.node, &url::node(&self.node.uid)),
             summary: format!(
                 "The new disk is added to pool `{}` first, and then the old one is removed. If the removal is \
@@ -185,8 +184,8 @@ impl Action for Replace {
             status: Some(blank_disks(&self.scan, std::slice::from_ref(&self.node), form_url)),
             confirmation: Some(Confirmation {
                 consequences: vec![FORMATTING.to_owned(), removal_consequence(old)],
-                subject: "the ID of the old device",
-                expected: short_uid(old).to_owned(),
+                subject: "the name of the node",
+                expected: old.node.clone(),
             }),
             button: "Replace device",
             command: Command::new("device replace")
@@ -207,20 +206,14 @@ impl Action for Replace {
         let new = cx.call(|channel| async { replacement.start(channel).await.map(Response::new) }).await?;
         let message = format!(
             "Device {} was added to pool {}, and the removal of device {} has started.",
-            short_uid(&new),
-            new.pool,
-            short_uid(&self.old)
+            new.path, new.pool, self.old.path
         );
         Ok(Done { url: url::node(&self.node.uid), message })
     }
 }
 
-fn short_uid(device: &Device) -> &str {
-    device.uid.get(..short_id::DIGITS_MIN).unwrap_or(&device.uid)
-}
-
 fn removal_consequence(old: &Device) -> String {
-    let mut device = format!("Device `{}` at `{}`", short_uid(old), old.path);
+    let mut device = format!("The old device at `{}`", old.path);
     if let Some(drive) = &old.drive
         && !drive.serial.is_empty()
     {

@@ -44,7 +44,7 @@ pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
             // Tells a double click from a second use of the form.
             input type="hidden" name="rendered" value=(rendered_ns);
             @if let Some(problem) = &shown.problem { (alert(problem, "problem")) }
-            p { (view::prose(&form.summary)) }
+            p { (view::sentence(cx, &form.summary)) }
             div.stack.tight id="action-status" data-live {
                 @if let Some(reason) = &shown.stale_reason {
                     (view::callout(Tone::Warning, html! { "This form may be out of date: " (view::prose(reason)) }))
@@ -66,7 +66,9 @@ pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
             }
         }
     };
-    let page = Page::new(section, &form.title, body).parent(&form.parent.label, &form.parent.url).fixed();
+    let page = Page::new(section, cx.names.apply(&form.title), body)
+        .parent(cx.names.apply(&form.parent.label), &form.parent.url)
+        .fixed();
     match &shown.problem {
         Some(problem) => page.http_status(problem.http_status()),
         None => page,

@@ -17,6 +17,7 @@ use super::origin::{self, PublicUrl};
 use crate::cluster::query;
 use crate::context::{Context, Quorum, User};
 use crate::login::Logins;
+use crate::names::Names;
 use crate::view::{self, Page, Section};
 
 /// Limit for a form. It leaves space for pasted certificates.
@@ -85,8 +86,16 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
         Ok(login) => login,
         Err(refusal) => return refusal.into_response(),
     };
-    // The page's own queries start only after this one.
-    let health = login.client.read_briefly(query::Health).await;
+    // The page's own queries start only after these.
+    let (health, volumes, trash) = tokio::join!(
+        login.client.read_briefly(query::Health),
+        login.client.read_briefly(query::Volumes),
+        login.client.read_briefly(query::Trash),
+    );
+    let names = Names::new(
+        volumes.value().map(Vec::as_slice).unwrap_or_default(),
+        trash.value().map(|trash| trash.volumes.as_slice()).unwrap_or_default(),
+    );
     let cx = Context {
         user: User::from(&*login.caller),
         now,
@@ -94,6 +103,7 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
         csrf_token: login.csrf_token,
         cluster: login.client,
         quorum: Quorum::of(&health),
+        names: Arc::new(names),
     };
     if parts.uri.path().starts_with("/actions/") && !cx.can_change() {
         let text = "Your credential cannot change the cluster. Log in with an administrator's credential.";

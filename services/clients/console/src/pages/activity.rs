@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use crate::cluster::query;
 use crate::context::Context;
+use crate::names::Names;
 use crate::view::{self, EventCategory, Page, Section};
 
 /// Limits of the lists, which keep the page small enough to poll.
@@ -36,13 +37,13 @@ enum Selection {
 }
 
 impl Filter {
-    fn matches(&self, event: &Event) -> bool {
+    fn matches(&self, names: &Names, event: &Event) -> bool {
         // The end of a loss of the quorum is its only event.
         let is_problem = EventCategory::of(event) == EventCategory::Problem || event.incident_id != 0;
         if self.show == Selection::Problems && !is_problem {
             return false;
         }
-        let message = event.message.to_lowercase();
+        let message = format!("{} {}", event.message, names.apply(&event.message)).to_lowercase();
         self.q.to_lowercase().split_whitespace().all(|word| message.contains(word))
     }
 }
@@ -53,7 +54,7 @@ pub(crate) fn routes() -> Router {
 
 async fn show(cx: Context, Query(filter): Query<Filter>) -> Response {
     let (operations, events) = tokio::join!(cx.read(query::Operations), cx.read(query::Events));
-    let operations = view::reading(&operations, "operations", |all, _| running(all, OPERATIONS_MAX));
+    let operations = view::reading(&operations, "operations", |all, _| running(&cx, all, OPERATIONS_MAX));
     let events = view::reading(&events, "events", |all, _| history(&cx, all, &filter));
     let body = html! {
         (view::card("Running operations", operations))
@@ -66,12 +67,12 @@ async fn show(cx: Context, Query(filter): Query<Filter>) -> Response {
 }
 
 /// Renders up to `shown_max` operations. Blocked ones come first, because they need attention.
-pub(super) fn running(operations: &[Operation], shown_max: usize) -> Markup {
+pub(super) fn running(cx: &Context, operations: &[Operation], shown_max: usize) -> Markup {
     let mut sorted = Vec::from_iter(operations);
     sorted.sort_by_key(|operation| operation.blocked_reason.is_empty());
     let shown = Vec::from_iter(sorted.into_iter().take(shown_max).cloned());
     html! {
-        (view::operations(&shown))
+        (view::operations(cx, &shown))
         @if operations.len() > shown_max {
             p.muted.small {
                 "And " (operations.len() - shown_max) " more. " code { "ashlar operation list" } " shows all."
@@ -94,7 +95,7 @@ fn filter_form(filter: &Filter) -> Markup {
 }
 
 fn history(cx: &Context, events: &[Event], filter: &Filter) -> Markup {
-    let mut shown = Vec::from_iter(events.iter().filter(|event| filter.matches(event)).cloned());
+    let mut shown = Vec::from_iter(events.iter().filter(|event| filter.matches(&cx.names, event)).cloned());
     if filter.q.is_empty() {
         shown = fold(&shown);
     }
@@ -126,7 +127,9 @@ mod tests {
             ..Event::default()
         };
         let matches = |query, kind| {
-            serde_urlencoded::from_str::<Filter>(query).expect("parse the filter").matches(&event(kind))
+            serde_urlencoded::from_str::<Filter>(query)
+                .expect("parse the filter")
+                .matches(&Names::default(), &event(kind))
         };
         assert!(matches("q=DOWN+alpha&show=", EventType::NodeUp));
         assert!(!matches("q=down+beta", EventType::NodeUp));

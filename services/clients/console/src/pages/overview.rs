@@ -53,14 +53,14 @@ async fn show(cx: Context) -> Response {
         cx.read(query::Operations),
         cx.read(query::Events),
     );
-    let operations = view::reading(&operations, "operations", |all, _| running(all, OPERATIONS_MAX));
+    let operations = view::reading(&operations, "operations", |all, _| running(&cx, all, OPERATIONS_MAX));
     let events = view::reading(&events, "events", |all, _| {
         let mut recent = fold(all);
         recent.truncate(EVENTS_MAX);
         view::events(&cx, &recent)
     });
     let body = html! {
-        (health_summary(&health))
+        (health_summary(&cx, &health))
         (first_step(&cx, &scope, &volumes))
         (figures(&scope, &volumes))
         (view::io_charts(&cx, &io))
@@ -90,9 +90,11 @@ fn link(label: &str, url: &str) -> Markup {
 fn subtitle(scope: &Scope) -> Markup {
     match scope {
         Scope::Project { name, .. } => html! { "Project " (name) },
-        Scope::Cluster { cluster, .. } => {
-            html! { @if let Some(cluster) = cluster.value() { "Cluster " span.mono { (cluster.uid) } } }
-        }
+        Scope::Cluster { cluster, .. } => html! {
+            @if let Some(cluster) = cluster.value() {
+                span title={ "ID " (cluster.uid) } { "Cluster of " (counted(cluster.members.len(), "node")) }
+            }
+        },
     }
 }
 
@@ -116,7 +118,7 @@ fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Ma
     html! {}
 }
 
-fn health_summary(health: &Reading<Health>) -> Markup {
+fn health_summary(cx: &Context, health: &Reading<Health>) -> Markup {
     let unknown = view::callout(Tone::Unknown, html! { strong { "Health is unknown." } });
     let Some(known) = health.value() else {
         return view::card("Health", view::reading(health, "health", |_, _| html! {}));
@@ -137,10 +139,10 @@ fn health_summary(health: &Reading<Health>) -> Markup {
     let conditions = view::reading(health, "health", |health, freshness| {
         html! {
             div.stack {
-                (view::incidents(&health.incidents, freshness))
+                (view::incidents(cx, &health.incidents, freshness))
                 details data-key="conditions" {
                     summary { (counted(total, "condition")) }
-                    (view::conditions(&health.conditions, freshness))
+                    (view::conditions(cx, &health.conditions, freshness))
                     @if total > listed { p.muted.small { "And " (total - listed) " more of the same kinds." } }
                 }
             }
@@ -284,12 +286,15 @@ mod tests {
     use std::sync::Arc;
     use std::time::SystemTime;
 
+    use ashlar_proto::v1::CredentialRole;
+
     use super::*;
 
     #[test]
     fn only_a_fresh_report_says_healthy() {
+        let cx = Context::example(CredentialRole::Viewer);
         let says_healthy =
-            |health: Reading<Health>| health_summary(&health).into_string().contains("is healthy");
+            |health: Reading<Health>| health_summary(&cx, &health).into_string().contains("is healthy");
         let value = Arc::new(Health { status: Severity::Ok.into(), ..Health::default() });
         assert!(says_healthy(Reading::Fresh(Arc::clone(&value))));
         assert!(!says_healthy(Reading::Stale {

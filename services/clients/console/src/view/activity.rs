@@ -6,7 +6,7 @@ use ashlar_proto::v1::{Event, EventType, Operation};
 use maud::{Markup, html};
 
 use super::status::{Tone, badge};
-use super::text::{capitalize, prose, time};
+use super::text::{sentence, time};
 use super::url;
 use crate::cluster::Freshness;
 use crate::context::Context;
@@ -50,17 +50,17 @@ impl EventCategory {
 }
 
 /// Renders operations with their progress, in the given order.
-pub(crate) fn operations(operations: &[Operation]) -> Markup {
+pub(crate) fn operations(cx: &Context, operations: &[Operation]) -> Markup {
     html! {
         @if operations.is_empty() {
             p.muted { "No operations are running. Rebuilds, drains, backups and restores appear here." }
         } @else {
-            ul.operations { @for running in operations { (operation(running)) } }
+            ul.operations { @for running in operations { (operation(cx, running)) } }
         }
     }
 }
 
-fn operation(operation: &Operation) -> Markup {
+fn operation(cx: &Context, operation: &Operation) -> Markup {
     let is_blocked = !operation.blocked_reason.is_empty();
     let total_bytes = operation.total_bytes.filter(|total| *total > 0);
     let done_percent = total_bytes
@@ -68,7 +68,7 @@ fn operation(operation: &Operation) -> Markup {
     html! {
         li data-key=(operation.name) {
             div.spread {
-                span { (prose(&capitalize(&operation.message))) }
+                span { (sentence(cx, &operation.message)) }
                 @if is_blocked {
                     (badge(Tone::Warning, "blocked", Freshness::Fresh))
                 } @else if let Some(remaining) = operation.remaining {
@@ -76,14 +76,14 @@ fn operation(operation: &Operation) -> Markup {
                 }
             }
             @if let Some(percent) = done_percent {
-                progress.bar.warning[is_blocked] aria-label=(operation.message) max="100"
+                progress.bar.warning[is_blocked] aria-label=(cx.names.apply(&operation.message)) max="100"
                     value=(format!("{percent:.1}")) {}
             } @else if !is_blocked {
                 div.bar.unmeasured {}
             }
             @if let Some(progress) = progress(operation) { p.muted.small { (progress) } }
             @if is_blocked {
-                p.muted.small { (prose(&capitalize(&operation.blocked_reason))) "; will resume automatically" }
+                p.muted.small { (sentence(cx, &operation.blocked_reason)) "; will resume automatically" }
             }
         }
     }
@@ -110,7 +110,7 @@ fn event(cx: &Context, event: &Event) -> Markup {
         event.r#type(),
         EventType::VolumeDeleted | EventType::VolumePurged | EventType::VolumePurgedEarly
     );
-    let message = prose(&capitalize(&event.message));
+    let message = sentence(cx, &event.message);
     html! {
         li class=(tone.class()) data-key=(event.revision) {
             (icon)

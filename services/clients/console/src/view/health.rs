@@ -7,9 +7,10 @@ use ashlar_proto::v1::{Condition, Health, Incident, ObjectReference, Severity};
 use maud::{Markup, html};
 
 use super::status::{Tone, badge};
-use super::text::{capitalize, prose};
+use super::text::{capitalize, prose, sentence};
 use super::url;
 use crate::cluster::{Freshness, Reading};
+use crate::context::Context;
 
 /// Number of objects that are shown above a remedy. The others are folded, so that the remedy stays in view.
 const UNFOLDED_MAX: usize = 3;
@@ -33,11 +34,11 @@ fn tone(severity: Severity) -> Tone {
 }
 
 /// Renders incidents in the given order, each with its cause first.
-pub(crate) fn incidents(incidents: &[Incident], freshness: Freshness) -> Markup {
-    html! { ul.conditions { @for current in incidents { (incident(current, freshness)) } } }
+pub(crate) fn incidents(cx: &Context, incidents: &[Incident], freshness: Freshness) -> Markup {
+    html! { ul.conditions { @for current in incidents { (incident(cx, current, freshness)) } } }
 }
 
-fn incident(incident: &Incident, freshness: Freshness) -> Markup {
+fn incident(cx: &Context, incident: &Incident, freshness: Freshness) -> Markup {
     let tone = if is_routine(incident) { Tone::Info } else { tone(incident.severity()) };
     html! {
         li.condition {
@@ -46,30 +47,30 @@ fn incident(incident: &Incident, freshness: Freshness) -> Markup {
                     (badge(tone, incident_label(incident), freshness))
                     @if incident.id != 0 { span.muted.small { "Incident " (incident.id) } }
                 }
-                strong { (capitalize(&incident.summary)) }
+                strong { (sentence(cx, &incident.summary)) }
             }
             div.stack.tight {
-                @if let Some(cause) = &incident.cause { (describe(cause)) }
-                @if !incident.impact.is_empty() { p { (prose(&capitalize(&incident.impact))) } }
+                @if let Some(cause) = &incident.cause { (describe(cx, cause)) }
+                @if !incident.impact.is_empty() { p { (sentence(cx, &incident.impact)) } }
                 @if !incident.activity.is_empty() { p.muted { "Ashlar " (prose(&incident.activity)) } }
-                (remedy(&incident.remedy))
+                (remedy(cx, &incident.remedy))
             }
         }
     }
 }
 
 /// Renders conditions under one heading per kind, or nothing if there are none.
-pub(crate) fn conditions(conditions: &[Condition], freshness: Freshness) -> Markup {
+pub(crate) fn conditions(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Markup {
     html! {
         @if !conditions.is_empty() {
             ul.conditions {
-                @for same_kind in conditions.chunk_by(|a, b| a.kind == b.kind) { (kind(same_kind, freshness)) }
+                @for same_kind in conditions.chunk_by(|a, b| a.kind == b.kind) { (kind(cx, same_kind, freshness)) }
             }
         }
     }
 }
 
-fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
+fn kind(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Markup {
     let first = &conditions[0];
     let (unfolded, folded) = conditions.split_at(conditions.len().min(UNFOLDED_MAX));
     html! {
@@ -79,9 +80,9 @@ fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
                 strong { (first.kind) }
             }
             div.stack.tight {
-                (causes(unfolded))
+                (causes(cx, unfolded))
                 @if !folded.is_empty() {
-                    details { summary { (folded.len()) " more" } (causes(folded)) }
+                    details { summary { (folded.len()) " more" } (causes(cx, folded)) }
                 }
             }
         }
@@ -89,30 +90,30 @@ fn kind(conditions: &[Condition], freshness: Freshness) -> Markup {
 }
 
 /// Consecutive conditions share an identical remedy.
-fn causes(conditions: &[Condition]) -> Markup {
+fn causes(cx: &Context, conditions: &[Condition]) -> Markup {
     html! {
         @for same_remedy in conditions.chunk_by(|a, b| a.remedy == b.remedy) {
-            @for condition in same_remedy { (describe(condition)) }
-            (remedy(&same_remedy[0].remedy))
+            @for condition in same_remedy { (describe(cx, condition)) }
+            (remedy(cx, &same_remedy[0].remedy))
         }
     }
 }
 
-fn describe(condition: &Condition) -> Markup {
+fn describe(cx: &Context, condition: &Condition) -> Markup {
     html! {
         p {
-            @if let Some(reference) = &condition.object { (object(reference)) ": " }
-            (prose(&condition.cause))
+            @if let Some(reference) = &condition.object { (object(cx, reference)) ": " }
+            (prose(&cx.names.apply(&condition.cause)))
         }
     }
 }
 
-fn remedy(text: &str) -> Markup {
-    html! { p.remedy { strong { "Remedy" } span { (prose(&capitalize(text))) } } }
+fn remedy(cx: &Context, text: &str) -> Markup {
+    html! { p.remedy { strong { "Remedy" } span { (sentence(cx, text)) } } }
 }
 
-fn object(object: &ObjectReference) -> Markup {
-    let name = capitalize(&object_name(object));
+fn object(cx: &Context, object: &ObjectReference) -> Markup {
+    let name = capitalize(&cx.names.apply(&object_name(object)));
     match object.r#type.as_str() {
         "volume" => html! { a href=(url::volume(&object.uid)) { (name) } },
         "node" => html! { a href=(url::node(&object.uid)) { (name) } },
@@ -122,12 +123,15 @@ fn object(object: &ObjectReference) -> Markup {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::CredentialRole;
+
     use super::*;
 
     #[test]
     fn remedy_precedes_the_folded_conditions() {
         let condition = Condition { remedy: "add a disk".to_owned(), ..Condition::default() };
-        let markup = conditions(&vec![condition; UNFOLDED_MAX + 2], Freshness::Fresh).into_string();
+        let cx = Context::example(CredentialRole::Viewer);
+        let markup = conditions(&cx, &vec![condition; UNFOLDED_MAX + 2], Freshness::Fresh).into_string();
         let (unfolded, folded) = markup.split_once("<details>").expect("some conditions are folded");
         assert_eq!(unfolded.matches("Add a disk").count(), 1);
         assert!(folded.contains("2 more"));

@@ -26,4 +26,4 @@ pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
 pub(crate) use self::states::{backup_badge, device_badge};
 pub(crate) use self::status::{Tone, badge, callout, reading};
-pub(crate) use self::text::{capitalize, prose, time};
+pub(crate) use self::text::{capitalize, prose, sentence, time};

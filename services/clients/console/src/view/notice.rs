@@ -30,7 +30,7 @@ pub(crate) fn render(cx: &Context) -> Markup {
         cx.uri.query().and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix(PARAMETER)));
     html! {
         @if let Some(text) = token.and_then(|token| verify(&cx.csrf_token, token, cx.now)) {
-            div id="done" role="status" { (callout(Tone::Info, html! { (text) })) }
+            div id="done" role="status" { (callout(Tone::Info, html! { (cx.names.apply(&text)) })) }
         }
     }
 }

@@ -27,6 +27,11 @@ pub(crate) fn prose(text: &str) -> Markup {
     }
 }
 
+/// Renders a message of the API as a sentence, with the names that users know.
+pub(crate) fn sentence(cx: &Context, message: &str) -> Markup {
+    prose(&cx.names.apply(&capitalize(message)))
+}
+
 /// Turns a message of the API, which starts in lower case, into the start of a sentence.
 pub(crate) fn capitalize(text: &str) -> String {
     let mut characters = text.chars();

@@ -62,10 +62,10 @@ pub(super) fn section(
         let body = html! {
             @for policy in sorted.iter().take(rows.limit) {
                 tr {
-                    td { strong { (describe::full_name(policy)) } }
+                    td { strong { (cx.names.apply(&describe::full_name(policy))) } }
                     td { (state_badge(policy, freshness)) }
                     td.wide-only {
-                        (describe::scope(policy))
+                        (cx.names.apply(&describe::scope(policy)))
                         div.muted { (counted(policy.volume_count as usize, "volume")) }
                     }
                     td { (describe::action(policy)) div.muted { (describe::timing(policy)) } }
@@ -131,7 +131,7 @@ pub(super) fn unprotected(
             @for object in all.unprotected_volumes.iter().take(rows.limit) {
                 @let uid = object.uid.as_str();
                 tr id={ "unprotected-" (uid) } {
-                    td { a href=(url::volume(uid)) { (object.display_name) } }
+                    td { a href=(url::volume(uid)) { (cx.names.apply(&object.display_name)) } }
                     td.nowrap { @if let Some(volume) = volumes.get(uid) { (format_bytes(volume.size_bytes)) } }
                     td {
                         @match newest.as_ref().map(|newest| newest.get(uid).and_then(|backup| backup.create_time)) {

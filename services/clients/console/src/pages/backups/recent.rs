@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use super::rows::Rows;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
+use crate::names::Names;
 use crate::view::{
     ButtonStyle, Tone, action_link, backup_badge, callout, card_with, command, empty_state, prose, reading,
     table, time, url,
@@ -36,7 +37,7 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the backups whose `VOLUME@NAME` contains `search`, newest first.
-    fn matching(&self, search: &str) -> Vec<&'a Backup> {
+    fn matching(&self, names: &Names, search: &str) -> Vec<&'a Backup> {
         let backups = |reading: &'a Reading<ListBackupsResponse>| {
             reading.value().into_iter().flat_map(|all| &all.backups)
         };
@@ -46,7 +47,7 @@ impl<'a> Sources<'a> {
             let search = search.to_lowercase();
             found.retain(|backup| {
                 let name = format!("{}/{}@{}", backup.project, backup.volume, backup.display_name);
-                name.to_lowercase().contains(&search)
+                format!("{name} {}", names.apply(&name)).to_lowercase().contains(&search)
             });
         }
         found.sort_by_key(|backup| age_key(backup));
@@ -83,7 +84,7 @@ pub(super) fn age_key(backup: &Backup) -> Reverse<Option<(i64, i32)>> {
 pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: Rows) -> Markup {
     let rows = if search.is_empty() { rows } else { rows.expanded() };
     let body = reading(sources.own, "backups", |own, freshness| {
-        let found = sources.matching(search);
+        let found = sources.matching(&cx.names, search);
         html! {
             @if is_truncated(own) || sources.all.value().is_some_and(is_truncated) {
                 (callout(Tone::Warning, prose(TRUNCATED)))
@@ -125,7 +126,7 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
         @for backup in backups {
             tr id={ "backup-" (backup.target) "-" (backup.uid) } {
                 td {
-                    @let name = naming.name(&backup.project, &backup.volume);
+                    @let name = cx.names.apply(&naming.name(&backup.project, &backup.volume));
                     @if volumes.contains_key(backup.volume_uid.as_str()) {
                         a href=(url::volume(&backup.volume_uid)) { (name) }
                     } @else {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     fn names(sources: &Sources<'_>, search: &str) -> Vec<String> {
-        Vec::from_iter(sources.matching(search).iter().map(|backup| backup.volume.clone()))
+        Vec::from_iter(sources.matching(&Names::default(), search).iter().map(|backup| backup.volume.clone()))
     }
 
     #[test]

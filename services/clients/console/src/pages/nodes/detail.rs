@@ -52,9 +52,9 @@ async fn node_page(cx: &Context, node: &Node, nodes: &Reading<Vec<Node>>) -> Pag
     let body = reading(nodes, "nodes", |_, freshness| {
         html! {
             div.stack {
-                (summary::notices(node))
-                @if !node.conditions.is_empty() { (card("Problems", conditions(&node.conditions, freshness))) }
-                @if !operations.is_empty() { (card("Operations", view::operations(&operations))) }
+                (summary::notices(&cx.names, node))
+                @if !node.conditions.is_empty() { (card("Problems", conditions(cx, &node.conditions, freshness))) }
+                @if !operations.is_empty() { (card("Operations", view::operations(cx, &operations))) }
                 (card("Device I/O", html! {
                     p.muted { "All reads and writes of this node's devices: replicas, metadata and background work." }
                     (io_charts(cx, &device_io))

@@ -29,7 +29,7 @@ pub(super) async fn show(cx: Context) -> Response {
             let text = "Create a cluster on the first node, and then join the others to it.";
             return empty_state("No nodes", text, command("ashlar cluster init"));
         }
-        html! { div.node-cards { @for node in nodes { (node_card(node, freshness, &cluster, &loads)) } } }
+        html! { div.node-cards { @for node in nodes { (node_card(&cx, node, freshness, &cluster, &loads)) } } }
     });
     let scope = Scope::All(nodes.value().map_or(&[], Vec::as_slice));
     let body = html! {
@@ -58,6 +58,7 @@ pub(super) fn limited_to_project() -> Page {
 }
 
 fn node_card(
+    cx: &Context,
     node: &Node,
     freshness: Freshness,
     cluster: &Reading<Cluster>,
@@ -76,7 +77,7 @@ fn node_card(
             }
             (summary::capacity(node))
             (load::figures(load::current(node, loads)))
-            (summary::notices(node))
+            (summary::notices(&cx.names, node))
         }
     }
 }

@@ -9,6 +9,7 @@ use ashlar_proto::v1::{Cluster, Drain, Node, Severity};
 use maud::{Markup, html};
 
 use crate::cluster::{Freshness, Reading};
+use crate::names::Names;
 use crate::view::{Tone, badge, callout, capacity_bar, prose};
 
 /// Stands for a value that was not reported, so that it is not mistaken for 0.
@@ -60,9 +61,10 @@ pub(super) fn capacity(node: &Node) -> Markup {
 }
 
 /// Says why the node is in maintenance, and how far its drain is.
-pub(super) fn notices(node: &Node) -> Markup {
-    let notice =
-        |tone, title: &str, text: &str| callout(tone, html! { strong { (title) ": " } (prose(text)) });
+pub(super) fn notices(names: &Names, node: &Node) -> Markup {
+    let notice = |tone, title: &str, text: &str| {
+        callout(tone, html! { strong { (title) ": " } (prose(&names.apply(text))) })
+    };
     html! {
         @if !node.maintenance_reason.is_empty() { (notice(Tone::Info, "Maintenance", &node.maintenance_reason)) }
         @if let Some(drain) = &node.drain {
@@ -108,7 +110,7 @@ mod tests {
             blocked_reason: "host <web1> has no other path".to_owned(),
             ..Drain::default()
         };
-        let text = notices(&Node { drain: Some(drain), ..Node::default() }).into_string();
+        let text = notices(&Names::default(), &Node { drain: Some(drain), ..Node::default() }).into_string();
         assert!(text.contains("3 GiB of replicas and 2 primaries remain"), "{text}");
         assert!(text.contains("host &lt;web1&gt; has no other path"), "{text}");
     }

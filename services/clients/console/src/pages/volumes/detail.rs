@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_client::describe::volume::is_served;
 use ashlar_client::describe::{spec as describe_spec, volume as describe};
 use ashlar_client::display::{counted, describe_population, percent};
 use ashlar_client::units::{format_bytes, format_count};
@@ -11,12 +12,13 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::selection::Selection;
-use super::status::{health_badge, is_observed};
+use super::status::health_badge;
 use super::topology_graph::Surroundings;
 use super::{attach, history, latency, topology};
 use crate::cluster::query::{self, Subject};
 use crate::cluster::{Query, Reading};
 use crate::context::Context;
+use crate::names::alias;
 use crate::view::{self, ButtonStyle, Page, Section, url};
 
 pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
@@ -31,7 +33,8 @@ pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
         }
         (_, Some(volume)) => {
             let body = sections(&cx, volume, &reading).await;
-            Page::new(Section::Volumes, &volume.display_name, body)
+            let title = alias(volume).unwrap_or_else(|| volume.display_name.clone());
+            Page::new(Section::Volumes, title, body)
                 .status(health_badge(volume.health(), reading.freshness()))
                 .subtitle(subtitle(volume))
                 .actions(actions(&cx, volume))
@@ -61,7 +64,7 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> M
         html! {
             div.stack {
                 @if !volume.conditions.is_empty() {
-                    (view::card("Conditions", view::conditions(&volume.conditions, freshness)))
+                    (view::card("Conditions", view::conditions(cx, &volume.conditions, freshness)))
                 }
                 (view::card("Data path", topology::render(volume, surroundings, freshness)))
                 (view::io_charts(cx, &statistics))
@@ -91,7 +94,7 @@ fn current<T>(reading: &Reading<T>) -> Option<&T> {
 
 /// A measurement occupies all nodes with a replica, so a volume without hosts is not measured.
 async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
-    if !is_observed(volume) {
+    if !is_served(volume) {
         return html! { p.muted { "The latency is unknown, because no primary has reported on the volume." } };
     }
     if volume.connected_host_nqns.is_empty() {
@@ -99,14 +102,16 @@ async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
             p.muted { "No host is connected. Once one sends I/O, this shows where its commands spend their time." }
         };
     }
-    view::reading(&cx.read(query::Latency { volume: volume.uid.clone() }).await, "latency", latency::render)
+    let measured = cx.read(query::Latency { volume: volume.uid.clone() }).await;
+    view::reading(&measured, "latency", |response, freshness| latency::render(&cx.names, response, freshness))
 }
 
 fn subtitle(volume: &Volume) -> Markup {
     html! {
         "Volume of " (format_bytes(volume.size_bytes))
         " with " (counted(volume.spec().replica_count as usize, "replica"))
-        @if let Some(claim) = describe::claim(volume) { " · claim " (claim) }
+        @if describe::claim(volume).is_some() { " · Kubernetes claim" }
+        @if describe::proxmox_disk(volume).is_some() { " · Proxmox VE disk" }
         @if let Some(activity) = describe::activity(volume) { " · " (activity) }
     }
 }
@@ -145,8 +150,8 @@ pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
         ("Used", Some(used)),
         ("Replicas", Some(placement)),
         ("Contents", population.map(|text| text.trim_end().to_owned())),
-        ("Origin", describe::origin(volume)),
-        ("Locality", Some(describe::locality(volume))),
+        ("Origin", describe::origin(volume).map(|text| cx.names.apply(&text))),
+        ("Locality", Some(cx.names.apply(&describe::locality(volume)))),
         ("Block size", Some(format!("{} bytes", spec.block_size))),
         ("Write cache", Some(describe_spec::write_cache(spec).to_owned())),
         ("File system", (!volume.filesystem.is_empty()).then(|| volume.filesystem.clone())),
@@ -161,10 +166,16 @@ pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
     if !spec.labels.is_empty() {
         rows.push(("Labels", labels(volume)));
     }
-    rows.push(("ID", html! { span.mono { (volume.uid) } }));
-    rows.push(("NQN", html! { span.mono { (volume.subsystem_nqn) } }));
-    rows.push(("Addresses", html! { span.mono { (volume.addresses.join(", ")) } }));
-    view::facts(rows)
+    let identifiers = vec![
+        ("Name", html! { span.mono { (volume.display_name) } }),
+        ("ID", html! { span.mono { (volume.uid) } }),
+        ("NQN", html! { span.mono { (volume.subsystem_nqn) } }),
+        ("Addresses", html! { span.mono { (volume.addresses.join(", ")) } }),
+    ];
+    html! {
+        (view::facts(rows))
+        details #identifiers { summary { "Identifiers and addresses" } (view::facts(identifiers)) }
+    }
 }
 
 fn last_scrub(cx: &Context, volume: &Volume) -> Markup {

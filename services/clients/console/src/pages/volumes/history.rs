@@ -170,7 +170,7 @@ fn snapshot_table(
             };
             tr id={ "snapshot-" (snapshot.uid) } {
                 th scope="row" {
-                    (snapshot.display_name)
+                    span title=(snapshot.display_name) { (cx.names.apply(&snapshot.display_name)) }
                     // Its name starts with `backup:`, although it is no safer than any other snapshot.
                     @if let Some(backup) = backups.iter().find(|backup| backup.snapshot_uid == snapshot.uid) {
                         span.volume-note { "the snapshot from which backup " (backup.display_name) " is made" }
@@ -181,7 +181,8 @@ fn snapshot_table(
                 td { (view::badge(tone, describe::volume::snapshot_state(snapshot), freshness)) }
                 td { @if let Some(time) = &snapshot.create_time { (view::time(cx, time)) } }
                 td.wide-only {
-                    @if snapshot.clones.is_empty() { span.muted { "none" } } @else { (snapshot.clones.join(", ")) }
+                    @if snapshot.clones.is_empty() { span.muted { "none" } }
+                    @else { (cx.names.apply(&snapshot.clones.join(", "))) }
                 }
                 @if cx.can_change() { td.volume-actions { (snapshot_actions(cx, volume, snapshot)) } }
             }

@@ -8,14 +8,15 @@ use ashlar_proto::v1::{
 use maud::{Markup, html};
 
 use crate::cluster::Freshness;
+use crate::names::Names;
 use crate::view::{self, Tone};
 
-pub(super) fn render(response: &MeasureLatencyResponse, freshness: Freshness) -> Markup {
+pub(super) fn render(names: &Names, response: &MeasureLatencyResponse, freshness: Freshness) -> Markup {
     let commands = by_operation([response.reads, response.writes, response.flushes]);
     let scale_ns = commands.iter().map(|(_, breakdown)| breakdown.total_ns).max().unwrap_or_default();
     html! {
         div.stack {
-            (verdict(&response.bottleneck.clone().unwrap_or_default(), freshness))
+            (verdict(names, &response.bottleneck.clone().unwrap_or_default(), freshness))
             @if response.backlogged {
                 p.muted { "Hosts see more: further commands wait in their connections for an unknown time." }
             }
@@ -42,7 +43,7 @@ pub(super) fn render(response: &MeasureLatencyResponse, freshness: Freshness) ->
     }
 }
 
-fn verdict(bottleneck: &Bottleneck, freshness: Freshness) -> Markup {
+fn verdict(names: &Names, bottleneck: &Bottleneck, freshness: Freshness) -> Markup {
     let (tone, label) = match bottleneck.kind() {
         BottleneckKind::Unspecified | BottleneckKind::Unknown => (Tone::Unknown, "Unknown"),
         BottleneckKind::Idle => (Tone::Neutral, "Idle"),
@@ -59,8 +60,8 @@ fn verdict(bottleneck: &Bottleneck, freshness: Freshness) -> Markup {
     html! {
         div.latency-verdict {
             (view::badge(tone, label, freshness))
-            p { (view::prose(&bottleneck.message)) }
-            @if !bottleneck.remedy.is_empty() { p.muted { (view::prose(&bottleneck.remedy)) } }
+            p { (view::prose(&names.apply(&bottleneck.message))) }
+            @if !bottleneck.remedy.is_empty() { p.muted { (view::prose(&names.apply(&bottleneck.remedy))) } }
         }
     }
 }

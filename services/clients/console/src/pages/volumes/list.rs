@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_client::describe::volume::activity;
-use ashlar_client::display::{counted, health_name, host_name};
+use ashlar_client::describe::volume::{activity, claim, is_served, replica_counts};
+use ashlar_client::display::{counted, health_name};
 use ashlar_client::units::{format_bytes, format_count, format_rate};
 use ashlar_proto::v1::{GetIoStatisticsResponse, Volume};
 use axum::response::Response;
@@ -12,10 +12,11 @@ use maud::{Markup, html};
 use super::selection::{
     Column, Direction, HEALTH_STATES, Listing, ROWS_PER_PAGE, Row, Selection, has_health, nodes_of,
 };
-use super::status::{health_badge, is_observed};
+use super::status::health_badge;
 use crate::cluster::query::{self, Subject};
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
+use crate::names;
 use crate::view::{self, ButtonStyle, Page, Section, url};
 
 pub(super) async fn page(cx: Context) -> Response {
@@ -89,7 +90,7 @@ pub(super) fn render(
                 td.num { (format_bytes(volume.size_bytes)) }
                 td.num.wide-only { (figure(volume.used_bytes.map(format_bytes))) }
                 td.num.wide-only { (figure(row.iops.map(format_rate))) }
-                td.num.wide-only { (volume.spec().replica_count) }
+                td.num.wide-only { (replica_counts(volume)) }
                 td.wide-only {
                     @if volume.primary_node.is_empty() { span.muted { "none" } } @else { (volume.primary_node) }
                 }
@@ -117,8 +118,8 @@ pub(super) fn render(
 fn name(row: &Row) -> Markup {
     html! {
         a href=(url::volume(&row.volume.uid)) { (row.title()) }
-        @if row.claim.is_some() {
-            " " span.tag { "claim" }
+        @if row.alias.is_some() {
+            " " span.tag { @if claim(row.volume).is_some() { "claim" } @else { "Proxmox VE" } }
             span.volume-note.mono { (row.volume.display_name) }
         }
     }
@@ -131,18 +132,12 @@ fn figure(text: Option<String>) -> Markup {
 fn hosts(volume: &Volume) -> Markup {
     html! {
         @match volume.connected_host_nqns.as_slice() {
-            [] if is_observed(volume) => { span.muted { "none" } }
+            [] if is_served(volume) => { span.muted { "none" } }
             [] => { span.muted { "unknown" } }
-            [nqn] => { span.volume-host title=(nqn) { (short_host_name(nqn)) } }
+            [nqn] => { span.volume-host title=(nqn) { (names::host(nqn)) } }
             all => { (counted(all.len(), "host")) }
         }
     }
-}
-
-/// Leaves out the date and the domain of an NQN, which most hosts share and which would fill the column.
-fn short_host_name(nqn: &str) -> &str {
-    let name = host_name(nqn);
-    name.split_once(':').map_or(name, |(_, rest)| rest)
 }
 
 fn heading(selection: &Selection, column: Column, label: &str) -> Markup {

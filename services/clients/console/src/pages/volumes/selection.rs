@@ -2,11 +2,11 @@
 
 use std::cmp::Ordering;
 
-use ashlar_client::describe::volume::{claim, current_rates};
+use ashlar_client::describe::volume::{current_rates, is_served};
 use ashlar_client::display::health_name;
 use ashlar_proto::v1::{GetIoStatisticsResponse, Volume, VolumeHealth};
 
-use super::status::is_observed;
+use crate::names::alias;
 use crate::view::url;
 
 pub(super) const ROWS_PER_PAGE: usize = 50;
@@ -26,7 +26,7 @@ pub(super) const HEALTH_STATES: [VolumeHealth; 5] = [
 /// A volume and the figures that are derived for its row.
 pub(super) struct Row<'a> {
     pub(super) volume: &'a Volume,
-    pub(super) claim: Option<String>,
+    pub(super) alias: Option<String>,
     /// Reads and writes per second. `None` if they are unknown.
     pub(super) iops: Option<f64>,
 }
@@ -35,12 +35,12 @@ impl<'a> Row<'a> {
     /// `statistics` must be current.
     pub(super) fn new(volume: &'a Volume, statistics: Option<&GetIoStatisticsResponse>) -> Self {
         let iops = statistics.and_then(|statistics| iops(volume, statistics));
-        Self { volume, claim: claim(volume), iops }
+        Self { volume, alias: alias(volume), iops }
     }
 
-    /// The name by which users know the volume. That of a claim's volume is generated.
+    /// The name by which users know the volume. That of a claim or a guest's disk is generated.
     pub(super) fn title(&self) -> &str {
-        self.claim.as_deref().unwrap_or(&self.volume.display_name)
+        self.alias.as_deref().unwrap_or(&self.volume.display_name)
     }
 
     fn search_text(&self) -> String {
@@ -54,7 +54,7 @@ impl<'a> Row<'a> {
 
 fn iops(volume: &Volume, statistics: &GetIoStatisticsResponse) -> Option<f64> {
     let rates = current_rates(volume, statistics)?;
-    is_observed(volume).then_some(rates.read_iops + rates.write_iops)
+    is_served(volume).then_some(rates.read_iops + rates.write_iops)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -18,6 +18,7 @@ use super::topology_graph::{Graph, HostState, PathState, Surroundings};
 use super::{attach, detail, history, latency, list, topology, trash};
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
+use crate::names::Names;
 
 const NOW_SECONDS: i64 = 1_000_000;
 
@@ -253,7 +254,7 @@ fn latency_bars_share_a_scale_and_omit_unknown_parts() {
     let reads = LatencyBreakdown { total_ns: 500, ..LatencyBreakdown::default() };
     let writes = LatencyBreakdown { total_ns: 1000, queue_ns: Some(250), device_ns: Some(750), ..reads };
     let response = MeasureLatencyResponse { reads: Some(reads), writes: Some(writes), ..Default::default() };
-    let markup = latency::render(&response, Freshness::Fresh).into_string();
+    let markup = latency::render(&Names::default(), &response, Freshness::Fresh).into_string();
     for expected in [r#"part-unknown" width="50.0%""#, r#"part-device" x="25.0%" width="75.0%""#] {
         assert!(markup.contains(expected), "{expected} in {markup}");
     }

@@ -3,16 +3,18 @@
 //! Each stage is an HTML list, which a screen reader can read and a phone can stack. The lines between the stages are
 //! SVG and repeat what the boxes say. The rows of a list have equal heights, so a line finds its box by the index.
 
-use ashlar_client::display::{counted, format_age, host_name, percent};
+use ashlar_client::describe::volume::is_served;
+use ashlar_client::display::{counted, format_age, percent};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Device, DeviceHealth, Replica, Resync, Volume};
 use maud::{Markup, html};
 
-use super::status::{health_badge, is_observed};
+use super::status::health_badge;
 use super::topology_graph::{
     Graph, Host, HostState, Path, PathState, PoolReplicas, ReplicaState, Surroundings,
 };
 use crate::cluster::Freshness;
+use crate::names;
 use crate::view::{self, Tone, url};
 
 /// More boxes would not fit a screen. The others are counted in a last box, and listed below the drawing.
@@ -80,9 +82,9 @@ struct Drawing<'a> {
 
 pub(super) fn render(volume: &Volume, surroundings: Surroundings, freshness: Freshness) -> Markup {
     let graph = Graph::new(volume, surroundings);
-    let observed = if is_observed(volume) { freshness } else { Freshness::Stale };
+    let observed = if is_served(volume) { freshness } else { Freshness::Stale };
     let drawing = Drawing { volume, surroundings, freshness: observed };
-    let no_hosts = match (volume.allow_any_host, is_observed(volume)) {
+    let no_hosts = match (volume.allow_any_host, is_served(volume)) {
         (true, true) => "Any host may connect, and none is connected",
         (true, false) => "Any host may connect",
         (false, _) => "No host has access",
@@ -194,7 +196,7 @@ impl Drawing<'_> {
         html! {
             div.topology-box {
                 p.topology-title {
-                    strong title=(host.nqn) { (host_name(host.nqn)) }
+                    strong title=(host.nqn) { (names::host(host.nqn)) }
                     (view::badge(tone, label, freshness))
                 }
                 @if !nodes.is_empty() { p.muted { "through " (nodes.join(", ")) } }
@@ -226,7 +228,6 @@ impl Drawing<'_> {
                     strong { (self.node_link(node, node)) }
                     (health_badge(self.volume.health(), freshness))
                 }
-                p.muted { "epoch " (self.volume.primary_epoch) }
             }
         }
     }

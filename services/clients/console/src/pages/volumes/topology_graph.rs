@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_client::describe::volume::is_served;
 use ashlar_proto::v1::{Connection, Device, DeviceHealth, ListConnectionsResponse, Node, Replica, Volume};
-
-use super::status::is_observed;
 
 /// What is currently known besides the volume.
 #[derive(Clone, Copy, Default)]
@@ -119,7 +118,7 @@ fn hosts<'a>(
         let is_in = |list: &[String]| list.iter().any(|listed| listed == nqn);
         let state = if is_in(&volume.revoking_host_nqns) {
             HostState::Revoking
-        } else if !is_observed(volume) {
+        } else if !is_served(volume) {
             HostState::Unknown
         } else if nodes.contains(volume.primary_node.as_str()) {
             HostState::Connected
@@ -157,7 +156,7 @@ fn paths<'a>(
     for (node, addresses) in addresses_by_node {
         let state = if surroundings.is_unreachable(node) {
             PathState::Unreachable
-        } else if !is_observed(volume) {
+        } else if !is_served(volume) {
             PathState::Unknown
         } else if node == volume.primary_node {
             PathState::Active

@@ -10,6 +10,7 @@ use maud::{Markup, html};
 use super::status::health_badge;
 use crate::cluster::{Freshness, query};
 use crate::context::Context;
+use crate::names::trashed_alias;
 use crate::view::{self, ButtonStyle, Page, Section, url};
 
 pub(super) async fn page(cx: Context) -> Response {
@@ -47,8 +48,14 @@ pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshne
         @for volume in trash.volumes.iter().rev() {
             tr id={ "trashed-" (volume.uid) } {
                 th scope="row" {
-                    (naming.name(&volume.project, &volume.display_name))
-                    @if !volume.claim.is_empty() { span.volume-note { "claim " (volume.claim) } }
+                    @let name = naming.name(&volume.project, &volume.display_name);
+                    @if let Some(alias) = trashed_alias(volume) {
+                        (alias)
+                        @if !volume.claim.is_empty() { " " span.tag { "claim" } }
+                        span.volume-note.mono { (name) }
+                    } @else {
+                        (name)
+                    }
                 }
                 td { (health_badge(volume.health(), freshness)) }
                 td.num.wide-only { (format_bytes(volume.size_bytes)) }
