@@ -1,52 +1,17 @@
 //! The forms of actions: their commands, and what happens if one is submitted late, twice or without confirmation.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::process::Command;
 
 use ashlar_tests::cluster::Cluster;
-use ashlar_tests::command::{ashlar, succeed, wait_until};
-use ashlar_tests::console::{Console, Reply, Visitor};
-use serde_json::Value;
+use ashlar_tests::command::wait_until;
+use ashlar_tests::console::Console;
 
-use super::fixture::{CREATE_VOLUME, run, volume_inputs};
-
-fn list(cluster: &Cluster, kind: &str) -> Vec<Value> {
-    let response: Value =
-        serde_json::from_str(&run(cluster, &format!("{kind} list -o json"))).expect("parse JSON");
-    response[format!("{kind}s")].as_array().cloned().unwrap_or_default()
-}
-
-/// Returns the UID of the object of a `kind` whose `field` has this `value`.
-fn uid(cluster: &Cluster, kind: &str, field: &str, value: &str) -> String {
-    let objects = list(cluster, kind);
-    let found =
-        objects.iter().find(|object| object[field] == value).and_then(|object| object["uid"].as_str());
-    found.unwrap_or_else(|| panic!("no {kind} has the {field} {value}: {objects:?}")).to_owned()
-}
+use super::fixture::{CREATE_VOLUME, list, post, run, run_shown, uid, volume_inputs};
 
 fn blank_disk(cluster: &Cluster, node: usize, name: &str) -> String {
     let path = cluster.nodes[node].directory().join(name);
     File::create_new(&path).and_then(|file| file.set_len(1 << 30)).expect("create file");
     path.display().to_string()
-}
-
-fn post(console: &Console, user: &Visitor, path: &str, fields: &BTreeMap<String, String>) -> Reply {
-    user.post(path, fields, &[("origin", &console.origin)])
-}
-
-/// Runs the command that a form shows in a shell, once the form shows `expected` in it.
-fn run_shown(cluster: &Cluster, user: &Visitor, form: &str, expected: &str) {
-    let shown = || {
-        let page = user.get(&format!("/actions/{form}")).body;
-        let (_, rest) = page.split_once("id=\"action-command\"")?.1.split_once("<code>ashlar ")?;
-        Some(rest.split_once("</code>")?.0.replace("&quot;", "\""))
-    };
-    wait_until(&format!("{form} shows {expected}"), || shown().is_some_and(|line| line.contains(expected)));
-    let line = shown().expect("form has a command");
-    let mut shell = Command::new("sh");
-    shell.arg("-c").arg(format!("\"$0\" {line}")).arg(ashlar().get_program());
-    succeed(shell.env("ASHLAR_API", cluster.nodes[0].directory().join("state/api.sock")));
 }
 
 #[test]

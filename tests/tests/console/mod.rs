@@ -5,6 +5,7 @@ mod backups;
 mod browser;
 mod failover;
 mod fixture;
+mod hosts;
 mod security;
 mod shared;
 mod views;

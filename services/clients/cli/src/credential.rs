@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::credentials::{Lifetime, Permissions, Role, fetch_all, refreshed, register, revoke};
+use ashlar_client::credentials::{
+    Lifetime, Permissions, Role, encode, fetch_all, refreshed, register, revoke,
+};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -181,7 +183,6 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
 }
 
 fn create(args: &CreateArgs) -> Outcome {
-    let action = format!("creating credential {}", args.name);
     let writing = format!("writing {}", args.file.display());
     // Create the file first, without overwriting, so that an unusable path fails before the credential is registered.
     let file = fs::File::options().write(true).create_new(true).mode(0o600).open(&args.file);
@@ -194,9 +195,7 @@ fn create(args: &CreateArgs) -> Outcome {
     let lifetime = Lifetime { ttl: args.ttl, may_outlive_creator: args.outlive_creator };
     let registered = register(&args.node, &args.name, permissions, project.as_deref(), lifetime);
     let created = registered.and_then(|(credential, contents)| {
-        let text = serde_json::to_vec_pretty(&contents);
-        let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
-        let written = file.write_all(&text).and_then(|()| file.sync_all());
+        let written = file.write_all(&encode(&contents)).and_then(|()| file.sync_all());
         written.map_err(|error| Failure::file(&writing, &error))?;
         Ok(credential)
     });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_proto::credential::Credential as CredentialFile;
+use ashlar_proto::credential::{Channel, Credential as CredentialFile};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::{
@@ -14,7 +14,7 @@ use rcgen::{CertificateParams, DnType, KeyPair};
 use tonic::Status;
 
 use crate::api::ApiArgs;
-use crate::exit::{Exit, Failure, Outcome};
+use crate::exit::Outcome;
 
 /// Set of permissions granted to a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -80,8 +80,29 @@ pub fn register(
     project: Option<&str>,
     lifetime: Lifetime,
 ) -> Outcome<(Credential, CredentialFile)> {
-    let action = &format!("creating credential {name}");
-    let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
+    node.call(&format!("creating credential {name}"), async |channel| {
+        // A request that timed out may have been committed, and its key is gone.
+        let explain = |status: Status| match Reason::from_status(&status) {
+            Some(reason @ Reason::NameTaken) => reason.status(format!(
+                "{}; if an earlier attempt left no file, first run `ashlar credential delete {name}`",
+                status.message()
+            )),
+            _ => status,
+        };
+        create(channel, name, permissions, project, lifetime).await.map_err(explain)
+    })
+}
+
+/// Like [`register`], for a caller that has a channel.
+pub async fn create(
+    channel: Channel,
+    name: &str,
+    permissions: Permissions,
+    project: Option<&str>,
+    lifetime: Lifetime,
+) -> Result<(Credential, CredentialFile), Status> {
+    let (key, certificate) =
+        generate_key(name).map_err(|error| Status::internal(format!("failed to generate a key: {error}")))?;
     let seconds = lifetime.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX));
     let mut request = CreateCredentialRequest {
         display_name: name.to_owned(),
@@ -103,18 +124,7 @@ pub fn register(
             request.volumes = volumes;
         }
     }
-    let response = node.call(action, async |channel| {
-        // A request that timed out may have been committed, and its key is gone.
-        let explain = |status: Status| match Reason::from_status(&status) {
-            Some(reason @ Reason::NameTaken) => reason.status(format!(
-                "{}; if an earlier attempt left no file, first run `ashlar credential delete {name}`",
-                status.message()
-            )),
-            _ => status,
-        };
-        let response = CredentialServiceClient::new(channel).create_credential(request).await;
-        Ok(response.map_err(explain)?.into_inner())
-    })?;
+    let response = CredentialServiceClient::new(channel).create_credential(request).await?.into_inner();
     let contents = CredentialFile {
         addresses: response.addresses,
         ca_certificate: response.ca_certificate,
@@ -122,6 +132,11 @@ pub fn register(
         key: key.serialize_pem(),
     };
     Ok((response.credential.unwrap_or_default(), contents))
+}
+
+/// Returns the contents of a credential file.
+pub fn encode(file: &CredentialFile) -> Vec<u8> {
+    serde_json::to_vec_pretty(file).expect("a credential file consists of strings")
 }
 
 /// Returns `file` with the cluster's current CA certificates and member addresses.

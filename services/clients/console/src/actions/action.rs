@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::form::{Field, Form};
+use super::downloads::Download;
+use super::form::{Field, Form, Variant};
 use super::problem::Problem;
 use super::values::Values;
 use crate::cluster::{Mode, Query, Reading};
@@ -15,6 +16,10 @@ pub(super) trait Action: Sized + Send + Sync + 'static {
 
     /// Reads the objects that the URL names. A submission reads them again.
     fn load(source: &mut Source<'_>, values: &Values) -> impl Future<Output = Result<Self, Problem>> + Send;
+
+    fn variants(&self) -> Vec<Variant> {
+        Vec::new()
+    }
 
     fn fields(&self, _now: SystemTime) -> Vec<Field> {
         Vec::new()
@@ -32,6 +37,14 @@ pub(super) trait Action: Sized + Send + Sync + 'static {
 pub(super) struct Done {
     pub(super) url: String,
     pub(super) message: String,
+    /// A file that the user gets before going to `url`.
+    pub(super) download: Option<Download>,
+}
+
+impl Done {
+    pub(super) fn new(url: String, message: String) -> Self {
+        Self { url, message, download: None }
+    }
 }
 
 /// Reads what a form depends on, and remembers whether any of it is out of date.

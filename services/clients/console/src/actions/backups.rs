@@ -87,7 +87,7 @@ impl Action for Create {
             let time = format_time(created.backups.first().and_then(|existing| existing.create_time));
             return Err(Problem::invalid("name", format!("{backup} already exists; it was taken at {time}")));
         }
-        Ok(Done { url: self.subject.url(), message: format!("{backup} has started.") })
+        Ok(Done::new(self.subject.url(), format!("{backup} has started.")))
     }
 }
 
@@ -155,6 +155,6 @@ impl Action for Restore {
         let uid = started.volume.unwrap_or_default().uid;
         wait_until_open(cx, &uid).await;
         let url = url::volume(&uid);
-        Ok(Done { url, message: format!("The restore to volume {name} has started.") })
+        Ok(Done::new(url, format!("The restore to volume {name} has started.")))
     }
 }

@@ -7,12 +7,22 @@ pub(super) struct Command {
     subcommand: &'static str,
     arguments: Vec<String>,
     options: Vec<String>,
+    next: Option<Box<Self>>,
 }
 
 impl Command {
     /// Starts with a subcommand such as `volume create`.
     pub(super) fn new(subcommand: &'static str) -> Self {
-        Self { subcommand, arguments: Vec::new(), options: Vec::new() }
+        Self { subcommand, arguments: Vec::new(), options: Vec::new(), next: None }
+    }
+
+    /// Appends a command that runs if those before it succeed.
+    pub(super) fn and_then(mut self, last: Self) -> Self {
+        let next = match self.next.take() {
+            Some(next) => next.and_then(last),
+            None => last,
+        };
+        Self { next: Some(Box::new(next)), ..self }
     }
 
     /// Adds a positional argument. It never becomes an option, although a link can fill in its value.
@@ -50,7 +60,10 @@ impl fmt::Display for Command {
             let word = word.replace(char::is_control, "\u{fffd}");
             write!(f, " {}", shlex::try_quote(&word).expect("NUL is a control character"))?;
         }
-        Ok(())
+        match &self.next {
+            Some(next) => write!(f, " && {next}"),
+            None => Ok(()),
+        }
     }
 }
 

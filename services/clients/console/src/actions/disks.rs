@@ -141,7 +141,7 @@ impl Action for Add {
         let device =
             cx.call(|channel| async { add_device(channel, request).await.map(Response::new) }).await?;
         let message = format!("The disk was added to pool {} of node {}.", device.pool, node.display_name);
-        Ok(Done { url: url::node(&node.uid), message })
+        Ok(Done::new(url::node(&node.uid), message))
     }
 }
 
@@ -208,7 +208,7 @@ impl Action for Replace {
             "Device {} was added to pool {}, and the removal of device {} has started.",
             new.path, new.pool, self.old.path
         );
-        Ok(Done { url: url::node(&self.node.uid), message })
+        Ok(Done::new(url::node(&self.node.uid), message))
     }
 }
 

@@ -35,6 +35,12 @@ impl Link {
     }
 }
 
+/// One of several forms for the same task, such as those for S3 and for a directory.
+pub(super) struct Variant {
+    pub(super) link: Link,
+    pub(super) is_current: bool,
+}
+
 pub(super) struct Confirmation {
     /// Sentences that depend neither on the fields nor on the clock, because any change voids the confirmation.
     pub(super) consequences: Vec<String>,

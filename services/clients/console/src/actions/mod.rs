@@ -7,7 +7,9 @@ mod action;
 mod backups;
 mod command;
 mod disks;
+mod downloads;
 mod form;
+mod hosts;
 mod nodes;
 mod page;
 mod problem;
@@ -19,14 +21,16 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Form, Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{MethodRouter, get};
+use futures_util::TryFutureExt as _;
 
 use self::action::{Action, Done, Source};
+use self::downloads::Downloads;
 use self::problem::Problem;
 use self::submissions::{Submission, Submissions};
 use self::values::{PREVIEW, Values};
@@ -40,7 +44,15 @@ const LOAD_INTERVAL: Duration = Duration::from_millis(250);
 
 type Parameters = BTreeMap<String, String>;
 
+/// What all sessions share.
+#[derive(Clone, Default)]
+struct Shared {
+    submissions: Arc<Submissions>,
+    downloads: Arc<Downloads>,
+}
+
 pub(crate) fn routes() -> Router {
+    let shared = Shared::default();
     Router::new()
         .route("/actions/create-volume", handlers::<volumes::Create>())
         .route("/actions/resize-volume", handlers::<volumes::Resize>())
@@ -57,10 +69,15 @@ pub(crate) fn routes() -> Router {
         .route("/actions/end-maintenance", handlers::<nodes::EndMaintenance>())
         .route("/actions/drain-node", handlers::<nodes::Drain>())
         .route("/actions/uncordon-node", handlers::<nodes::Uncordon>())
-        .with_state(Arc::new(Submissions::default()))
+        .route("/actions/add-host", handlers::<hosts::Add>())
+        .route("/actions/allow-host", handlers::<hosts::Allow>())
+        .route("/actions/grant-host", handlers::<hosts::Grant>())
+        .route("/actions/revoke-host", handlers::<hosts::Revoke>())
+        .with_state(shared.clone())
+        .merge(downloads::routes(shared.downloads))
 }
 
-fn handlers<A: Action>() -> MethodRouter<Arc<Submissions>> {
+fn handlers<A: Action>() -> MethodRouter<Shared> {
     get(open::<A>).post(submit::<A>)
 }
 
@@ -70,7 +87,7 @@ async fn open<A: Action>(cx: Context, Query(query): Query<Parameters>) -> Respon
 
 async fn submit<A: Action>(
     cx: Context,
-    State(submissions): State<Arc<Submissions>>,
+    State(Shared { submissions, downloads }): State<Shared>,
     Query(query): Query<Parameters>,
     Form(body): Form<Parameters>,
 ) -> Response {
@@ -80,8 +97,13 @@ async fn submit<A: Action>(
     }
     // A project counts as one user, because its administrators can create more credentials.
     let user = cx.user.project.as_ref().map_or_else(|| cx.user.name.clone(), |project| format!("{project}/"));
-    let submission = Submission { user, path: cx.uri.path().to_owned(), values: values.clone() };
-    match submissions.run_once(submission, cx.now, perform::<A>(cx.clone(), values.clone())).await {
+    let submission =
+        Submission { user: user.clone(), path: cx.uri.path().to_owned(), values: values.clone() };
+    let session = cx.csrf_token.clone();
+    // A repeated submission leads to the same download, and no submission keeps a copy of the file.
+    let work = perform::<A>(cx.clone(), values.clone())
+        .map_ok(move |done| downloads.hold(user, session, SystemTime::now(), done));
+    match submissions.run_once(submission, cx.now, work).await {
         Ok(done) => Redirect::to(&notice::attach(&cx, &done.url, &done.message)).into_response(),
         Err(problem) => show::<A>(&cx, values, Some(problem)).await,
     }
@@ -96,6 +118,7 @@ async fn show<A: Action>(cx: &Context, mut values: Values, problem: Option<Probl
             form::fill_defaults(&fields, &mut values);
             let shown = page::Shown {
                 form: action.form(cx, &values),
+                variants: action.variants(),
                 fields,
                 values,
                 problem,

@@ -110,7 +110,7 @@ impl Action for StartMaintenance {
             if blockers.is_empty() {
                 let message =
                     format!("Node {} is in maintenance, and can be stopped.", self.node.display_name);
-                return Ok(Done { url: url::node(&self.node.uid), message });
+                return Ok(Done::new(url::node(&self.node.uid), message));
             }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         }
@@ -150,7 +150,7 @@ impl Action for EndMaintenance {
         let request = EndMaintenanceRequest { name: self.node.name.clone() };
         cx.call(|channel| async { NodeServiceClient::new(channel).end_maintenance(request).await }).await?;
         let message = format!("The maintenance of node {} has ended.", self.node.display_name);
-        Ok(Done { url: url::node(&self.node.uid), message })
+        Ok(Done::new(url::node(&self.node.uid), message))
     }
 }
 
@@ -196,7 +196,7 @@ impl Action for Drain {
         let request = DrainNodeRequest { name: self.node.name.clone(), force: false };
         cx.call(|channel| async { NodeServiceClient::new(channel).drain_node(request).await }).await?;
         let message = format!("The drain of node {} has started.", self.node.display_name);
-        Ok(Done { url: url::node(&self.node.uid), message })
+        Ok(Done::new(url::node(&self.node.uid), message))
     }
 }
 
@@ -228,6 +228,6 @@ impl Action for Uncordon {
         let request = UncordonNodeRequest { name: self.node.name.clone() };
         cx.call(|channel| async { NodeServiceClient::new(channel).uncordon_node(request).await }).await?;
         let message = format!("Node {} was uncordoned.", self.node.display_name);
-        Ok(Done { url: url::node(&self.node.uid), message })
+        Ok(Done::new(url::node(&self.node.uid), message))
     }
 }

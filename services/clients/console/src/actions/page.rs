@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use maud::{Markup, html};
 
-use super::form::{Confirmation, Field, Form, Input};
+use super::form::{Confirmation, Field, Form, Input, Variant};
 use super::problem::Problem;
 use super::values::{CONFIRM, PREVIEW, REVIEWED, Values};
 use crate::context::Context;
@@ -13,6 +13,7 @@ use crate::view::{self, ButtonStyle, Page, Section, Tone};
 /// A form in its current state.
 pub(super) struct Shown {
     pub(super) form: Form,
+    pub(super) variants: Vec<Variant>,
     pub(super) fields: Vec<Field>,
     pub(super) values: Values,
     pub(super) problem: Option<Problem>,
@@ -44,6 +45,7 @@ pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
             // Tells a double click from a second use of the form.
             input type="hidden" name="rendered" value=(rendered_ns);
             @if let Some(problem) = &shown.problem { (alert(problem, "problem")) }
+            (variants(&shown.variants))
             p { (view::sentence(cx, &form.summary)) }
             div.stack.tight id="action-status" data-live {
                 @if let Some(reason) = &shown.stale_reason {
@@ -86,6 +88,18 @@ pub(super) fn without_form(section: Section, cause: &Problem, submission: Option
     };
     let status = submission.unwrap_or(cause).http_status();
     Page::new(section, "This action is not available", body).fixed().http_status(status)
+}
+
+fn variants(variants: &[Variant]) -> Markup {
+    html! {
+        @if !variants.is_empty() {
+            nav.action-variants aria-label="Variants of this form" {
+                @for Variant { link, is_current } in variants {
+                    a href=(link.url) aria-current=[is_current.then_some("page")] { (link.label) }
+                }
+            }
+        }
+    }
 }
 
 fn alert(problem: &Problem, id: &str) -> Markup {

@@ -32,6 +32,19 @@ impl Problem {
         Self::Invalid { field, message: message.to_string() }
     }
 
+    /// For the field `name`. `object` is a kind and a name, such as "Target offsite".
+    pub(super) fn name_taken(object: &str) -> Self {
+        Self::invalid("name", format!("{object} already exists; choose another name"))
+    }
+
+    /// Converts the error of a call that creates `object`. For a name that is taken, the API suggests a CLI option.
+    pub(super) fn of_creation(status: Status, object: &str) -> Self {
+        match Reason::from_status(&status) {
+            Some(Reason::NameTaken) => Self::name_taken(object),
+            _ => status.into(),
+        }
+    }
+
     pub(super) fn heading(&self) -> &'static str {
         match self {
             Self::Invalid { .. } => "Check your input",

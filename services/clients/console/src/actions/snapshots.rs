@@ -86,7 +86,7 @@ impl Action for Create {
                 format!("{snapshot} already exists; it was taken at {time}"),
             ));
         }
-        Ok(Done { url: self.subject.url(), message: format!("{snapshot} was taken.") })
+        Ok(Done::new(self.subject.url(), format!("{snapshot} was taken.")))
     }
 }
 
@@ -166,7 +166,7 @@ impl Action for CreateClone {
         }
         let volume = created.volume.unwrap_or_default();
         wait_until_open(cx, &volume.uid).await;
-        Ok(Done { url: url::volume(&volume.uid), message: format!("Clone {name} was created.") })
+        Ok(Done::new(url::volume(&volume.uid), format!("Clone {name} was created.")))
     }
 }
 
@@ -227,7 +227,7 @@ impl Action for Revert {
             "The revert of volume {} to snapshot {} has started.",
             self.subject.name, self.snapshot.display_name
         );
-        Ok(Done { url: self.subject.url(), message })
+        Ok(Done::new(self.subject.url(), message))
     }
 }
 

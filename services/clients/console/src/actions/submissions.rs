@@ -109,7 +109,7 @@ mod tests {
     }
 
     fn done(message: &str) -> Outcome {
-        Ok(Done { url: String::new(), message: message.to_owned() })
+        Ok(Done::new(String::new(), message.to_owned()))
     }
 
     #[tokio::test]

@@ -108,7 +108,7 @@ impl Action for Create {
             .call(|channel| async { VolumeServiceClient::new(channel).create_volume(request).await })
             .await?;
         let volume = created.volume.unwrap_or_default();
-        Ok(Done { url: url::volume(&volume.uid), message: format!("Volume {name} was created.") })
+        Ok(Done::new(url::volume(&volume.uid), format!("Volume {name} was created.")))
     }
 }
 
@@ -163,7 +163,7 @@ impl Action for Resize {
             })
             .await?;
         let message = format!("Volume {name} was resized to {}.", format_bytes(resized.size_bytes));
-        Ok(Done { url: self.subject.url(), message })
+        Ok(Done::new(self.subject.url(), message))
     }
 }
 
@@ -208,11 +208,11 @@ impl Action for Delete {
             .await?;
         if deleted.trashed_as.is_empty() {
             let message = format!("Volume {name} was deleted permanently.");
-            return Ok(Done { url: "/volumes".to_owned(), message });
+            return Ok(Done::new("/volumes".to_owned(), message));
         }
         // The primary opens a volume again when it enters the trash.
         wait_until_open(cx, &volume.uid).await;
-        Ok(Done { url: "/trash".to_owned(), message: format!("Volume {name} was moved to the trash.") })
+        Ok(Done::new("/trash".to_owned(), format!("Volume {name} was moved to the trash.")))
     }
 }
 
@@ -314,7 +314,7 @@ impl Action for Undelete {
         if response.became_thin {
             message += &format!(" {}.", capitalize(&lost_reservation(&name)));
         }
-        Ok(Done { url: url::volume(&self.volume.uid), message })
+        Ok(Done::new(url::volume(&self.volume.uid), message))
     }
 }
 

@@ -4,6 +4,7 @@ mod answer;
 mod cache;
 mod client;
 mod entry;
+pub(crate) mod host_access;
 mod identity;
 mod members;
 pub(crate) mod query;
@@ -11,7 +12,7 @@ mod reading;
 mod standby;
 mod verified;
 
-pub(crate) use self::client::{CallerError, Client, Cluster, Mode, expiry_of};
+pub(crate) use self::client::{CallerError, Client, Cluster, LOCAL_USER, Mode, expiry_of};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::query::Query;
 pub(crate) use self::reading::{Freshness, Reading};

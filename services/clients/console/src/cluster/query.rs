@@ -435,6 +435,24 @@ impl Query for Connections {
     }
 }
 
+/// The credentials with which hosts attach volumes, including those that have recently expired.
+#[derive(Debug, Clone)]
+pub(crate) struct HostCredentials;
+
+impl Query for HostCredentials {
+    type Output = Vec<v1::Credential>;
+
+    const PACE: Pace = SETTLED;
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        let request = v1::ListCredentialsRequest {};
+        let mut all =
+            CredentialServiceClient::new(channel).list_credentials(request).await?.into_inner().credentials;
+        all.retain(|credential| credential.role() == v1::CredentialRole::Host);
+        Ok(Basis::Quorum.of(all))
+    }
+}
+
 /// The usable disks. Each scan opens the disks of all nodes and is recorded in the audit log.
 #[derive(Debug, Clone)]
 pub(crate) struct Disks;

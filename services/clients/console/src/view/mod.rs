@@ -7,6 +7,7 @@ mod activity;
 mod chart;
 mod components;
 mod health;
+mod hosts;
 mod icon;
 mod io;
 mod layout;
@@ -22,6 +23,7 @@ pub(crate) use self::components::{
     submit_button, table, usage_bar,
 };
 pub(crate) use self::health::{conditions, health_badge, incidents};
+pub(crate) use self::hosts::attach_command;
 pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
 pub(crate) use self::states::{backup_badge, device_badge};

@@ -18,36 +18,19 @@ pub(super) fn render(volume: &Volume) -> Markup {
         );
         return html! { p { (view::prose(&text)) } };
     }
-    let name = argument(volume);
-    // A write-protected volume cannot be formatted.
-    let option = if volume.read_only { "--read-only" } else { "--mkfs" };
-    let attach = format!("ashlar volume attach {name} --mount /data {option}");
-    let connect = format!("ashlar volume connect {name}");
+    let connect = format!("ashlar volume connect {}", argument(volume));
     html! {
         div.stack.attach {
             div {
-                h3 { "On a storage node" }
                 p.muted {
-                    "Run this as root. The volume is mounted again after a reboot."
+                    "Run this as root on a storage node, or on a host with a credential for the volume. The volume is "
+                    "mounted again after a reboot."
                     @if !volume.read_only { " It is formatted only if it is blank." }
                 }
-                (view::command(&attach))
-            }
-            details #attach-host {
-                summary { "On another Linux host" }
-                p.muted {
-                    (view::prose("On a node, create a credential for the host's NQN (`ashlar host nqn`):"))
-                }
-                (view::command(&format!("ashlar credential create HOST host.json --host NQN --volume {name}")))
-                p.muted { "Copy the file to the host, and run there as root:" }
-                (view::command(&format!("{attach} --api host.json")))
+                (view::command(&view::attach_command(volume)))
             }
             details #attach-nvme {
                 summary { "With nvme-cli only" }
-                @if !volume.allow_any_host {
-                    p.muted { (view::prose("Grant access to the NQN in the host's `/etc/nvme/hostnqn`:")) }
-                    (view::command(&format!("ashlar volume grant {name} NQN")))
-                }
                 p.muted { (view::prose("Print one `nvme connect` command for each path, and run those on the host:")) }
                 @if volume.allow_any_host {
                     (view::command(&connect))

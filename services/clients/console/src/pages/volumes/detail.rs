@@ -14,7 +14,7 @@ use maud::{Markup, html};
 use super::selection::Selection;
 use super::status::health_badge;
 use super::topology_graph::Surroundings;
-use super::{attach, history, latency, topology};
+use super::{attach, history, hosts, latency, topology};
 use crate::cluster::query::{self, Subject};
 use crate::cluster::{Query, Reading};
 use crate::context::Context;
@@ -45,10 +45,11 @@ pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
 
 async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> Markup {
     let uid = || volume.uid.clone();
-    let (nodes, devices, connections, statistics, snapshots, backups, latency) = tokio::join!(
+    let (nodes, devices, connections, credentials, statistics, snapshots, backups, latency) = tokio::join!(
         read_if_visible(cx, query::Nodes),
         read_if_visible(cx, query::Devices),
         cx.read(query::Connections),
+        cx.read(query::HostCredentials),
         cx.read(query::IoStatistics { subject: Subject::Volume(uid()) }),
         cx.read(query::Snapshots { volume: uid() }),
         cx.read(query::OwnBackups),
@@ -60,6 +61,7 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> M
         devices: devices.as_ref().and_then(current).map(Vec::as_slice).unwrap_or_default(),
         connections: current(&connections),
     };
+    let host_sources = hosts::Sources { credentials: &credentials, connections: current(&connections) };
     view::reading(reading, "volume", |volume, freshness| {
         html! {
             div.stack {
@@ -67,6 +69,7 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> M
                     (view::card("Conditions", view::conditions(cx, &volume.conditions, freshness)))
                 }
                 (view::card("Data path", topology::render(volume, surroundings, freshness)))
+                (hosts::card(cx, volume, &host_sources, freshness))
                 (view::io_charts(cx, &statistics))
                 div.grid-2 {
                     (view::card("Details", facts(cx, volume)))

@@ -3,6 +3,7 @@
 mod attach;
 mod detail;
 mod history;
+mod hosts;
 mod latency;
 mod list;
 mod selection;

@@ -15,7 +15,7 @@ use prost_types::Timestamp;
 
 use super::selection::{Column, Row, Selection};
 use super::topology_graph::{Graph, HostState, PathState, Surroundings};
-use super::{attach, detail, history, latency, list, topology, trash};
+use super::{attach, detail, history, hosts, latency, list, topology, trash};
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
 use crate::names::Names;
@@ -333,6 +333,35 @@ fn old_snapshots_are_listed_on_request() {
     assert!(render_history(&cx, snapshots, Vec::new()).contains("snapshot-uid-s29"));
 }
 
+fn render_hosts(cx: &Context, volume: &Volume, connections: Option<&ListConnectionsResponse>) -> String {
+    let sources = hosts::Sources { credentials: &Reading::Fresh(Arc::default()), connections };
+    hosts::card(cx, volume, &sources, Freshness::Fresh).into_string()
+}
+
+#[test]
+fn host_shows_its_own_paths_and_not_the_nqn_of_its_attachment() {
+    let nqn = "nqn.2026-01.io.ashlar:host.web1.0123.secret";
+    let connection = |node: &str, volume: &str| Connection {
+        node: node.to_owned(),
+        host_nqn: nqn.to_owned(),
+        subsystem_nqn: format!("nqn.{volume}"),
+        ..Connection::default()
+    };
+    let connections = vec![connection("b", "db"), connection("a", "db"), connection("c", "logs")];
+    let all = ListConnectionsResponse { connections, unreachable_nodes: Vec::new() };
+    let cx = context(CredentialRole::Admin);
+    let markup = render_hosts(&cx, &with_host(nqn), Some(&all));
+    for expected in ["Active</span></span> node a", "Standby</span></span> node b", "host=web1"] {
+        assert!(markup.contains(expected), "{expected} in {markup}");
+    }
+    assert!(!markup.contains("node c") && !markup.contains("secret"), "{markup}");
+    let silent = ListConnectionsResponse { connections: Vec::new(), unreachable_nodes: vec!["a".to_owned()] };
+    for connections in [None, Some(&silent)] {
+        let markup = render_hosts(&cx, &with_host(nqn), connections);
+        assert!(markup.contains("unknown") && !markup.contains("not connected"), "{markup}");
+    }
+}
+
 #[test]
 fn viewers_see_no_actions() {
     let trash = ListTrashResponse { volumes: vec![TrashedVolume::default()], ..ListTrashResponse::default() };
@@ -342,11 +371,12 @@ fn viewers_see_no_actions() {
             detail::actions(&cx, &volume("db")).into_string(),
             render_history(&cx, vec![snapshot("daily", 1)], vec![backup("daily")]),
             trash::render(&cx, &trash, Freshness::Fresh).into_string(),
+            render_hosts(&cx, &with_host("nqn.web"), None),
         ];
         parts.map(|markup| markup.contains("/actions/"))
     };
-    assert_eq!(offers_actions(CredentialRole::Admin), [true; 3]);
-    assert_eq!(offers_actions(CredentialRole::Viewer), [false; 3]);
+    assert_eq!(offers_actions(CredentialRole::Admin), [true; 4]);
+    assert_eq!(offers_actions(CredentialRole::Viewer), [false; 4]);
 }
 
 #[test]
@@ -355,7 +385,7 @@ fn attach_commands_fit_the_volume() {
     let markup = render(Volume { project: "shop".to_owned(), ..volume("db") });
     assert!(markup.contains("ashlar volume attach shop/db --mount /data --mkfs"), "{markup}");
     assert!(!render(Volume { read_only: true, ..volume("db") }).contains("--mkfs"));
-    assert!(!render(Volume { allow_any_host: true, ..volume("db") }).contains("volume grant"));
+    assert!(!render(Volume { allow_any_host: true, ..volume("db") }).contains("--host"));
     assert!(!render(claimed("pvc-1")).contains("ashlar volume"));
     let standby = VolumePopulation { r#type: PopulationType::Standby.into(), ..VolumePopulation::default() };
     assert!(!render(Volume { population: Some(standby), ..volume("db") }).contains("ashlar volume"));

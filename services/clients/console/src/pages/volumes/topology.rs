@@ -87,7 +87,7 @@ pub(super) fn render(volume: &Volume, surroundings: Surroundings, freshness: Fre
     let no_hosts = match (volume.allow_any_host, is_served(volume)) {
         (true, true) => "Any host may connect, and none is connected",
         (true, false) => "Any host may connect",
-        (false, _) => "No host has access",
+        (false, _) => "No host is attached",
     };
     let primary = (!volume.primary_node.is_empty()).then(|| drawing.primary(freshness));
     let hosts = Stage::new("Hosts", graph.hosts.iter().map(|host| drawing.host(host, freshness)), no_hosts);
