@@ -6,7 +6,9 @@ use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::wait_until;
 use ashlar_tests::console::Console;
 
-use super::fixture::{CREATE_VOLUME, list, post, run, run_shown, uid, volume_inputs};
+use super::fixture::{
+    CREATE_VOLUME, button, create_volume, list, post, refusal, run, run_shown, uid, volume_inputs,
+};
 
 fn blank_disk(cluster: &Cluster, node: usize, name: &str) -> String {
     let path = cluster.nodes[node].directory().join(name);
@@ -138,4 +140,35 @@ fn missing_device_is_replaced() {
     wait_until("the device is gone", || list(&cluster, "device").iter().all(|each| each["uid"] != device));
     assert_eq!(uid(&cluster, "device", "pool", "second"), uid(&cluster, "device", "path", &new));
     cluster.wait_until_healthy("db");
+}
+
+#[test]
+fn snapshot_is_deleted_without_its_group_and_backup_without_its_successor() {
+    let cluster = Cluster::start(1);
+    let target = tempfile::tempdir().expect("create directory");
+    run(&cluster, &format!("backup target add offsite {}", target.path().display()));
+    let page = format!("/volumes/{}", create_volume(&cluster, "db", "--replicas 1"));
+    let logs = create_volume(&cluster, "logs", "--replicas 1");
+    run(&cluster, "snapshot create db@both logs@both");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+
+    let form = button(&user, &page, "delete-snapshot");
+    assert!(refusal(&console, &user, &form, &[("confirm", "db")], 422).contains("the group is incomplete"));
+    user.submit(&form, &[("confirm", "both")]);
+    assert_eq!(user.get(&form).status, 404);
+    let remaining = uid(&cluster, "snapshot", "volume", "logs");
+    run_shown(&cluster, &user, &format!("delete-snapshot?volume={logs}&snapshot={remaining}"), "logs@both");
+    assert!(list(&cluster, "snapshot").is_empty());
+
+    run(&cluster, "backup create db@first");
+    let first = button(&user, &page, "delete-backup");
+    user.wait_for(&first, "no other complete backup");
+    run(&cluster, "backup create db@second");
+    wait_until("the form knows the other backup", || !user.get(&first).body.contains("no other complete"));
+    user.submit(&first, &[("confirm", "first")]);
+    run(&cluster, "backup verify db@second");
+    let second = button(&user, "/backups", "delete-backup");
+    run_shown(&cluster, &user, second.trim_start_matches("/actions/"), "--target offsite");
+    assert!(list(&cluster, "backup").is_empty());
 }

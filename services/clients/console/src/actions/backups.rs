@@ -1,4 +1,4 @@
-//! Backs up volumes, and restores backups as new volumes.
+//! Backs up volumes, restores backups as new volumes, and deletes backups.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -6,19 +6,23 @@ use std::time::SystemTime;
 use ashlar_client::display::format_time;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
-use ashlar_proto::v1::{Backup, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest};
+use ashlar_proto::v1::{
+    Backup, BackupState, CreateBackupRequest, CreateVolumeRequest, DeleteBackupRequest, ListBackupsResponse,
+    RestoreBackupRequest,
+};
+use maud::{Markup, html};
 
 use super::action::{Action, Done, Source};
 use super::command::Command;
-use super::form::{Choice, Field, Form, Link};
+use super::form::{Choice, Confirmation, Field, Form, Link};
 use super::problem::Problem;
 use super::projects::{NamedVolume, Projects};
 use super::snapshots::name_field;
 use super::values::Values;
 use super::volumes::wait_until_open;
-use crate::cluster::query;
+use crate::cluster::{Reading, query};
 use crate::context::Context;
-use crate::view::{Section, url};
+use crate::view::{self, Section, Tone, url};
 
 pub(super) struct Create {
     subject: NamedVolume,
@@ -156,5 +160,84 @@ impl Action for Restore {
         wait_until_open(cx, &uid).await;
         let url = url::volume(&uid);
         Ok(Done::new(url, format!("The restore to volume {name} has started.")))
+    }
+}
+
+pub(super) struct Delete {
+    backup: Arc<Backup>,
+    /// `VOLUME@NAME`.
+    name: String,
+    own_backups: Reading<ListBackupsResponse>,
+}
+
+impl Delete {
+    fn status(&self) -> Markup {
+        view::reading(&self.own_backups, "other backups", |own, _| {
+            let is_alternative = |other: &Backup| {
+                other.volume_uid == self.backup.volume_uid
+                    && other.name != self.backup.name
+                    && other.state() == BackupState::Complete
+            };
+            html! {
+                @if own.next_page_token.is_empty() && !own.backups.iter().any(is_alternative) {
+                    (view::callout(Tone::Warning, html! { "The cluster has no other complete backup of this volume." }))
+                }
+            }
+        })
+    }
+}
+
+impl Action for Delete {
+    const SECTION: Section = Section::Backups;
+
+    async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
+        let backup = source.require(query::Backup { name: values.identifier("backup")? }).await?;
+        let volume = Projects::load(source).await?.spell(&backup.project, &backup.volume);
+        let name = format!("{volume}@{}", backup.display_name);
+        Ok(Self { backup, name, own_backups: source.optional(query::OwnBackups).await })
+    }
+
+    fn form(&self, _cx: &Context, _values: &Values) -> Form {
+        let backup = &self.backup;
+        let mut consequences = vec![format!(
+            "Backup `{}` of {} is deleted permanently from target `{}`.",
+            self.name,
+            format_time(backup.create_time),
+            backup.target
+        )];
+        if backup.state() == BackupState::Pending {
+            consequences.push("Its upload is canceled.".to_owned());
+        }
+        if backup.group_size > 1 {
+            consequences.push(
+                "It was made together with backups of other volumes. Those remain, but the group is incomplete."
+                    .to_owned(),
+            );
+        }
+        Form {
+            title: format!("Delete backup {}", self.name),
+            parent: Link::new("Backups", "/backups"),
+            summary:
+                "Other backups are not affected, including later ones. The data that none of them needs is \
+                      deleted in the background."
+                    .to_owned(),
+            status: Some(self.status()),
+            confirmation: Some(Confirmation {
+                consequences,
+                subject: "the name of the backup",
+                expected: backup.display_name.clone(),
+            }),
+            button: "Delete backup",
+            command: Command::new("backup delete")
+                .argument(&backup.uid)
+                .option("--target", &backup.target)
+                .flag("--yes"),
+        }
+    }
+
+    async fn run(&self, cx: &Context, _values: &Values) -> Result<Done, Problem> {
+        let request = DeleteBackupRequest { name: self.backup.name.clone() };
+        cx.call(|channel| async { BackupServiceClient::new(channel).delete_backup(request).await }).await?;
+        Ok(Done::new("/backups".to_owned(), format!("Backup {} was deleted.", self.name)))
     }
 }

@@ -69,6 +69,8 @@ pub(crate) fn routes() -> Router {
         .route("/actions/end-maintenance", handlers::<nodes::EndMaintenance>())
         .route("/actions/drain-node", handlers::<nodes::Drain>())
         .route("/actions/uncordon-node", handlers::<nodes::Uncordon>())
+        .route("/actions/delete-snapshot", handlers::<snapshots::Delete>())
+        .route("/actions/delete-backup", handlers::<backups::Delete>())
         .route("/actions/add-host", handlers::<hosts::Add>())
         .route("/actions/allow-host", handlers::<hosts::Allow>())
         .route("/actions/grant-host", handlers::<hosts::Grant>())

@@ -1,4 +1,4 @@
-//! Takes snapshots, clones them, and reverts volumes to them.
+//! Takes, clones and deletes snapshots, and reverts volumes to them.
 
 use std::time::SystemTime;
 
@@ -6,8 +6,8 @@ use ashlar_client::display::format_time;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, RevertVolumeRequest, Snapshot,
-    SnapshotState, Volume,
+    CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteSnapshotRequest,
+    RevertVolumeRequest, Snapshot, SnapshotState, Volume,
 };
 
 use super::action::{Action, Done, Source};
@@ -20,6 +20,9 @@ use super::volumes::{list_hosts, wait_until_open};
 use crate::cluster::query;
 use crate::context::Context;
 use crate::view::{Section, url};
+
+/// Starts the name of a snapshot from which backups are made. Users cannot choose such a name.
+const BACKUP_PREFIX: &str = "backup:";
 
 /// The field for the name of a new snapshot or backup, which suggests one from the time in UTC.
 pub(super) fn name_field(now: SystemTime) -> Field {
@@ -35,6 +38,13 @@ async fn ready_snapshots(source: &mut Source<'_>, volume: &Volume) -> Result<Vec
     let mut ready = Vec::from_iter(all.iter().filter(|each| each.state() == SnapshotState::Ready).cloned());
     ready.sort_by_key(|snapshot| snapshot.create_time.map(|time| (time.seconds, time.nanos)));
     Ok(ready)
+}
+
+fn find_snapshot(subject: &NamedVolume, snapshots: &[Snapshot], uid: &str) -> Result<Snapshot, Problem> {
+    let found = snapshots.iter().find(|snapshot| snapshot.uid == uid).cloned();
+    found.ok_or_else(|| {
+        Problem::NotFound(format!("Volume {} has no snapshot with the ID {uid}", subject.name))
+    })
 }
 
 pub(super) struct Create {
@@ -183,14 +193,9 @@ impl Action for Revert {
         let uid = values.identifier("snapshot")?;
         let subject = NamedVolume::load(source, values).await?;
         let snapshots = ready_snapshots(source, &subject.volume).await?;
-        let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.uid == uid) else {
-            return Err(Problem::NotFound(format!(
-                "Volume {} has no snapshot with the ID {uid}",
-                subject.name
-            )));
-        };
-        let newest = snapshots.last().unwrap_or(snapshot).clone();
-        Ok(Self { subject, snapshot: snapshot.clone(), newest })
+        let snapshot = find_snapshot(&subject, &snapshots, &uid)?;
+        let newest = snapshots.last().unwrap_or(&snapshot).clone();
+        Ok(Self { subject, snapshot, newest })
     }
 
     fn form(&self, _cx: &Context, _values: &Values) -> Form {
@@ -256,5 +261,81 @@ impl Revert {
             ));
         }
         consequences
+    }
+}
+
+pub(super) struct Delete {
+    subject: NamedVolume,
+    snapshot: Snapshot,
+}
+
+impl Delete {
+    fn full_name(&self) -> String {
+        format!("{}@{}", self.subject.name, self.snapshot.display_name)
+    }
+
+    fn consequences(&self) -> Vec<String> {
+        let snapshot = &self.snapshot;
+        let mut consequences = vec![format!(
+            "Snapshot `{}` of {} is deleted permanently. It does not go to the trash.",
+            self.full_name(),
+            format_time(snapshot.create_time)
+        )];
+        if snapshot.display_name.starts_with(BACKUP_PREFIX) {
+            consequences.push(
+                "Backups are made from it. One that is still being uploaded fails, and the next one is full."
+                    .to_owned(),
+            );
+        }
+        if snapshot.group_size > 1 {
+            consequences.push(
+                "It was taken together with snapshots of other volumes. Those remain, but the group is incomplete."
+                    .to_owned(),
+            );
+        }
+        if !snapshot.clones.is_empty() {
+            consequences.push(format!(
+                "These clones keep their data, so the space that they share with it is not freed: {}.",
+                snapshot.clones.join(", ")
+            ));
+        }
+        consequences
+    }
+}
+
+impl Action for Delete {
+    const SECTION: Section = Section::Volumes;
+
+    async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
+        let uid = values.identifier("snapshot")?;
+        let subject = NamedVolume::load(source, values).await?;
+        let snapshots = ready_snapshots(source, &subject.volume).await?;
+        let snapshot = find_snapshot(&subject, &snapshots, &uid)?;
+        Ok(Self { subject, snapshot })
+    }
+
+    fn form(&self, _cx: &Context, _values: &Values) -> Form {
+        Form {
+            title: format!("Delete snapshot {}", self.full_name()),
+            parent: self.subject.link(),
+            summary: "The volume, its other snapshots and its complete backups do not change. Space is freed in the \
+                      background."
+                .to_owned(),
+            status: None,
+            confirmation: Some(Confirmation {
+                consequences: self.consequences(),
+                subject: "the name of the snapshot",
+                expected: self.snapshot.display_name.clone(),
+            }),
+            button: "Delete snapshot",
+            command: Command::new("snapshot delete").argument(&self.full_name()).flag("--yes"),
+        }
+    }
+
+    async fn run(&self, cx: &Context, _values: &Values) -> Result<Done, Problem> {
+        let request = DeleteSnapshotRequest { name: self.snapshot.name.clone() };
+        cx.call(|channel| async { SnapshotServiceClient::new(channel).delete_snapshot(request).await })
+            .await?;
+        Ok(Done::new(self.subject.url(), format!("Snapshot {} was deleted.", self.full_name())))
     }
 }

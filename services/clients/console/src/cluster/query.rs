@@ -1,5 +1,6 @@
 //! Everything that pages read from the API.
 
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -214,26 +215,51 @@ impl Query for Snapshots {
     const PACE: Pace = SETTLED;
 
     async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
-        let mut client = SnapshotServiceClient::new(channel);
-        let mut request = v1::ListSnapshotsRequest {
-            volume: format!("volumes/{}", self.volume),
-            allow_stale: true,
-            ..Default::default()
-        };
-        let mut all = Basis::Quorum.of(Vec::new());
-        for _ in 0..PAGES_MAX {
-            let page = client.list_snapshots(request.clone()).await?.into_inner();
-            all.value.extend(page.snapshots);
-            if page.stale {
-                all.basis = Basis::NoQuorum;
-            }
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                return Ok(all);
-            }
-        }
-        Err(too_many("snapshots"))
+        list_snapshots(channel, &self.volume, v1::ListSnapshotsRequest::default()).await
     }
+}
+
+/// The space of a volume's snapshots, by their UIDs. Its primary has to measure it, so the list does not wait for that.
+#[derive(Debug, Clone)]
+pub(crate) struct SnapshotSpace {
+    /// The UID.
+    pub(crate) volume: String,
+}
+
+impl Query for SnapshotSpace {
+    type Output = HashMap<String, v1::SnapshotSpace>;
+
+    const PACE: Pace = Pace { interval: Duration::from_secs(10), patience: SLOW_PATIENCE };
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        let request = v1::ListSnapshotsRequest { include_space: true, ..Default::default() };
+        let snapshots = list_snapshots(channel, &self.volume, request).await?.value;
+        let measured = snapshots.into_iter().filter_map(|snapshot| Some((snapshot.uid, snapshot.space?)));
+        Ok(Basis::Observation.of(measured.collect()))
+    }
+}
+
+async fn list_snapshots(
+    channel: Channel,
+    volume: &str,
+    mut request: v1::ListSnapshotsRequest,
+) -> Fetched<Vec<v1::Snapshot>> {
+    let mut client = SnapshotServiceClient::new(channel);
+    request.volume = format!("volumes/{volume}");
+    request.allow_stale = true;
+    let mut all = Basis::Quorum.of(Vec::new());
+    for _ in 0..PAGES_MAX {
+        let page = client.list_snapshots(request.clone()).await?.into_inner();
+        all.value.extend(page.snapshots);
+        if page.stale {
+            all.basis = Basis::NoQuorum;
+        }
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(all);
+        }
+    }
+    Err(too_many("snapshots"))
 }
 
 /// The list is incomplete if `next_page_token` is set. Fetching it sends requests to the targets, which may charge.

@@ -153,6 +153,10 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
                             @let form = url::action("restore-backup", &[("backup", backup.name.as_str())]);
                             (action_link(cx, "Restore", &form, ButtonStyle::Plain))
                         }
+                        @if !backup.foreign {
+                            @let form = url::action("delete-backup", &[("backup", backup.name.as_str())]);
+                            " " (action_link(cx, "Delete", &form, ButtonStyle::Plain))
+                        }
                     }
                 }
             }

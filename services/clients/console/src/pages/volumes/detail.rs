@@ -45,13 +45,14 @@ pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
 
 async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> Markup {
     let uid = || volume.uid.clone();
-    let (nodes, devices, connections, credentials, statistics, snapshots, backups, latency) = tokio::join!(
+    let (nodes, devices, connections, credentials, statistics, snapshots, space, backups, latency) = tokio::join!(
         read_if_visible(cx, query::Nodes),
         read_if_visible(cx, query::Devices),
         cx.read(query::Connections),
         cx.read(query::HostCredentials),
         cx.read(query::IoStatistics { subject: Subject::Volume(uid()) }),
         cx.read(query::Snapshots { volume: uid() }),
+        cx.read(query::SnapshotSpace { volume: uid() }),
         cx.read(query::OwnBackups),
         measure_latency(cx, volume),
     );
@@ -61,6 +62,7 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> M
         devices: devices.as_ref().and_then(current).map(Vec::as_slice).unwrap_or_default(),
         connections: current(&connections),
     };
+    let snapshots = history::Snapshots { list: &snapshots, space: current(&space) };
     let host_sources = hosts::Sources { credentials: &credentials, connections: current(&connections) };
     view::reading(reading, "volume", |volume, freshness| {
         html! {

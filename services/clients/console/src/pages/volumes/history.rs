@@ -4,13 +4,16 @@
 //! every action says which of them it uses.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::time::UNIX_EPOCH;
 
 use ashlar_client::describe;
 use ashlar_client::display::{counted, format_age, format_time};
 use ashlar_client::naming::argument;
 use ashlar_client::units::format_bytes;
-use ashlar_proto::v1::{Backup, BackupState, ListBackupsResponse, Snapshot, SnapshotState, Volume};
+use ashlar_proto::v1::{
+    Backup, BackupState, ListBackupsResponse, Snapshot, SnapshotSpace, SnapshotState, Volume,
+};
 use maud::{Markup, html};
 use prost_types::Timestamp;
 
@@ -24,6 +27,12 @@ const RECENT_ROWS_MAX: usize = 8;
 
 /// The timeline covers at least this much, so that the markers of a new volume move slowly.
 const SPAN_SECONDS_MIN: u64 = 600;
+
+pub(super) struct Snapshots<'a> {
+    pub(super) list: &'a Reading<Vec<Snapshot>>,
+    /// By UID. `None` unless it is current.
+    pub(super) space: Option<&'a HashMap<String, SnapshotSpace>>,
+}
 
 /// A snapshot or backup on the timeline.
 struct Marker<'a> {
@@ -41,18 +50,22 @@ enum Lane {
 pub(super) fn render(
     cx: &Context,
     volume: &Volume,
-    snapshots: &Reading<Vec<Snapshot>>,
+    snapshots: &Snapshots<'_>,
     backups: &Reading<ListBackupsResponse>,
 ) -> Markup {
     let own_backups = backups.value().map(|response| backups_of(volume, response));
     html! {
         div #history .stack {
-            (timeline(cx, snapshots.value().map(Vec::as_slice), own_backups.as_deref()))
+            (timeline(cx, snapshots.list.value().map(Vec::as_slice), own_backups.as_deref()))
             div #snapshots .history.stack.tight {
                 h3.kind-snapshot { "Snapshots" }
-                p.muted { "Stored in the cluster, on the same devices as the volume." }
-                (view::reading(snapshots, "snapshots", |all, freshness| {
-                    snapshot_table(cx, volume, all, own_backups.as_deref().unwrap_or_default(), freshness)
+                p.muted {
+                    "Stored in the cluster, on the same devices as the volume. Sizes are per replica. Deleting a "
+                    "snapshot frees its exclusive space, unless it has clones."
+                }
+                (view::reading(snapshots.list, "snapshots", |all, freshness| {
+                    let backups = own_backups.as_deref().unwrap_or_default();
+                    snapshot_table(cx, volume, all, snapshots.space, backups, freshness)
                 }))
             }
             div #backups .history.stack.tight {
@@ -149,6 +162,7 @@ fn snapshot_table(
     cx: &Context,
     volume: &Volume,
     all: &[Snapshot],
+    space: Option<&HashMap<String, SnapshotSpace>>,
     backups: &[&Backup],
     freshness: Freshness,
 ) -> Markup {
@@ -158,6 +172,8 @@ fn snapshot_table(
     let shown = recent(cx, all, |snapshot| snapshot.create_time);
     let head = html! {
         @for label in ["Snapshot", "State", "Taken"] { th scope="col" { (label) } }
+        th.num scope="col" { "Exclusive" }
+        th.num.wide-only scope="col" { "Shared" }
         th.wide-only scope="col" { "Clones" }
         @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } }
     };
@@ -180,6 +196,9 @@ fn snapshot_table(
                 }
                 td { (view::badge(tone, describe::volume::snapshot_state(snapshot), freshness)) }
                 td { @if let Some(time) = &snapshot.create_time { (view::time(cx, time)) } }
+                @let space = space.and_then(|all| all.get(&snapshot.uid));
+                td.num { (size(space.map(|space| space.exclusive_bytes))) }
+                td.num.wide-only { (size(space.map(|space| space.shared_bytes))) }
                 td.wide-only {
                     @if snapshot.clones.is_empty() { span.muted { "none" } }
                     @else { (cx.names.apply(&snapshot.clones.join(", "))) }
@@ -194,6 +213,10 @@ fn snapshot_table(
     }
 }
 
+fn size(bytes: Option<u64>) -> Markup {
+    html! { @if let Some(bytes) = bytes { (format_bytes(bytes)) } @else { span.muted { "unknown" } } }
+}
+
 fn snapshot_actions(cx: &Context, volume: &Volume, snapshot: &Snapshot) -> Markup {
     let link = |label: &str, action: &str| {
         let url = url::action(action, &[("volume", &volume.uid), ("snapshot", &snapshot.uid)]);
@@ -203,6 +226,8 @@ fn snapshot_actions(cx: &Context, volume: &Volume, snapshot: &Snapshot) -> Marku
         @if snapshot.state() == SnapshotState::Ready {
             (link("Clone snapshot", "clone-volume"))
             @if !volume.read_only { " " (link("Revert to snapshot", "revert-volume")) }
+            // A standby needs its snapshots to apply the next backup.
+            @if volume.population.is_none() { " " (link("Delete snapshot", "delete-snapshot")) }
         }
     }
 }
@@ -238,8 +263,10 @@ fn backup_table(
                 }
                 @if cx.can_change() {
                     @let restore = url::action("restore-backup", &[("backup", &backup.name)]);
+                    @let delete = url::action("delete-backup", &[("backup", &backup.name)]);
                     td.volume-actions {
                         @if is_complete { (view::action_link(cx, "Restore backup", &restore, ButtonStyle::Plain)) }
+                        " " (view::action_link(cx, "Delete backup", &delete, ButtonStyle::Plain))
                     }
                 }
             }

@@ -289,7 +289,9 @@ fn backup(name: &str) -> Backup {
 
 fn render_history(cx: &Context, snapshots: Vec<Snapshot>, backups: Vec<Backup>) -> String {
     let backups = Reading::Fresh(Arc::new(ListBackupsResponse { backups, ..ListBackupsResponse::default() }));
-    history::render(cx, &volume("db"), &Reading::Fresh(Arc::new(snapshots)), &backups).into_string()
+    let list = Reading::Fresh(Arc::new(snapshots));
+    history::render(cx, &volume("db"), &history::Snapshots { list: &list, space: None }, &backups)
+        .into_string()
 }
 
 #[test]
