@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use ashlar_tests::cluster::Cluster;
+use ashlar_tests::cluster::{Cluster, NAMES};
 use ashlar_tests::command::wait_until;
 use ashlar_tests::console::Console;
 
@@ -171,4 +171,52 @@ fn snapshot_is_deleted_without_its_group_and_backup_without_its_successor() {
     let second = button(&user, "/backups", "delete-backup");
     run_shown(&cluster, &user, second.trim_start_matches("/actions/"), "--target offsite");
     assert!(list(&cluster, "backup").is_empty());
+}
+
+#[test]
+fn only_the_settings_that_were_filled_in_change() {
+    let cluster = Cluster::start(2);
+    let volume = create_volume(&cluster, "db", "--replicas 1 --iops-limit 500");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    let form = button(&user, &format!("/volumes/{volume}"), "edit-volume");
+    let spec = || cluster.volume("db")["spec"].take();
+    assert!(refusal(&console, &user, &form, &[], 422).contains("at least one setting"));
+    assert!(refusal(&console, &user, &form, &[("iops", "fast")], 422).contains("nvalid count"));
+    refusal(&console, &user, &form, &[("replicas", "3"), ("iops", "1k")], 409);
+    assert_eq!(spec()["io_limits"]["iops"], 500);
+
+    let opened_earlier = user.fill(&form, &[("bandwidth", "1.5M")]);
+    run_shown(&cluster, &user, &format!("edit-volume?volume={volume}&replicas=2&iops=2k"), "--replicas 2");
+    assert_eq!(post(&console, &user, &form, &opened_earlier).status, 303);
+    assert_eq!(spec()["replica_count"], 2);
+    assert_eq!(spec()["io_limits"]["iops"], 2000);
+    assert_eq!(spec()["io_limits"]["bytes_per_second"], 1_572_864);
+
+    let page = user.submit(&form, &[("replicas", "1"), ("iops", "0"), ("bandwidth", "0")]);
+    assert!(page.body.contains("was changed: 1 replica, no I/O limit."), "{}", page.body);
+}
+
+#[test]
+fn pending_rebuild_is_listed_and_started() {
+    let mut cluster = Cluster::start(3);
+    let db = create_volume(&cluster, "db", "--replicas 2");
+    let elsewhere = create_volume(&cluster, "elsewhere", "--pin a");
+    let console = Console::local(&cluster.nodes[0]);
+    let user = console.log_in(&console.link());
+    let form = "/actions/start-rebuild";
+    assert!(refusal(&console, &user, form, &[], 409).contains("No rebuild is waiting"));
+
+    let lost = cluster.replica_nodes("db").pop_last().expect("volume has replicas");
+    let node = uid(&cluster, "node", "display_name", NAMES[lost]);
+    cluster.nodes[lost].crash().expect("kill node");
+    let listed = format!("Node {} has replicas of 1 volume", NAMES[lost]);
+    user.wait_for(&button(&user, &format!("/nodes/{node}"), "start-rebuild"), &listed);
+    user.wait_for(form, &listed);
+    user.wait_for(&format!("{form}?volume={elsewhere}"), "No rebuild is waiting");
+    // The leader declares a node down shortly after it has become unreachable.
+    let form = format!("{form}?volume={db}");
+    wait_until("the rebuild starts", || post(&console, &user, &form, &user.fill(&form, &[])).status == 303);
+    wait_until("the replica is replaced", || !cluster.replica_nodes("db").contains(&lost));
+    cluster.wait_until_healthy("db");
 }

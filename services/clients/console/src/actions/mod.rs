@@ -14,9 +14,11 @@ mod nodes;
 mod page;
 mod problem;
 mod projects;
+mod rebuilds;
 mod snapshots;
 mod submissions;
 mod values;
+mod volume_settings;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -71,6 +73,8 @@ pub(crate) fn routes() -> Router {
         .route("/actions/uncordon-node", handlers::<nodes::Uncordon>())
         .route("/actions/delete-snapshot", handlers::<snapshots::Delete>())
         .route("/actions/delete-backup", handlers::<backups::Delete>())
+        .route("/actions/edit-volume", handlers::<volume_settings::Edit>())
+        .route("/actions/start-rebuild", handlers::<rebuilds::Start>())
         .route("/actions/add-host", handlers::<hosts::Add>())
         .route("/actions/allow-host", handlers::<hosts::Allow>())
         .route("/actions/grant-host", handlers::<hosts::Grant>())

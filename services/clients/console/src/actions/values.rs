@@ -62,6 +62,18 @@ impl Values {
         parse_volume_size(self.get(field)).map_err(|error| Problem::invalid(field, error))
     }
 
+    /// Parses a field that may be empty.
+    pub(super) fn parse_optional<T, E: ToString>(
+        &self,
+        field: &'static str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Result<Option<T>, Problem> {
+        match self.get(field) {
+            "" => Ok(None),
+            text => parse(text).map(Some).map_err(|error| Problem::invalid(field, error)),
+        }
+    }
+
     pub(super) fn volume_name(&self, field: &'static str) -> Result<&str, Problem> {
         let name = self.get(field);
         Name::parse(name).map_err(|error| Problem::invalid(field, error))?;

@@ -45,6 +45,14 @@ pub(super) async fn wait_until_open(cx: &Context, uid: &str) {
     timeout(OPEN_TIMEOUT, opened).await.ok();
 }
 
+pub(super) fn replica_choices() -> Vec<Choice> {
+    vec![
+        Choice::new("1", "1: no redundancy"),
+        Choice::new("2", "2: one can be lost"),
+        Choice::new("3", "3: two can be lost"),
+    ]
+}
+
 pub(super) struct Create {
     projects: Projects,
 }
@@ -57,15 +65,10 @@ impl Action for Create {
     }
 
     fn fields(&self, _now: SystemTime) -> Vec<Field> {
-        let replicas = vec![
-            Choice::new("1", "1: no redundancy"),
-            Choice::new("2", "2: one can be lost"),
-            Choice::new("3", "3: two can be lost"),
-        ];
         let mut fields = self.projects.fields(DEFAULT_PROJECT);
         fields.extend([
             Field::required("size", "Size").with_help("Such as `500M`, `10G` or `1.5T`. It can grow later."),
-            Field::select("replicas", "Replicas", replicas).with_default("2"),
+            Field::select("replicas", "Replicas", replica_choices()).with_default("2"),
             Field::optional("class", "Pool class").with_help("Only use pools of this class."),
         ]);
         fields

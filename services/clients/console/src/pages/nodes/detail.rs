@@ -95,7 +95,9 @@ struct Action {
 fn actions(node: &Node) -> Vec<Action> {
     let plain = |name, label| Action { name, label, style: ButtonStyle::Plain };
     let mut actions = Vec::new();
-    if !node.unreachable {
+    if node.unreachable {
+        actions.push(plain("start-rebuild", "Start rebuild"));
+    } else {
         actions.push(plain("add-disk", "Add disk"));
     }
     if node.maintenance_reason.is_empty() {
@@ -178,6 +180,6 @@ mod tests {
         assert_eq!(names(draining), ["add-disk", "start-maintenance", "uncordon-node"]);
         let rebooting =
             Node { unreachable: true, maintenance_reason: "reboot".to_owned(), ..Node::default() };
-        assert_eq!(names(rebooting), ["end-maintenance", "drain-node"]);
+        assert_eq!(names(rebooting), ["start-rebuild", "end-maintenance", "drain-node"]);
     }
 }

@@ -133,6 +133,7 @@ pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
             (link("Clone", "clone-volume", ButtonStyle::Plain))
             @if !volume.read_only { (link("Resize", "resize-volume", ButtonStyle::Plain)) }
         }
+        (link("Replicas and limits", "edit-volume", ButtonStyle::Plain))
         (link("Delete volume", "delete-volume", ButtonStyle::Danger))
     }
 }
