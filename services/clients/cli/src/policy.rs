@@ -6,7 +6,7 @@ use ashlar_client::describe::policy::full_name;
 use ashlar_client::display::{age, counted, format_interval, format_time, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::units::InvalidValue;
+use ashlar_client::units::daily_cron;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::{
     DeletePolicyRequest, GetPolicyRequest, GetPolicyResponse, ListPoliciesRequest, ListPoliciesResponse,
@@ -156,14 +156,6 @@ struct RetentionArgs {
     /// Keep the last one of this many months
     #[arg(long, value_name = "COUNT")]
     keep_monthly: Option<u32>,
-}
-
-/// Returns the cron expression for a time of day.
-fn daily_cron(text: &str) -> Result<String, InvalidValue> {
-    match text.split_once(':').map(|(hour, minute)| (hour.parse::<u8>(), minute.parse::<u8>())) {
-        Some((Ok(hour @ 0..24), Ok(minute @ 0..60))) => Ok(format!("{minute} {hour} * * *")),
-        _ => Err(InvalidValue::new("time of day", text, "00:00 to 23:59")),
-    }
 }
 
 /// Runs `ashlar policy`.

@@ -56,6 +56,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     }
 }
 
+/// Returns the cron expression for a time of day.
+pub fn daily_cron(text: &str) -> Result<String, InvalidValue> {
+    match text.split_once(':').map(|(hour, minute)| (hour.parse::<u8>(), minute.parse::<u8>())) {
+        Some((Ok(hour @ 0..24), Ok(minute @ 0..60))) => Ok(format!("{minute} {hour} * * *")),
+        _ => Err(InvalidValue::new("time of day", text, "00:00 to 23:59")),
+    }
+}
+
 fn split(text: &str) -> (&str, &str) {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());

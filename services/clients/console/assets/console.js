@@ -81,8 +81,9 @@ function currentUrl() {
   return location.origin + location.pathname + location.search;
 }
 
-async function fetchPage(url) {
-  const response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+async function fetchPage(url, options = {}) {
+  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+  const response = await fetch(url, { ...options, cache: "no-store", signal });
   // The login has ended, and the server explains how to get a new one. A reload could repeat a POST.
   if (response.status === 401) location.replace(currentUrl());
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
@@ -150,17 +151,14 @@ function applyFilter(form) {
 
 let latestPreview = 0;
 
-// Updates what depends on the fields of an action, such as its command. Hidden tokens stay out of the URL.
+// Updates what depends on the fields of an action, such as its command. No input goes into a URL, which a proxy may
+// log, and secrets are not sent at all.
 async function refreshPreview(form) {
-  const url = urlOf(form);
-  const values = new FormData(form);
-  for (const { name, type } of form.elements) {
-    if (!name || type === "hidden" || name === "confirm") continue;
-    if (values.has(name)) url.searchParams.set(name, values.get(name));
-    else url.searchParams.delete(name);
-  }
+  const body = new URLSearchParams(new FormData(form));
+  for (const { name } of form.querySelectorAll("input[type=password]")) body.delete(name);
+  body.set("preview", "command");
   const number = ++latestPreview;
-  const page = await fetchPage(url).catch(() => null);
+  const page = await fetchPage(urlOf(form), { method: "POST", body }).catch(() => null);
   if (page && number === latestPreview) patchAll("[data-preview-part]", page);
 }
 

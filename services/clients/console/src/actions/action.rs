@@ -62,6 +62,14 @@ impl<'a> Source<'a> {
         self.cx.cluster.mode()
     }
 
+    /// Refuses a user who is limited to a project, before they enter secrets for a call that the API would refuse.
+    pub(super) fn require_whole_cluster(&self, task: &str) -> Result<(), Problem> {
+        if self.cx.sees_cluster() {
+            return Ok(());
+        }
+        Err(Problem::Forbidden(format!("Only an administrator of the whole cluster can {task}")))
+    }
+
     pub(super) async fn require<Q: Query>(&mut self, query: Q) -> Result<Arc<Q::Output>, Problem> {
         match self.cx.read(query).await {
             Reading::Fresh(value) => Ok(value),

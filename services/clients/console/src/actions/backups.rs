@@ -8,7 +8,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     Backup, BackupState, CreateBackupRequest, CreateVolumeRequest, DeleteBackupRequest, ListBackupsResponse,
-    RestoreBackupRequest,
+    RestoreBackupRequest, Volume,
 };
 use maud::{Markup, html};
 
@@ -24,6 +24,22 @@ use crate::cluster::{Reading, query};
 use crate::context::Context;
 use crate::view::{self, Section, Tone, url};
 
+/// Returns the names of the targets that accept backups of `volume`, or of any volume.
+pub(super) async fn writable_targets(
+    source: &mut Source<'_>,
+    volume: Option<&Volume>,
+) -> Result<Vec<String>, Problem> {
+    let mut names = Vec::new();
+    for target in source.require(query::BackupTargets).await?.iter() {
+        let admits_project = target.projects.is_empty()
+            || volume.is_none_or(|volume| target.projects.contains(&volume.project));
+        if admits_project && !target.read_only {
+            names.push(target.display_name.clone());
+        }
+    }
+    Ok(names)
+}
+
 pub(super) struct Create {
     subject: NamedVolume,
     /// The names of the targets that accept backups of the volume.
@@ -35,14 +51,7 @@ impl Action for Create {
 
     async fn load(source: &mut Source<'_>, values: &Values) -> Result<Self, Problem> {
         let subject = NamedVolume::load(source, values).await?;
-        let mut targets = Vec::new();
-        for target in source.require(query::BackupTargets).await?.iter() {
-            let admits_project =
-                target.projects.is_empty() || target.projects.contains(&subject.volume.project);
-            if admits_project && !target.read_only {
-                targets.push(target.display_name.clone());
-            }
-        }
+        let targets = writable_targets(source, Some(&subject.volume)).await?;
         Ok(Self { subject, targets })
     }
 
@@ -51,7 +60,7 @@ impl Action for Create {
         let mut target = Field::select("target", "Target", choices);
         if self.targets.is_empty() {
             target = target
-                .with_help("No target accepts backups of this volume. Run `ashlar backup target add` first.");
+                .with_help("No target accepts backups of this volume. Add one on the page of backups first.");
         }
         vec![name_field(now), target]
     }

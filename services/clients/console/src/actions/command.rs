@@ -36,6 +36,11 @@ impl Command {
         self
     }
 
+    /// Adds an option that names the file with a field's contents, unless those are empty.
+    pub(super) fn file(self, name: &'static str, file: &str, contents: &str) -> Self {
+        if contents.is_empty() { self } else { self.option(name, file) }
+    }
+
     /// Adds an option, unless its value is empty.
     pub(super) fn option(mut self, name: &'static str, value: &str) -> Self {
         match value {

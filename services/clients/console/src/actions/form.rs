@@ -7,7 +7,7 @@ use ring::digest::{SHA256, digest};
 
 use super::command::Command;
 use super::problem::Problem;
-use super::values::{CONFIRM, REVIEWED, Values};
+use super::values::{CONFIRM, REVIEWED, SECRET_PREFIX, Values};
 
 pub(super) struct Form {
     /// Names the action, the kind of object and the object: "Delete volume db".
@@ -79,6 +79,10 @@ pub(super) struct Field {
 pub(super) enum Input {
     RequiredText,
     OptionalText,
+    /// Optional, and may have line breaks.
+    Lines,
+    /// Never sent back to the browser. The action checks whether it is needed.
+    Secret,
     Select(Vec<Choice>),
 }
 
@@ -100,6 +104,17 @@ impl Field {
 
     pub(super) fn optional(name: &'static str, label: &'static str) -> Self {
         Self { input: Input::OptionalText, ..Self::required(name, label) }
+    }
+
+    pub(super) fn secret(name: &'static str, label: &'static str) -> Self {
+        debug_assert!(name.starts_with(SECRET_PREFIX), "the name of a field marks it as secret");
+        Self { input: Input::Secret, ..Self::required(name, label) }
+    }
+
+    /// The field for the certificates of a private CA, for which a command has `--ca-file`.
+    pub(super) fn ca_certificates() -> Self {
+        let field = Self { input: Input::Lines, ..Self::required("ca", "CA certificates") };
+        field.with_help("In PEM format, if the nodes do not trust the server's certificate yet.")
     }
 
     /// The first choice is the default.
@@ -127,6 +142,11 @@ pub(super) fn validate(fields: &[Field], values: &Values) -> Result<(), Problem>
     for field in fields {
         let value = values.get(field.name);
         let label = field.label;
+        if !matches!(field.input, Input::Secret)
+            && let Some(secret) = values.misplaced_secret(field.name)
+        {
+            return Err(Problem::invalid(field.name, format!("{label} must not contain {secret}")));
+        }
         match &field.input {
             Input::RequiredText if value.is_empty() => {
                 return Err(Problem::invalid(field.name, format!("{label} is required")));

@@ -12,11 +12,13 @@ mod form;
 mod hosts;
 mod nodes;
 mod page;
+mod policies;
 mod problem;
 mod projects;
 mod rebuilds;
 mod snapshots;
 mod submissions;
+mod targets;
 mod values;
 mod volume_settings;
 mod volumes;
@@ -75,6 +77,9 @@ pub(crate) fn routes() -> Router {
         .route("/actions/delete-backup", handlers::<backups::Delete>())
         .route("/actions/edit-volume", handlers::<volume_settings::Edit>())
         .route("/actions/start-rebuild", handlers::<rebuilds::Start>())
+        .route("/actions/add-target", handlers::<targets::Add>())
+        .route(targets::NEW_KEY_PATH, get(targets::new_key))
+        .route("/actions/add-policy", handlers::<policies::Add>())
         .route("/actions/add-host", handlers::<hosts::Add>())
         .route("/actions/allow-host", handlers::<hosts::Allow>())
         .route("/actions/grant-host", handlers::<hosts::Grant>())

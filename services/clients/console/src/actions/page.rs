@@ -121,7 +121,7 @@ fn input(shown: &Shown, field: &Field) -> Markup {
         div.field {
             label for=(id) {
                 (field.label)
-                @if matches!(field.input, Input::OptionalText) { span.muted { " (optional)" } }
+                @if matches!(field.input, Input::OptionalText | Input::Lines) { span.muted { " (optional)" } }
             }
             @if let Input::Select(choices) = &field.input {
                 select id=(id) name=(name) aria-describedby=(described_by) aria-invalid=[invalid]
@@ -134,6 +134,16 @@ fn input(shown: &Shown, field: &Field) -> Markup {
                         option value=(choice.value) selected[choice.value == value] { (choice.label) }
                     }
                 }
+            } @else if matches!(field.input, Input::Secret) {
+                // Unlike `off`, `new-password` keeps a browser from filling in a password that it has stored.
+                input id=(id) name=(name) type="password" aria-describedby=(described_by) aria-invalid=[invalid]
+                    autofocus[shown.has_focus(name)] autocomplete="new-password";
+                @if !shown.values.secret(name).is_empty() {
+                    p.error { "Enter this again. The console never sends a secret back to the browser." }
+                }
+            } @else if matches!(field.input, Input::Lines) {
+                textarea id=(id) name=(name) rows="2" aria-describedby=(described_by) aria-invalid=[invalid]
+                    spellcheck="false" { (value) }
             } @else {
                 input id=(id) name=(name) type="text" value=(value) aria-describedby=(described_by)
                     aria-invalid=[invalid] required[matches!(field.input, Input::RequiredText)]

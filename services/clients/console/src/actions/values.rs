@@ -1,4 +1,6 @@
 //! The parameters of an action's URL, and the contents of its fields.
+//!
+//! Only [`Values::secret`] returns a secret. Pages and commands are built from [`Values::get`], and so show none.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +15,25 @@ pub(super) const CONFIRM: &str = "confirm";
 /// The hidden field with the digest of the consequences that the form has shown.
 pub(super) const REVIEWED: &str = "reviewed";
 
-/// The button that only updates the command, for browsers without JavaScript.
+/// Marks a submission that only updates the command.
 pub(super) const PREVIEW: &str = "preview";
+
+/// Starts the name of each field for a password, a key or a token.
+pub(super) const SECRET_PREFIX: &str = "secret-";
+
+/// The fields for the address of a server.
+const SERVER_FIELDS: [&str; 2] = ["endpoint", "server"];
 
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Values(BTreeMap<String, String>);
 
 impl Values {
-    /// A link can fill in fields, but never the confirmation.
+    /// A link can fill in fields, but never the confirmation or a secret.
     pub(super) fn from_link(mut query: BTreeMap<String, String>) -> Self {
         for name in [CONFIRM, REVIEWED, PREVIEW] {
             query.remove(name);
         }
+        query.retain(|name, _| !name.starts_with(SECRET_PREFIX));
         Self(query)
     }
 
@@ -37,9 +46,37 @@ impl Values {
         self.0.entry(name.to_owned()).or_insert_with(|| value.to_owned());
     }
 
-    /// Returns a value without surrounding spaces. A missing one is empty.
+    /// Returns a value without surrounding spaces. A missing one is empty, and so is one that must not be shown.
     pub(super) fn get(&self, name: &str) -> &str {
+        if name.starts_with(SECRET_PREFIX) || self.misplaced_secret(name).is_some() {
+            ""
+        } else {
+            self.secret(name)
+        }
+    }
+
+    /// Like [`Self::get`], for a value that goes only into a request.
+    pub(super) fn secret(&self, name: &str) -> &str {
         self.0.get(name).map_or("", |value| value.trim())
+    }
+
+    /// Names the secret that was entered in a field that is not meant for one, if there is any.
+    pub(super) fn misplaced_secret(&self, name: &str) -> Option<&'static str> {
+        if self.secret(name).contains("PRIVATE KEY-----") {
+            return Some("a private key");
+        }
+        self.is_url_with_login(name).then_some("a user and password")
+    }
+
+    /// Recognizes `SCHEME://USER:PASSWORD@HOST`. A URL parser would miss a password that contains a slash.
+    fn is_url_with_login(&self, name: &str) -> bool {
+        let value = self.secret(name);
+        let Some((scheme, rest)) = value.split_once("://") else {
+            // Without a scheme, it could also be an NQN or a path.
+            return SERVER_FIELDS.contains(&name) && value.contains('@');
+        };
+        scheme.bytes().all(|byte| byte.is_ascii_alphanumeric())
+            && rest.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'))
     }
 
     /// Returns a value, or the word that stands for it in a command until it is filled in.
@@ -102,6 +139,16 @@ mod tests {
         let values = Values::from_link(Values::of(&[("name", " db "), (CONFIRM, "db")]).0);
         assert_eq!(values.get("name"), "db");
         assert_eq!(values.get(CONFIRM), "");
+    }
+
+    #[test]
+    fn secret_comes_only_from_a_submission_and_is_not_shown() {
+        let given = Values::of(&[("secret-key", " hunter2\n"), ("url", "s3://id:hunter/2@bucket")]);
+        assert_eq!(Values::from_link(given.0.clone()).secret("secret-key"), "");
+        let submitted = Values::default().with_submitted(given.0);
+        assert_eq!(submitted.secret("secret-key"), "hunter2");
+        assert_eq!([submitted.get("secret-key"), submitted.get("url")], ["", ""]);
+        assert_eq!(Values::of(&[("url", "s3://bucket/a@b")]).get("url"), "s3://bucket/a@b");
     }
 
     #[test]

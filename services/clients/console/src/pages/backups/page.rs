@@ -43,7 +43,7 @@ pub(super) async fn show(cx: Context, Query(parameters): Query<Parameters>) -> R
                 (recent::section(&cx, &sources, parameters.q.trim(), rows("recent")))
             }
             (policies::unprotected(&cx, &policies, &sources, &targets, rows("unprotected")))
-            (policies::section(&cx, &policies, &targets, rows("policies")))
+            (policies::section(&cx, &policies, rows("policies")))
             @if !lacks_targets { (targets::section(&cx, &targets)) }
         }
     };

@@ -13,40 +13,19 @@ use super::rows::Rows;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
 use crate::view::{
-    ButtonStyle, Tone, action_link, badge, card, command, empty_state, reading, table, time, url,
+    ButtonStyle, Tone, action_link, badge, card, card_with, empty_state, reading, table, time, url,
 };
 
-fn writable_target(targets: &Reading<Vec<BackupTarget>>) -> Option<&str> {
-    let target = targets.value()?.iter().find(|target| !target.read_only)?;
-    Some(&target.display_name)
+fn add_button(cx: &Context, style: ButtonStyle) -> Markup {
+    action_link(cx, "Add policy", url::action("add-policy", &[]), style)
 }
 
-/// Suggests a default policy. Its name differs from those that exist, because `policy set` would replace them.
-fn default_policy_command(all: &ListPoliciesResponse, target: &str) -> String {
-    let mut name = "nightly".to_owned();
-    let mut number = 1;
-    while all.policies.iter().any(|policy| policy.owner_volume.is_empty() && policy.display_name == name) {
-        number += 1;
-        name = format!("nightly-{number}");
-    }
-    format!("ashlar policy set {name} --default --target {target} --at 02:00 --keep-daily 14")
-}
-
-pub(super) fn section(
-    cx: &Context,
-    policies: &Reading<ListPoliciesResponse>,
-    targets: &Reading<Vec<BackupTarget>>,
-    rows: Rows,
-) -> Markup {
+pub(super) fn section(cx: &Context, policies: &Reading<ListPoliciesResponse>, rows: Rows) -> Markup {
     let body = reading(policies, "policies", |all, freshness| {
         if all.policies.is_empty() {
             let text =
                 "A policy takes backups or snapshots of many volumes periodically, and deletes the old ones.";
-            let example = match writable_target(targets) {
-                Some(target) => default_policy_command(all, target),
-                None => "ashlar policy set hourly --default --snapshots --every 1h --keep 24".to_owned(),
-            };
-            return empty_state("No policies", text, command(&example));
+            return empty_state("No policies", text, add_button(cx, ButtonStyle::Plain));
         }
         let mut sorted = Vec::from_iter(&all.policies);
         // Those that are behind come first, so that the limit never hides one.
@@ -76,7 +55,9 @@ pub(super) fn section(
         };
         html! { (table("Policies", head, body)) (rows.footer(sorted.len())) }
     });
-    html! { div id=(rows.id) { (card("Policies", body)) } }
+    let has_policies = policies.value().is_some_and(|all| !all.policies.is_empty());
+    let tools = html! { @if has_policies { (add_button(cx, ButtonStyle::Plain)) } };
+    html! { div id=(rows.id) { (card_with("Policies", tools, body)) } }
 }
 
 fn state_badge(policy: &Policy, freshness: Freshness) -> Markup {
@@ -119,8 +100,8 @@ pub(super) fn unprotected(
         let volumes = sources.volumes_by_uid();
         let newest =
             sources.own.value().filter(|own| !is_truncated(own)).map(|own| newest_complete(&own.backups));
-        let target = writable_target(targets);
-        let can_back_up = cx.can_change() && target.is_some();
+        let has_target = targets.value().is_some_and(|all| all.iter().any(|target| !target.read_only));
+        let can_back_up = cx.can_change() && has_target;
         let head = html! {
             th scope="col" { "Volume" }
             th scope="col" { "Size" }
@@ -142,7 +123,11 @@ pub(super) fn unprotected(
                     }
                     @if can_back_up {
                         @let form = url::action("back-up", &[("volume", uid)]);
-                        td.num { (action_link(cx, "Back up", &form, ButtonStyle::Plain)) }
+                        @let policy = url::action("add-policy", &[("volume", uid)]);
+                        td.num {
+                            (action_link(cx, "Back up", &form, ButtonStyle::Plain)) " "
+                            (action_link(cx, "Add policy", &policy, ButtonStyle::Plain))
+                        }
                     }
                 }
             }
@@ -150,13 +135,6 @@ pub(super) fn unprotected(
         html! {
             (table("Volumes that no policy backs up", head, body))
             (rows.footer(all.volumes_without_backups as usize))
-            @if let Some(target) = target {
-                p.muted.small {
-                    "A default policy covers these and all future volumes, except those labeled "
-                    code { "policies=none" } ":"
-                }
-                (command(&default_policy_command(all, target)))
-            }
         }
     });
     html! { div id=(rows.id) { (card("Unprotected volumes", body)) } }
@@ -167,14 +145,6 @@ mod tests {
     use prost_types::Timestamp;
 
     use super::*;
-
-    #[test]
-    fn suggested_policy_replaces_no_existing_one() {
-        let policy = |name: &str| Policy { display_name: name.to_owned(), ..Policy::default() };
-        let policies = vec![policy("nightly"), policy("nightly-2")];
-        let all = ListPoliciesResponse { policies, ..ListPoliciesResponse::default() };
-        assert!(default_policy_command(&all, "offsite").starts_with("ashlar policy set nightly-3 --default"));
-    }
 
     #[test]
     fn failed_backup_is_not_the_last_backup() {

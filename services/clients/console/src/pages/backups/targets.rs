@@ -1,12 +1,13 @@
 //! The directories and buckets that store backups.
 
+use ::url::{Position, Url};
 use ashlar_client::describe::backup_target;
 use ashlar_proto::v1::BackupTarget;
 use maud::{Markup, html};
 
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
-use crate::view::{Tone, badge, card, command, empty_state, reading, table};
+use crate::view::{ButtonStyle, Tone, action_link, badge, card_with, empty_state, reading, table, url};
 
 pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Markup {
     let body = reading(targets, "backup targets", |targets, freshness| {
@@ -23,7 +24,13 @@ pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Mar
         };
         table("Backup targets", head, html! { @for target in targets { (row(target, freshness)) } })
     });
-    html! { div id="targets" { (card("Targets", body)) } }
+    let has_targets = targets.value().is_some_and(|targets| !targets.is_empty());
+    let tools = html! { @if has_targets && cx.sees_cluster() { (add_button(cx, ButtonStyle::Plain)) } };
+    html! { div id="targets" { (card_with("Targets", tools, body)) } }
+}
+
+fn add_button(cx: &Context, style: ButtonStyle) -> Markup {
+    action_link(cx, "Add target", url::action("add-target", &[]), style)
 }
 
 fn no_targets(cx: &Context) -> Markup {
@@ -31,17 +38,8 @@ fn no_targets(cx: &Context) -> Markup {
         let text = "Your project may not use any target yet. An administrator of the cluster can add one.";
         return empty_state("No backup target", text, html! {});
     }
-    let text = "Backups go to an S3 bucket, or to a directory that all nodes share. Create a key, keep a copy of it \
-                outside the cluster, and add a target. For S3, first export AWS_ACCESS_KEY_ID and \
-                AWS_SECRET_ACCESS_KEY, and add --endpoint unless the provider is AWS. For a directory, give its \
-                absolute path instead of the URL.";
-    let commands = html! {
-        div.stack {
-            (command("openssl rand -hex 32 > backup.key"))
-            (command("ashlar backup target add offsite s3://BUCKET/ashlar --key-file backup.key"))
-        }
-    };
-    empty_state("No backup target", text, commands)
+    let text = "Backups go to an S3 bucket, or to a directory that all nodes share.";
+    empty_state("No backup target", text, add_button(cx, ButtonStyle::Primary))
 }
 
 fn row(target: &BackupTarget, freshness: Freshness) -> Markup {
@@ -71,9 +69,9 @@ fn without_secrets(location: &str) -> String {
     if location.starts_with('/') {
         return location.to_owned();
     }
-    match url::Url::parse(location) {
+    match Url::parse(location) {
         Ok(url) if url.has_host() => {
-            format!("{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
+            format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPath])
         }
         _ => "invalid URL".to_owned(),
     }

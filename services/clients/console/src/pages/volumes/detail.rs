@@ -80,7 +80,8 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> M
                         (view::card("Attach", attach::render(volume)))
                     }
                 }
-                (view::card("Snapshots and backups", history::render(cx, volume, &snapshots, &backups)))
+                @let history = history::render(cx, volume, &snapshots, &backups);
+                (view::card_with("Snapshots and backups", policy_button(cx, volume), history))
             }
         }
     })
@@ -136,6 +137,11 @@ pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
         (link("Replicas and limits", "edit-volume", ButtonStyle::Plain))
         (link("Delete volume", "delete-volume", ButtonStyle::Danger))
     }
+}
+
+fn policy_button(cx: &Context, volume: &Volume) -> Markup {
+    let form = url::action("add-policy", &[("volume", &volume.uid)]);
+    html! { @if !volume.read_only { (view::action_link(cx, "Add policy", form, ButtonStyle::Plain)) } }
 }
 
 pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
