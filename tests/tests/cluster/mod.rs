@@ -29,7 +29,7 @@ mod listings;
 mod maintenance;
 mod metrics;
 mod multipath;
-mod notifications;
+pub(crate) mod notifications;
 mod overload;
 mod projects;
 mod quorum_loss;

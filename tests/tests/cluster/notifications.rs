@@ -23,8 +23,8 @@ const SECRET: &str = "Zq7-hush-Lm2";
 
 /// A mail server or a webhook.
 #[derive(Clone)]
-pub(super) struct Server {
-    pub(super) address: SocketAddr,
+pub(crate) struct Server {
+    pub(crate) address: SocketAddr,
     /// Each request or SMTP session that has been accepted.
     received: Arc<Mutex<Vec<String>>>,
     is_refusing: Arc<AtomicBool>,
@@ -45,12 +45,12 @@ impl Server {
         server
     }
 
-    pub(super) fn webhook() -> Self {
+    pub(crate) fn webhook() -> Self {
         Self::start(Self::serve_http)
     }
 
     /// Offers STARTTLS, as the mail servers of Debian do.
-    fn mail(tls: SslAcceptor) -> Self {
+    pub(crate) fn mail(tls: SslAcceptor) -> Self {
         Self::start(move |server, mut stream| {
             stream.write_all(b"220 test ESMTP\r\n")?;
             server.serve_smtp(&mut stream, "plain\n")?;
@@ -100,7 +100,7 @@ impl Server {
     }
 
     /// Returns the first message that has all `texts`.
-    pub(super) fn wait_for(&self, texts: &[&str]) -> String {
+    pub(crate) fn wait_for(&self, texts: &[&str]) -> String {
         let find = || {
             self.received
                 .lock()
@@ -127,7 +127,7 @@ impl Server {
 }
 
 /// Returns a self-signed certificate for `localhost`, and a TLS server that uses it.
-fn self_signed() -> (String, SslAcceptor) {
+pub(crate) fn self_signed() -> (String, SslAcceptor) {
     let generated =
         rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("generate certificate");
     let pem = generated.cert.pem();

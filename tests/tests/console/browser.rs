@@ -55,6 +55,12 @@ fn every_action_has_its_effect() {
 
 #[test]
 #[ignore = "make test-long: needs Chromium"]
+fn new_administrator_needs_no_shell() {
+    run_script("first-day.js");
+}
+
+#[test]
+#[ignore = "make test-long: needs Chromium"]
 fn open_page_follows_failures() {
     run_script("failures.js");
 }

@@ -6,6 +6,7 @@ mod browser;
 mod failover;
 mod fixture;
 mod hosts;
+mod notifications;
 mod security;
 mod shared;
 mod views;

@@ -1,5 +1,6 @@
 //! A console that serves several users over TLS, each with their own credential.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread;
@@ -12,7 +13,9 @@ use ashlar_tests::metrics::api_calls;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 
-use super::fixture::{CREATE_VOLUME, audited_creation, credential, run, volume_inputs};
+use super::fixture::{
+    CREATE_VOLUME, audited_creation, button, create_volume, credential, refusal, run, uid, volume_inputs,
+};
 
 struct Site {
     console: Console,
@@ -80,6 +83,56 @@ fn users_see_and_do_what_their_own_credentials_allow() {
     assert_eq!(tenant.get(&format!("/volumes/{uid}")).status, 404);
     assert!(!tenant.get(&format!("/actions/delete-volume?volume={uid}")).body.contains("payroll"));
     assert!(!tenant.get("/nodes").body.contains("/nodes/"));
+}
+
+#[test]
+fn weekly_forms_work_for_a_project_and_reach_no_other() {
+    let site = Site::start();
+    let Site { console, cluster, .. } = &site;
+    run(cluster, "project create shop");
+    let own = create_volume(cluster, "shop/orders", "--replicas 1");
+    let foreign = create_volume(cluster, "payroll", "--replicas 1");
+    let alice = site.log_in(&credential(cluster, "alice", "--role admin"));
+    let tenant = site.log_in(&credential(cluster, "tina", "--role admin --project shop"));
+
+    let directory = cluster.nodes[0].directory().join("target");
+    fs::create_dir(&directory).expect("create target");
+    let path = directory.display().to_string();
+    let add_target = "/actions/add-target?kind=directory";
+    let target = [("name", "offsite"), ("url", &path), ("encryption", "off")];
+    alice.submit(add_target, &target);
+    run(cluster, "backup create shop/orders@mine");
+    run(cluster, "backup create default/payroll@theirs");
+    let delete_backup = |name: &str| {
+        let backup = uid(cluster, "backup", "display_name", name);
+        format!("/actions/delete-backup?backup=backupTargets/offsite/backups/{backup}")
+    };
+
+    let nqn = "nqn.2014-08.org.example:web1";
+    let forms: [(&str, &[(&str, &str)]); 4] = [
+        ("add-host", &[("name", "web1"), ("nqn", nqn)]),
+        ("grant-host", &[("nqn", "nqn.2014-08.org.example:web2")]),
+        ("edit-volume", &[("iops", "1000")]),
+        ("add-policy", &[("name", "nightly"), ("target", "offsite")]),
+    ];
+    tenant.wait_for(&format!("/actions/add-policy?volume={own}"), "Backups to offsite");
+    for (action, inputs) in forms {
+        let page = refusal(console, &tenant, &format!("/actions/{action}?volume={foreign}"), inputs, 404);
+        assert!(!page.contains("payroll"), "{page}");
+        tenant.submit(&format!("/actions/{action}?volume={own}"), inputs);
+    }
+    assert!(run(cluster, "credential list").contains("shop/web1"));
+    assert!(run(cluster, "policy list").contains("orders@nightly"));
+    assert_eq!(cluster.volume("shop/orders")["host_nqns"][0], "nqn.2014-08.org.example:web2");
+    tenant.submit(&button(&tenant, &format!("/volumes/{own}"), "revoke-host"), &[("confirm", "orders")]);
+
+    let page = refusal(console, &tenant, &delete_backup("theirs"), &[("confirm", "theirs")], 404);
+    assert!(!page.contains("payroll"), "{page}");
+    tenant.submit(&delete_backup("mine"), &[("confirm", "mine")]);
+    assert!(run(cluster, "backup list").contains("theirs"));
+    refusal(console, &tenant, add_target, &target, 403);
+    let webhook = [("name", "chat"), ("secret-url", "http://127.0.0.1:1")];
+    refusal(console, &tenant, "/actions/add-receiver?kind=webhook", &webhook, 403);
 }
 
 #[test]

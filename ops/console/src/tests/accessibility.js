@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 
 import { DESKTOP, PHONE, seriousViolations } from '../browser.js';
-import { addBackupTarget, ashlar, findNode, findVolume, query, run } from './harness.js';
+import { addBackupTarget, ashlar, findNode, findVolume, query, run, startWebhook } from './harness.js';
 
 const LOOKS = {
   light: { colorScheme: 'light', viewport: DESKTOP.viewport },
@@ -35,6 +35,7 @@ async function populate() {
   const volume = (await findVolume('db')).uid;
   const trashed = (await findVolume('old')).uid;
   await ashlar('volume delete old --yes');
+  await ashlar(`notification add chat --webhook ${(await startWebhook()).origin}`);
   await ashlar('project create shop');
   await ashlar('node start-maintenance c');
   const node = (await findNode('b')).uid;
@@ -45,6 +46,17 @@ async function populate() {
     'create-volume',
     ...['resize-volume', 'create-snapshot', 'clone-volume', 'back-up'].map((name) => `${name}?volume=${volume}`),
     `revert-volume?volume=${volume}&snapshot=${snapshot.uid}`,
+    ...['edit-volume', 'add-host', 'allow-host', 'grant-host', 'add-policy'].map((name) => `${name}?volume=${volume}`),
+    `revoke-host?volume=${volume}&host=nqn.2014-08.org.example:web`,
+    `delete-snapshot?volume=${volume}&snapshot=${snapshot.uid}`,
+    `delete-backup?backup=${backup.name}`,
+    'add-target',
+    'add-target?kind=directory',
+    'add-policy',
+    'add-receiver',
+    'add-receiver?kind=webhook',
+    'remove-receiver?receiver=chat',
+    'start-rebuild',
     `delete-volume?volume=${volume}`,
     `undelete-volume?volume=${trashed}`,
     `restore-backup?backup=${backup.name}`,
@@ -53,12 +65,13 @@ async function populate() {
     ...['start-maintenance', 'end-maintenance', 'drain-node', 'uncordon-node'].map((name) => `${name}?node=${node}`),
   ];
   const pages = ['/', '/volumes', `/volumes/${volume}`, '/trash', '/nodes', `/nodes/${node}`, '/backups', '/activity'];
-  return [...pages, ...forms.map((form) => `/actions/${form}`)];
+  return [...pages, '/notifications', ...forms.map((form) => `/actions/${form}`)];
 }
 
 await run(async (page) => {
   const findings = [];
-  for (const path of ['/', '/volumes', '/trash', '/backups', '/no-such-page', '/actions/drain-node']) {
+  const lists = ['/', '/volumes', '/trash', '/backups', '/notifications'];
+  for (const path of [...lists, '/no-such-page', '/actions/drain-node']) {
     await page.goto(path);
     await check(page, findings, `${path} of an empty cluster`);
   }
@@ -78,6 +91,17 @@ await run(async (page) => {
   await page.getByRole('button', { name: 'Create volume' }).click();
   await page.locator('#done').waitFor();
   await check(page, findings, 'a confirmation');
+  await page.getByRole('link', { name: 'Give a host access' }).click();
+  await page.getByLabel('Host name').fill('web1');
+  await page.getByLabel('Host NQN').fill('nqn.2014-08.org.example:web1');
+  await page.getByRole('button', { name: 'Create credential' }).click();
+  await page.getByRole('button', { name: 'Download web1.json' }).waitFor();
+  await check(page, findings, 'a download');
+  await page.goto('/actions/add-receiver?kind=webhook&name=other');
+  await page.getByLabel('URL').fill('no URL');
+  await page.getByRole('button', { name: 'Send a test and add' }).click();
+  await page.getByText('Enter this again').waitFor();
+  await check(page, findings, 'a form that needs its secret again');
   await page.getByRole('button', { name: 'Log out' }).click();
   await page.locator('main.standalone').waitFor();
   await check(page, findings, 'the page after logging out');

@@ -1,4 +1,4 @@
-// Reaches every action through the links of the pages, and checks its effect with the CLI.
+// Reaches the actions on volumes, disks and nodes through links, and checks their effects with the CLI.
 
 import assert from 'node:assert/strict';
 

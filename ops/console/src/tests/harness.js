@@ -2,7 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
+import { once } from 'node:events';
 import { mkdirSync, truncateSync, writeFileSync } from 'node:fs';
+import { createServer } from 'node:http';
 import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -74,10 +76,25 @@ export function createBlankDisk(node, name) {
   return path;
 }
 
-export async function addBackupTarget(name) {
-  const path = join(directories.a, name);
+export function createDirectory(node, name) {
+  const path = join(directories[node], name);
   mkdirSync(path);
-  await ashlar(`backup target add ${name} ${path}`);
+  return path;
+}
+
+export async function addBackupTarget(name) {
+  await ashlar(`backup target add ${name} ${createDirectory('a', name)}`);
+}
+
+// Starts a server that accepts every request. Returns its origin, and a list that collects the paths of the requests.
+export async function startWebhook() {
+  const paths = [];
+  const server = createServer((request, response) => {
+    paths.push(request.url);
+    request.resume().on('end', () => response.setHeader('connection', 'close').end());
+  });
+  await once(server.listen(0, '127.0.0.1').unref(), 'listening');
+  return { origin: `http://127.0.0.1:${server.address().port}`, paths };
 }
 
 // Returns a list that collects script errors, violations of the content security policy, and foreign requests.

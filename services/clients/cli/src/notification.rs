@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::display::{age, counted};
+use ashlar_client::describe::receiver::{destination, state};
+use ashlar_client::display::age;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::v1::notification_service_client::NotificationServiceClient;
 use ashlar_proto::v1::{
-    DeleteReceiverRequest, ListReceiversRequest, ListReceiversResponse, MailSettings, Receiver,
-    ReceiverSecrets, SetReceiverRequest,
+    DeleteReceiverRequest, ListReceiversRequest, ListReceiversResponse, MailSettings, ReceiverSecrets,
+    SetReceiverRequest,
 };
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -128,13 +129,6 @@ fn add(args: &AddArgs) -> Outcome {
     output::print_updated(&receiver, &text)
 }
 
-fn destination(receiver: &Receiver) -> String {
-    match &receiver.mail {
-        Some(mail) => format!("{} via {}", mail.to_address, mail.server_url),
-        None => receiver.webhook_origin.clone(),
-    }
-}
-
 fn render(all: &ListReceiversResponse) -> String {
     if all.receivers.is_empty() {
         return "no receivers are configured, so incidents are not reported; see \
@@ -149,12 +143,8 @@ fn render(all: &ListReceiversResponse) -> String {
     ]);
     let mut errors = String::new();
     for receiver in &all.receivers {
-        let mut state = if receiver.error.is_empty() { "ok" } else { "failing" }.to_owned();
-        if receiver.pending_count > 0 {
-            state += &format!(", {} pending", counted(receiver.pending_count as usize, "notice"));
-        }
         let last = format!("{}, from node {}", age(receiver.delivery_time), receiver.sender_node);
-        rows.add_row([&receiver.display_name, &destination(receiver), &state, &last]);
+        rows.add_row([&receiver.display_name, &destination(receiver), &state(receiver), &last]);
         if !receiver.error.is_empty() {
             errors += &format!("{}: {}\n", receiver.display_name, receiver.error);
         }

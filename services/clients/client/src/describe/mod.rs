@@ -10,5 +10,6 @@ pub mod latency;
 pub mod node;
 pub mod operation;
 pub mod policy;
+pub mod receiver;
 pub mod spec;
 pub mod volume;

@@ -16,6 +16,7 @@ mod policies;
 mod problem;
 mod projects;
 mod rebuilds;
+mod receivers;
 mod snapshots;
 mod submissions;
 mod targets;
@@ -80,6 +81,8 @@ pub(crate) fn routes() -> Router {
         .route("/actions/add-target", handlers::<targets::Add>())
         .route(targets::NEW_KEY_PATH, get(targets::new_key))
         .route("/actions/add-policy", handlers::<policies::Add>())
+        .route("/actions/add-receiver", handlers::<receivers::Add>())
+        .route("/actions/remove-receiver", handlers::<receivers::Remove>())
         .route("/actions/add-host", handlers::<hosts::Add>())
         .route("/actions/allow-host", handlers::<hosts::Allow>())
         .route("/actions/grant-host", handlers::<hosts::Grant>())

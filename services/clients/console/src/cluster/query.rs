@@ -14,6 +14,7 @@ use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::event_service_client::EventServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::notification_service_client::NotificationServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
@@ -357,6 +358,22 @@ impl Query for Policies {
         let request = v1::ListPoliciesRequest { allow_stale: true, ..Default::default() };
         let response = PolicyServiceClient::new(channel).list_policies(request).await?.into_inner();
         Ok(Basis::from_stale(response.stale).of(response))
+    }
+}
+
+/// Only for administrators of the whole cluster. Each call is recorded in the audit log.
+#[derive(Debug, Clone)]
+pub(crate) struct Receivers;
+
+impl Query for Receivers {
+    type Output = Vec<v1::Receiver>;
+
+    const PACE: Pace = Pace { interval: Duration::from_secs(30), patience: PATIENCE };
+
+    async fn fetch(self, channel: Channel) -> Fetched<Self::Output> {
+        let request = v1::ListReceiversRequest {};
+        let response = NotificationServiceClient::new(channel).list_receivers(request).await?.into_inner();
+        Ok(Basis::LocalState.of(response.receivers))
     }
 }
 

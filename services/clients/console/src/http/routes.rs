@@ -22,6 +22,7 @@ pub(super) fn router(site: Site, logins: Logins) -> Router {
         .merge(pages::volumes::routes())
         .merge(pages::nodes::routes())
         .merge(pages::backups::routes())
+        .merge(pages::notifications::routes())
         .merge(actions::routes())
         .merge(login::routes())
         .fallback(not_found)

@@ -3,5 +3,6 @@
 pub(crate) mod activity;
 pub(crate) mod backups;
 pub(crate) mod nodes;
+pub(crate) mod notifications;
 pub(crate) mod overview;
 pub(crate) mod volumes;

@@ -9,6 +9,7 @@ pub(super) enum Icon {
     Node,
     Backup,
     Activity,
+    Bell,
     Check,
     Warning,
     Critical,
@@ -34,6 +35,7 @@ impl Icon {
                 "M8 1.5l5.5 2V8c0 3-2.3 5.3-5.5 6.5C4.8 13.3 2.5 11 2.5 8V3.5zM5.8 8l1.6 1.5 2.8-3"
             }
             Self::Activity => "M1.5 8h3l2-5.5 3 11 2-5.5h3",
+            Self::Bell => "M2.5 11.5L4 9.5V6a4 4 0 0 1 8 0v3.5l1.5 2zM6.5 14h3",
             Self::Check => "M1.5 8a6.5 6.5 0 1 0 13 0a6.5 6.5 0 1 0-13 0M5.3 8.2l1.9 1.9 3.5-4",
             Self::Warning => "M8 2l6.5 11.5h-13zM8 6.5v3M8 11.5v.01",
             Self::Critical => "M5.3 1.5h5.4l3.8 3.8v5.4l-3.8 3.8H5.3l-3.8-3.8V5.3zM6 6l4 4M10 6l-4 4",

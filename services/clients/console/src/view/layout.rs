@@ -24,10 +24,20 @@ pub(crate) enum Section {
     Nodes,
     Backups,
     Activity,
+    Notifications,
 }
 
 impl Section {
-    const ALL: [Self; 5] = [Self::Overview, Self::Volumes, Self::Nodes, Self::Backups, Self::Activity];
+    const ALL: [Self; 6] =
+        [Self::Overview, Self::Volumes, Self::Nodes, Self::Backups, Self::Activity, Self::Notifications];
+
+    pub(crate) fn is_visible(self, cx: &Context) -> bool {
+        match self {
+            Self::Nodes => cx.sees_cluster(),
+            Self::Notifications => cx.sees_cluster() && cx.can_change(),
+            Self::Overview | Self::Volumes | Self::Backups | Self::Activity => true,
+        }
+    }
 
     fn label(self) -> &'static str {
         match self {
@@ -36,6 +46,7 @@ impl Section {
             Self::Nodes => "Nodes",
             Self::Backups => "Backups",
             Self::Activity => "Activity",
+            Self::Notifications => "Notifications",
         }
     }
 
@@ -46,6 +57,7 @@ impl Section {
             Self::Nodes => "/nodes",
             Self::Backups => "/backups",
             Self::Activity => "/activity",
+            Self::Notifications => "/notifications",
         }
     }
 
@@ -56,6 +68,7 @@ impl Section {
             Self::Nodes => Icon::Node,
             Self::Backups => Icon::Backup,
             Self::Activity => Icon::Activity,
+            Self::Notifications => Icon::Bell,
         }
     }
 }
@@ -211,7 +224,7 @@ fn brand() -> Markup {
 }
 
 fn sidebar(cx: &Context, current: Section, health: &Reading<Health>) -> Markup {
-    let sections = Section::ALL.into_iter().filter(|section| *section != Section::Nodes || cx.sees_cluster());
+    let sections = Section::ALL.into_iter().filter(|section| section.is_visible(cx));
     let access = if cx.can_change() { "Administrator" } else { "Read-only" };
     html! {
         header.sidebar {
