@@ -37,6 +37,7 @@ fn console_outlives_its_node_and_the_quorum() {
     // A single node cannot enter maintenance.
     run(&cluster, &format!("node start-maintenance c --reason {}", attack("reason")));
     assert_escaped(&user.crawl(), &["reason"]);
+    user.wait_for("/", "href=\"/actions/end-maintenance?node=");
     run(&cluster, "node end-maintenance c");
 
     // A frozen node keeps its socket open.

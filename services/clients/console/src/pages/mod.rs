@@ -5,4 +5,5 @@ pub(crate) mod backups;
 pub(crate) mod nodes;
 pub(crate) mod notifications;
 pub(crate) mod overview;
+mod remedies;
 pub(crate) mod volumes;

@@ -4,7 +4,9 @@ use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::describe::event::fold;
 use ashlar_client::display::{counted, health_name};
 use ashlar_client::units::{format_bytes, format_count};
-use ashlar_proto::v1::{Cluster, Health, ListProjectsResponse, Node, Severity, Volume, VolumeHealth};
+use ashlar_proto::v1::{
+    Cluster, Health, Incident, ListProjectsResponse, Node, Severity, Volume, VolumeHealth,
+};
 use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
@@ -12,6 +14,7 @@ use maud::{Markup, html};
 
 use super::activity::running;
 use super::nodes::state_badge;
+use super::remedies;
 use super::volumes::health_tone;
 use crate::cluster::query::{self, Subject};
 use crate::cluster::{Freshness, Reading};
@@ -60,7 +63,7 @@ async fn show(cx: Context) -> Response {
         view::events(&cx, &recent)
     });
     let body = html! {
-        (health_summary(&cx, &health))
+        (health_summary(&cx, &health, |incident| remedy_buttons(&cx, incident, &scope, &volumes)))
         (first_step(&cx, &scope, &volumes))
         (figures(&scope, &volumes))
         (view::io_charts(&cx, &io))
@@ -118,7 +121,26 @@ fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Ma
     html! {}
 }
 
-fn health_summary(cx: &Context, health: &Reading<Health>) -> Markup {
+fn remedy_buttons(
+    cx: &Context,
+    incident: &Incident,
+    scope: &Scope,
+    volumes: &Reading<Vec<Volume>>,
+) -> Markup {
+    let nodes = match scope {
+        Scope::Cluster { nodes, .. } => nodes.value().map(Vec::as_slice).unwrap_or_default(),
+        Scope::Project { .. } => &[],
+    };
+    let volumes = volumes.value().map(Vec::as_slice).unwrap_or_default();
+    html! {
+        @for (index, remedy) in remedies::of(incident, nodes, volumes).iter().enumerate() {
+            @let style = if index == 0 { ButtonStyle::Primary } else { ButtonStyle::Plain };
+            (view::action_link(cx, &cx.names.apply(&remedy.label), &remedy.url, style))
+        }
+    }
+}
+
+fn health_summary(cx: &Context, health: &Reading<Health>, buttons: impl Fn(&Incident) -> Markup) -> Markup {
     let unknown = view::callout(Tone::Unknown, html! { strong { "Health is unknown." } });
     let Some(known) = health.value() else {
         return view::card("Health", view::reading(health, "health", |_, _| html! {}));
@@ -139,7 +161,9 @@ fn health_summary(cx: &Context, health: &Reading<Health>) -> Markup {
     let conditions = view::reading(health, "health", |health, freshness| {
         html! {
             div.stack {
-                (view::incidents(cx, &health.incidents, freshness))
+                ul.conditions {
+                    @for incident in &health.incidents { (view::incident(cx, incident, buttons(incident), freshness)) }
+                }
                 details data-key="conditions" {
                     summary { (counted(total, "condition")) }
                     (view::conditions(cx, &health.conditions, freshness))
@@ -293,8 +317,9 @@ mod tests {
     #[test]
     fn only_a_fresh_report_says_healthy() {
         let cx = Context::example(CredentialRole::Viewer);
-        let says_healthy =
-            |health: Reading<Health>| health_summary(&cx, &health).into_string().contains("is healthy");
+        let says_healthy = |health: Reading<Health>| {
+            health_summary(&cx, &health, |_| html! {}).into_string().contains("is healthy")
+        };
         let value = Arc::new(Health { status: Severity::Ok.into(), ..Health::default() });
         assert!(says_healthy(Reading::Fresh(Arc::clone(&value))));
         assert!(!says_healthy(Reading::Stale {

@@ -6,8 +6,9 @@ use ashlar_client::describe::health::{
 use ashlar_proto::v1::{Condition, Health, Incident, ObjectReference, Severity};
 use maud::{Markup, html};
 
+use super::components::facts;
 use super::status::{Tone, badge};
-use super::text::{capitalize, prose, sentence};
+use super::text::{capitalize, prose, sentence, time};
 use super::url;
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
@@ -33,27 +34,32 @@ fn tone(severity: Severity) -> Tone {
     }
 }
 
-/// Renders incidents in the given order, each with its cause first.
-pub(crate) fn incidents(cx: &Context, incidents: &[Incident], freshness: Freshness) -> Markup {
-    html! { ul.conditions { @for current in incidents { (incident(cx, current, freshness)) } } }
-}
-
-fn incident(cx: &Context, incident: &Incident, freshness: Freshness) -> Markup {
+/// Renders an incident as an item of a `conditions` list. `buttons` lead to the forms of its remedy, and may be empty.
+pub(crate) fn incident(cx: &Context, incident: &Incident, buttons: Markup, freshness: Freshness) -> Markup {
     let tone = if is_routine(incident) { Tone::Info } else { tone(incident.severity()) };
+    let mut story = Vec::from_iter(incident.cause.iter().map(|cause| ("Cause", describe(cx, cause))));
+    if !incident.impact.is_empty() {
+        story.push(("Impact", sentence(cx, &incident.impact)));
+    }
+    if !incident.activity.is_empty() {
+        story.push(("Response", html! { "Ashlar " (prose(&incident.activity)) }));
+    }
     html! {
         li.condition {
             div.stack.tight {
                 div.row {
                     (badge(tone, incident_label(incident), freshness))
-                    @if incident.id != 0 { span.muted.small { "Incident " (incident.id) } }
+                    span.muted.small {
+                        @if incident.id != 0 { "Incident " (incident.id) }
+                        @if let Some(begin) = &incident.begin_time { " began " (time(cx, begin)) }
+                    }
                 }
                 strong { (sentence(cx, &incident.summary)) }
             }
             div.stack.tight {
-                @if let Some(cause) = &incident.cause { (describe(cx, cause)) }
-                @if !incident.impact.is_empty() { p { (sentence(cx, &incident.impact)) } }
-                @if !incident.activity.is_empty() { p.muted { "Ashlar " (prose(&incident.activity)) } }
+                (facts(story))
                 (remedy(cx, &incident.remedy))
+                @if !buttons.0.is_empty() { div.row { (buttons) } }
             }
         }
     }

@@ -22,7 +22,7 @@ pub(crate) use self::components::{
     ButtonStyle, action_link, capacity_bar, card, card_with, command, empty_state, facts, stat,
     submit_button, table, usage_bar,
 };
-pub(crate) use self::health::{conditions, health_badge, incidents};
+pub(crate) use self::health::{conditions, health_badge, incident};
 pub(crate) use self::hosts::attach_command;
 pub(crate) use self::io::io_charts;
 pub(crate) use self::layout::{Page, Section, not_found, standalone_page};
