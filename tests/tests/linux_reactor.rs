@@ -9,6 +9,11 @@ use ashlar_tests::guest::{Guest, Kernel};
 /// The tests take seconds natively, but minutes under emulation on a loaded machine.
 const TIMEOUT: Duration = Duration::from_mins(8);
 
+/// A program that does not depend on the kernel, and would use up the timeout under emulation.
+const MODEL_CHECK: &str = "wakeups-";
+/// Tests of which the same is true.
+const SIMULATIONS: &str = "balancer::scenarios";
+
 /// Creates an ext4 file system, because tmpfs in Linux 6.1 does not support direct I/O.
 const DISK: &str = r#"
 modprobe brd rd_nr=1 rd_size=262144
@@ -25,15 +30,20 @@ cd /mnt
 #[ignore = "make test-long: a second kernel"]
 fn reactor_tests_pass_on_linux_6_1() -> Result<(), Box<dyn Error>> {
     let programs = built::test_binaries("ashlar-reactor")?;
-    // target/PROFILE/deps/program and target/tmp.
-    let target = programs[0].ancestors().nth(3).ok_or("test binary is not in target/PROFILE/deps")?;
     let mut guest = Guest::builder(Kernel::V6_1, "reactor")
-        .variable("CARGO_TMP", target.join("tmp").display())
+        .variable("CARGO_TMP", env!("CARGO_TARGET_TMPDIR"))
         .script(DISK);
     let mut checks = Vec::new();
     for program in programs {
         let name = program.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        guest = guest.script(&format!("check '{name}' {name} --test-threads 2")).program(&program);
+        if name.starts_with(MODEL_CHECK) {
+            continue;
+        }
+        // Unit tests keep their files beside their program.
+        let script = format!(
+            "cp /usr/bin/{name} program\ncheck '{name}' ./program --test-threads 2 --skip {SIMULATIONS}"
+        );
+        guest = guest.script(&script).program(&program);
         checks.push(name);
     }
     let report = guest.start()?.finish(TIMEOUT, |_| String::new())?;

@@ -190,7 +190,17 @@ fn raft_group_keeps_acknowledged_commands() {
 #[ignore = "make test-long: make test runs fewer seeds"]
 fn raft_group_keeps_acknowledged_commands_with_more_seeds() {
     let Summary { coverage, .. } = assert_passes(named("raft"), 400);
-    assert!(coverage.len() == 6 && coverage.values().all(|count| *count >= 16), "{coverage:?}");
+    for name in [
+        "Raft snapshots",
+        "acknowledged commands",
+        "linearizable reads",
+        "power losses",
+        "repaired members",
+        "replaced members",
+        "salvaged states",
+    ] {
+        assert!(coverage.get(name).is_some_and(|count| *count >= 16), "too few {name}: {coverage:?}");
+    }
 }
 
 fn assert_is_deterministic(scenario: &dyn Scenario) {

@@ -133,24 +133,27 @@ impl Intruder {
     }
 }
 
-/// Starts voters `a` to `c` and learner `d`, with a volume on `a` and `b`. Also returns their cluster addresses.
-fn start() -> (Cluster, Vec<SocketAddr>) {
-    let ports = free_ports(8).expect("reserve ports");
-    let node = |index: usize| {
-        let portal = ports[index];
-        let peers = ports[4 + index];
-        let config =
-            |directory: &Path| with_insecure(&configuration(directory, NAMES[index], portal, peers), "false");
-        Node::start(&[portal], config).expect("start process")
-    };
-    let mut cluster = Cluster::form((0..3).map(node).collect());
-    cluster.add(node(3));
+/// Starts a node that authenticates its peers. Also returns its cluster address.
+fn start_node(name: &str) -> (Node, SocketAddr) {
+    let ports = free_ports(2).expect("reserve ports");
+    let portal = ports[0];
+    let peers = ports[1];
+    let config = |directory: &Path| with_insecure(&configuration(directory, name, portal, peers), "false");
+    (Node::start(&[portal], config).expect("start process"), peers)
+}
+
+/// Starts voters `a` to `c` and learner `d`, with a volume on `a` and `b`. Also returns the cluster address of `a`.
+fn start() -> (Cluster, SocketAddr) {
+    let (voters, addresses): (Vec<_>, Vec<_>) = NAMES[..3].iter().map(|name| start_node(name)).unzip();
+    let mut cluster = Cluster::form(voters);
+    let (learner, _) = start_node("d");
+    cluster.add(learner);
     for name in ["c", "d"] {
         cluster.run(&["node", "cordon", name]);
     }
     cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"]);
     cluster.wait_until_healthy("db");
-    (cluster, ports[4..].to_vec())
+    (cluster, addresses[0])
 }
 
 fn rotate_while_the_learner_is_down(cluster: &mut Cluster, runtime: &Runtime, address: SocketAddr) {
@@ -191,8 +194,7 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
 #[test]
 #[ignore = "make test-long: waits for each phase of a rotation"]
 fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
-    let (mut cluster, addresses) = start();
-    let address = addresses[0];
+    let (mut cluster, address) = start();
     let runtime = Runtime::new().expect("create runtime");
     let directory = tempfile::tempdir().expect("create temp directory");
     let [credential, backup, state] =
@@ -222,20 +224,32 @@ fn ca_is_rotated_under_io_and_locks_out_the_old_ca_and_a_removed_node() {
     assert!(!fs::read_to_string(&backup).expect("read backup").contains("PRIVATE KEY"));
 }
 
+/// Returns how many current and how many removed members' keys a node has stored.
+fn count_keys(node: &Node) -> (usize, usize) {
+    let keyring = keyring(node);
+    let keys = keyring["trust"]["keys"].as_object().expect("keys are a map");
+    let removed = keys.values().filter(|owner| owner["is_removed"] == true).count();
+    (keys.len() - removed, removed)
+}
+
 #[test]
 fn member_that_has_missed_a_removal_learns_of_it_without_a_leader() {
-    let (mut cluster, addresses) = start();
+    // Of five voters, four remain, so two nodes can never elect a leader. Of fewer nodes, one could be a quorum.
+    let (nodes, addresses): (Vec<_>, Vec<_>) = NAMES.into_iter().map(start_node).unzip();
+    let mut cluster = Cluster::form(nodes);
+    wait_until("d knows the keys of all members", || count_keys(&cluster.nodes[3]) == (5, 0));
     let runtime = Runtime::new().expect("create runtime");
     let [member, removed] =
         [1, 2].map(|index| Intruder::with_node_key(addresses[3], &keyring(&cluster.nodes[index])));
     cluster.nodes[3].crash().expect("kill node");
-    cluster.run(&["cluster", "remove", "3"]);
-    wait_until("the removal has rotated the CA", || {
-        query(&cluster, ["cluster", "status"])["ca_generation"] == 2
+    cluster.run(&["cluster", "remove", "c"]);
+    wait_until("a has applied the removal and the new CA", || {
+        count_keys(&cluster.nodes[0]) == (4, 1)
+            && keyring(&cluster.nodes[0])["certificate"]["generation"] == 2
     });
     // Only `a` returns, so there is no leader from which `d` could catch up.
-    for node in &mut cluster.nodes[..3] {
-        node.crash().expect("kill node");
+    for index in [0, 1, 2, 4] {
+        cluster.nodes[index].crash().expect("kill node");
     }
     for index in [0, 3] {
         cluster.nodes[index].restart().expect("start process");

@@ -102,7 +102,8 @@ fn flatten_does_not_count_on_space_that_a_thin_volume_has_just_taken() {
     let rest = (available().expect("size is a number") - (160 << 20)).to_string();
     cluster.run(&["volume", "create", "rest", "--size", &rest, "--replicas", "1"]);
     create_and_write(&cluster, "thin", &THIN, "96m");
-    wait_until("the node has reported the data", || available() < Some(128 << 20));
+    // The flatten needs 124 MiB, because the empty clone is charged for one extent already.
+    wait_until("the node has reported the data", || available() < Some(124 << 20));
     cluster.expect_failure(&["volume", "flatten", "clone"], 5);
 }
 

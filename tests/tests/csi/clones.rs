@@ -240,6 +240,9 @@ fn snapshot_of_a_mounted_file_system_is_readable_on_many_nodes() {
         worker.unmount_and_detach(&plugin, &shared);
         worker.unmount_and_detach(&plugin, &source);
         worker.run(&wait_for("! ls /sys/block/dm-* && ! ls /sys/block/loop*/loop"));
+        // The pools cannot reserve the volumes of both file systems.
+        plugin.delete(&shared.volume);
+        plugin.delete(&source.volume);
     }
     worker.finish();
 }

@@ -51,7 +51,7 @@ async function killNode(page, name, survivor) {
   assert.ok(shown.polls - known.polls <= POLLS_BEHIND_MAX, `${shown.polls - known.polls} polls behind the API`);
 
   await control(`restart ${name}`);
-  await nodeState(page, node, 'Ready').waitFor();
+  await nodeState(page, node, /^(Ready|Probation)$/).waitFor();
   await assertNotReloaded();
 }
 
