@@ -8,119 +8,10 @@
 set -euo pipefail
 repository=$(cd "$(dirname "$0")/../../.." && pwd)
 work=$1
-guide=$repository/docs/getting-started.md
 PATH=$PATH:/usr/sbin:/sbin
 source "$(dirname "$0")/machines.sh"
-
-SERVERS=(node1 node2 node3)
-
-# run MACHINE COMMAND     Logs the command and its output, which it also leaves in $output. The command must succeed.
-run() {
-    local status=0
-    log "$1# $2"
-    output=$(on "$1" "$2") || status=$?
-    [ -z "$output" ] || printf '%s\n' "$output"
-    [ $status = 0 ] || fail "the command failed"
-}
-
-# expect MACHINE COMMAND PATTERN     The command must succeed, and print a match.
-expect() {
-    run "$1" "$2"
-    [[ $output =~ $3 ]] || fail "the output does not match: $3"
-}
-
-# refused MACHINE COMMAND PATTERN     The command must fail, and print a match.
-refused() { expect "$1" "! $2" "$3"; }
-
-show_state() {
-    local server
-    set +e
-    TIMEOUT_S=60
-    for server in "${!server_pid[@]}"; do
-        on "$server" "journalctl --no-pager --lines 40 --unit 'ashlar*'; ashlar cluster check"
-    done
-    on node1 'ashlar host connections; ashlar events -n 30'
-    on "$HOST" 'systemctl --no-pager list-jobs; systemctl --no-pager --failed; grep nvme /proc/mounts'
-    on "$HOST" 'dmesg | grep -E "nvme|EXT4"; grep . /sys/class/nvme/*/{address,state}; ls -l /dev/ashlar'
-    tail -n 80 "$work"/*.log
-}
-trap '[ $? = 0 ] || show_state >&2; stop_servers' EXIT
-
-# Prints an nftables rule for each row of the guide's table of ports.
-documented_rules() {
-    awk -F '|' -v servers="$SUBNET.1-$SUBNET.3" -v host="$HOST_ADDRESS" '$2 ~ /^ [0-9]+ $/ {
-        if ($3 ~ /servers/) print "ip saddr " servers " tcp dport" $2 "accept"
-        if ($3 ~ /hosts/) print "ip saddr " host " tcp dport" $2 "accept"
-    }' "$guide"
-}
-
-# filter SERVER RULES     Replaces a server's firewall with one that drops whatever the rules do not accept.
-filter() {
-    ip netns exec "$1" nft --file - << END
-flush ruleset
-table inet filter {
-    chain input {
-        type filter hook input priority 0; policy drop;
-        iif lo accept
-        ct state established,related accept
-        $2
-    }
-}
-END
-}
-
-install_the_package() {
-    local number=0 server
-    cp "$(CARGO_TARGET_DIR=$work "$repository/ops/deb/build" "$ASHLAR_BIN_DIR")" "$work/debian/package.deb"
-    # The guide does not ask for it.
-    chroot "$work/debian" sh -c 'dpkg --purge nvme-cli && rm -rf /etc/nvme'
-    create_network
-    create_root "$HOST"
-    chroot "$work/$HOST" dpkg --install /package.deb
-    # The host does not use it, and it takes minutes to start under emulation.
-    chroot "$work/$HOST" systemctl disable ashlard
-    start_host
-    for server in "${SERVERS[@]}"; do
-        start_server "$server" $((++number)) 100G
-        filter "$server" "$(documented_rules)"
-        run "$server" 'dpkg --install /package.deb'
-    done
-    wait_until "the host has booted" has_booted "$HOST"
-}
-
-# As a reader would, this replaces TOKEN and HOST_NQN with what earlier commands have printed.
-follow_the_guide() {
-    local commands command machine host_nqn tokens=()
-    mapfile -t commands < <(sed -n '/^```sh$/,/^```$/ { /^```/ !p }' "$guide")
-    for command in "${commands[@]}"; do
-        case $command in
-        '# On '*)
-            machine=${command#'# On '}
-            ;;
-        "scp "*" $HOST:")
-            log "$machine# $command"
-            copy_to_host "$machine" "$(cut -d ' ' -f 2 <<< "$command")"
-            ;;
-        *TOKEN*)
-            run "$machine" "${command/TOKEN/${tokens[0]}}"
-            tokens=("${tokens[@]:1}")
-            ;;
-        *)
-            run "$machine" "${command/HOST_NQN/${host_nqn-}}"
-            mapfile -t -O "${#tokens[@]}" tokens < <(sed -n 's/^ashlar cluster join //p' <<< "$output")
-            [[ $output != nqn.* ]] || host_nqn=$output
-            ;;
-        esac
-    done
-}
-
-# is_mounted VOLUME DIRECTORY
-is_mounted() { on "$HOST" "[ \"\$(findmnt --noheadings --output SOURCE $2)\" -ef /dev/ashlar/$1 ]"; }
-
-is_healthy() { on node1 'ashlar cluster check'; }
-
-# Bypasses the page cache. has_content FILE TEXT
-has_content() { expect "$HOST" "dd if=$1 iflag=direct bs=4k status=none" "^$2\$"; }
+source "$(dirname "$0")/commands.sh"
+source "$(dirname "$0")/first_guide.sh"
 
 verify_data() { expect "$HOST" "dd if=$1/file iflag=direct bs=1M status=none | md5sum" "$checksum"; }
 
@@ -220,7 +111,7 @@ console_runs_as_a_service() {
     [[ $page == *db\</a\>* ]] || fail "the console does not list db: $page"
 }
 
-for step in install_the_package follow_the_guide console_runs_as_a_service volume_is_mounted \
+for step in install_the_package follow_the_first_guide console_runs_as_a_service volume_is_mounted \
     clone_is_attached_and_not_formatted volume_in_use_is_neither_deleted_nor_detached \
     writes_continue_on_a_new_path_and_after_a_failover mounts_survive_a_reboot deleted_volume_comes_back; do
     log "== $step"

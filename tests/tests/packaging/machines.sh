@@ -1,4 +1,4 @@
-# Boots Debian machines with systemd on one network. Sourced by getting_started.sh and nvme_cli.sh.
+# Boots Debian machines with systemd on one network. Sourced by the tests of the guides.
 #
 # Servers are containers, so that ashlard runs at native speed. They cannot write to sysctls or sysfs, and see only
 # their own devices and cgroups. The host needs an NVMe driver and must reboot, so it is an emulated guest.
@@ -8,6 +8,7 @@
 # Generous, to tolerate a loaded machine.
 TIMEOUT_S=300
 SUBNET=10.0.0
+# The functions for hosts act on this one. For another, set both variables for `start_host`, and then only the name.
 HOST=web1
 HOST_ADDRESS=$SUBNET.100
 # Each connection to this port of the host runs one command.
@@ -19,6 +20,12 @@ EMULATION_OPTIONS='mitigations=off no_timer_check norandmaps tsc=reliable init_o
 host_kernel=6.12
 # The PID of each server's systemd.
 declare -A server_pid
+# The address of each host, and the PID of its QEMU.
+declare -A host_address host_pid
+# More arguments for the QEMU of a host, such as disks.
+host_devices=()
+# If set, all servers have $work/shared at this path, like an NFS mount.
+shared_directory=
 cgroup=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)
 cgroup=$cgroup/ashlar-${work##*/}
 
@@ -37,12 +44,12 @@ wait_until() {
 # on MACHINE COMMAND     Runs a command line as root, and merges its stderr into its stdout.
 on() {
     local output
-    if [ "$1" != "$HOST" ]; then
+    if [ -z "${host_address[$1]-}" ]; then
         timeout "$TIMEOUT_S" nsenter --target "${server_pid[$1]}" --all --root --wd \
             env -i --chdir /root HOME=/root PATH="$SERVER_PATH" bash -c "$2" 2>&1 < /dev/null
         return
     fi
-    output=$(socat -t "$TIMEOUT_S" - "TCP:$HOST_ADDRESS:$SHELL_PORT,connect-timeout=5" <<< "$2" 2>&1) || true
+    output=$(socat -t "$TIMEOUT_S" - "TCP:${host_address[$1]}:$SHELL_PORT,connect-timeout=5" <<< "$2" 2>&1) || true
     printf '%s' "${output%@status *}"
     [[ $output == *'@status 0' ]]
 }
@@ -66,7 +73,7 @@ create_root() {
     tr -d - < /proc/sys/kernel/random/uuid > "$root/etc/machine-id"
 }
 
-# The first process of a server. run_server ROOT LOOP-DEVICE
+# The first process of a server. run_server ROOT
 run_server() {
     cd "$1"
     mount -t tmpfs -o mode=755 dev dev
@@ -79,14 +86,8 @@ run_server() {
     mount --bind --read-only proc/sys proc/sys
     mount -t sysfs --read-only sys sys
     mount -t cgroup2 cgroup sys/fs/cgroup
-    # The loop device poses as the only disk.
-    cp --archive "$2" dev/nvme1n1
-    chroot . chown root:disk /dev/nvme1n1
-    chmod 660 dev/nvme1n1
+    # For `add_disk`.
     mount -t tmpfs -o mode=755 block sys/block
-    mkdir -p sys/block/nvme1n1/device
-    cp "/sys/block/${2##*/}/size" sys/block/nvme1n1
-    echo 'Test drive' > sys/block/nvme1n1/device/model
     pivot_root . mnt
     umount --lazy /mnt
     mount --make-rshared /
@@ -95,15 +96,30 @@ run_server() {
 
 has_booted() { [[ $(on "$1" 'systemctl is-system-running') =~ running|degraded ]]; }
 
-# start_server NAME NUMBER DISK-SIZE     The server has the address $SUBNET.NUMBER and the blank disk /dev/nvme1n1.
-start_server() {
-    local disk keeper
-    create_root "$1"
-    truncate --size "$3" "$work/$1.disk"
-    disk=$(losetup --find --show --sector-size 4096 "$work/$1.disk")
+# plug_disk SERVER NAME FILE     A loop device for the file poses as the disk /dev/NAME.
+plug_disk() {
+    local disk keeper root=/proc/${server_pid[$1]}/root
+    disk=$(losetup --find --show --sector-size 4096 "$3")
     # The kernel postpones the detachment until this shell has exited, however that happens.
     exec {keeper}< "$disk"
     losetup --detach "$disk"
+    cp --archive "$disk" "$root/dev/$2"
+    on "$1" "chown root:disk /dev/$2 && chmod 660 /dev/$2"
+    mkdir -p "$root/sys/block/$2/device"
+    cp "/sys/block/${disk##*/}/size" "$root/sys/block/$2"
+    echo 'Test drive' > "$root/sys/block/$2/device/model"
+}
+
+# add_disk SERVER NAME SIZE     The blank disk is stored in $work/SERVER-NAME.disk.
+add_disk() {
+    truncate --size "$3" "$work/$1-$2.disk"
+    plug_disk "$1" "$2" "$work/$1-$2.disk"
+}
+
+# start_server NAME NUMBER DISK-SIZE     The server has the address $SUBNET.NUMBER and the blank disk /dev/nvme1n1.
+start_server() {
+    create_root "$1"
+    [ -z "$shared_directory" ] || mount --bind --mkdir "$work/shared" "$work/$1$shared_directory"
     ip netns add "$1"
     ip link add "$1" master switch up type veth peer name eth0 netns "$1"
     ip -netns "$1" address add "$SUBNET.$2/24" dev eth0
@@ -112,11 +128,12 @@ start_server() {
     (
         echo 0 > "$cgroup/$1/cgroup.procs"
         exec nsenter --net="/run/netns/$1" unshare --mount --uts --ipc --cgroup --pid --fork \
-            bash -euc "$(declare -f run_server); run_server $work/$1 $disk"
+            bash -euc "$(declare -f run_server); run_server $work/$1"
     ) &> "$work/$1.log" &
     wait_until "$1 has a first process" pgrep --parent $!
     server_pid[$1]=$(pgrep --parent $!)
     wait_until "$1 has booted" has_booted "$1"
+    add_disk "$1" nvme1n1 "$3"
 }
 
 # Boots the host from the root file system $work/$HOST. Its journal goes to $work/$HOST.log.
@@ -124,8 +141,10 @@ start_host() {
     local root=$work/$HOST units=$work/$HOST/etc/systemd/system
     kernel=$("$repository/ops/scripts/guest-kernel" "$host_kernel")
     cp --archive "$kernel/lib/modules" "$root/usr/lib"
-    printf '[Match]\nType=ether\n[Network]\nAddress=%s/24\nLinkLocalAddressing=no\n' "$HOST_ADDRESS" \
-        > "$root/etc/systemd/network/ethernet.network"
+    # As Debian's installer writes them. Unlike systemd-networkd, ifupdown takes the link down at shutdown.
+    printf 'allow-hotplug eth0\niface eth0 inet static\n address %s/24\n' "$HOST_ADDRESS" \
+        >> "$root/etc/network/interfaces"
+    echo '/dev/nvme0n1 / ext4 errors=remount-ro 0 0' >> "$root/etc/fstab"
     printf '[Socket]\nListenStream=%s\nAccept=yes\n[Install]\nWantedBy=sockets.target\n' "$SHELL_PORT" \
         > "$units/shell.socket"
     cat > "$units/shell@.service" << 'END'
@@ -139,15 +158,18 @@ Environment=HOME=/root
 IgnoreSIGPIPE=no
 LogLevelMax=notice
 END
-    chroot "$root" systemctl --quiet enable systemd-networkd shell.socket
+    chroot "$root" systemctl --quiet enable shell.socket
     chroot "$root" systemctl --quiet mask getty.target e2scrub_reap.service {apt-daily,apt-daily-upgrade}.timer
     mkfs.ext4 -q -d "$root" "$work/$HOST.disk" 2G > /dev/null
-    ip tuntap add host mode tap
-    ip link set host master switch up
+    ip tuntap add "$HOST" mode tap
+    ip link set "$HOST" master switch up
+    host_address[$HOST]=$HOST_ADDRESS
     power_on_host
 }
 
 power_on_host() {
+    local mac
+    printf -v mac '02:00:00:00:00:%02x' "${host_address[$HOST]##*.}"
     # At a lower priority than the data cores, the guest would miss its keep-alives.
     nice -n -10 qemu-system-x86_64 -nodefaults -display none -machine q35,sata=off,smbus=off -accel tcg \
         -cpu Westmere,-cx16,+rdrand -m 1024 -kernel "$kernel/vmlinuz" \
@@ -155,12 +177,12 @@ power_on_host() {
         -append "console=ttyS0 root=/dev/nvme0n1 rootwait rw init=/lib/systemd/systemd $EMULATION_OPTIONS \
             quiet net.ifnames=0 systemd.journald.forward_to_console" \
         -drive "if=none,id=root,file=$work/$HOST.disk,format=raw,cache=unsafe" -device nvme,drive=root,serial=root \
-        -netdev tap,id=net,ifname=host,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
-        &> "$work/qemu.log" &
-    host_pid=$!
+        -netdev "tap,id=net,ifname=$HOST,script=no,downscript=no" \
+        -device "virtio-net-pci,netdev=net,mac=$mac,romfile=" "${host_devices[@]}" &> "$work/$HOST-qemu.log" &
+    host_pid[$HOST]=$!
 }
 
-is_host_off() { [ ! -e "/proc/$host_pid" ]; }
+is_host_off() { [ ! -e "/proc/${host_pid[$HOST]}" ]; }
 
 power_off_host() {
     # The reply may be lost.

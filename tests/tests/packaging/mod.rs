@@ -80,21 +80,9 @@ fn quick_start_and_package_work_on_a_clean_system() {
     run_isolated("quick_start.sh", &[], directory.path());
 }
 
-#[test]
-#[ignore = "make test-long: boots three Debian servers and, twice, an emulated host"]
-fn getting_started_guide_leads_to_a_mount_that_survives_a_reboot() {
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    // Download while the network is reachable.
-    let ops = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops");
-    succeed(Command::new(ops.join("scripts/guest-kernel")).arg("6.12"));
-    let debian = directory.path().join("debian");
-    fs::create_dir(&debian).expect("create directory");
-    succeed(Command::new(ops.join("deb/debian")).arg(&debian));
-    run_isolated("getting_started.sh", &["--net"], directory.path());
-}
-
-/// Follows the nvme-cli guide on a host with the system that `ops/deb/debian` unpacks when given `options`.
-fn follow_nvme_cli_guide(options: &[&str], kernel: &str) {
+/// Runs a script that sources `machines.sh`. Its machines have the system that `ops/deb/debian` unpacks when given
+/// `options`, and more `packages`.
+fn run_on_machines(script: &str, options: &[&str], kernel: &str, packages: &[&str]) {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
     // Download while the network is reachable.
     let ops = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops");
@@ -102,19 +90,34 @@ fn follow_nvme_cli_guide(options: &[&str], kernel: &str) {
     let debian = directory.path().join("debian");
     fs::create_dir(&debian).expect("create directory");
     succeed(Command::new(ops.join("deb/debian")).args(options).arg(&debian));
-    run_isolated("nvme_cli.sh", &["--net"], directory.path());
+    if !packages.is_empty() {
+        succeed(Command::new(ops.join("deb/add-packages")).arg(&debian).args(packages));
+    }
+    run_isolated(script, &["--net"], directory.path());
+}
+
+#[test]
+#[ignore = "make test-long: boots three Debian servers and, twice, an emulated host"]
+fn getting_started_guide_leads_to_a_mount_that_survives_a_reboot() {
+    run_on_machines("getting_started.sh", &[], "6.12", &[]);
+}
+
+#[test]
+#[ignore = "make test-long: boots an emulated Debian host four times"]
+fn host_with_lvm_luks_and_md_starts_and_stops_with_or_without_the_cluster() {
+    run_on_machines("host_lifecycle.sh", &[], "6.12", &[]);
 }
 
 #[test]
 #[ignore = "make test-long: boots an emulated Debian host three times"]
 fn nvme_cli_guide_works_on_debian_12() {
-    follow_nvme_cli_guide(&[], "6.1");
+    run_on_machines("nvme_cli.sh", &[], "6.1", &[]);
 }
 
 #[test]
 #[ignore = "make test-long: boots an emulated Debian host three times"]
 fn nvme_cli_guide_works_with_keys_on_debian_13() {
-    follow_nvme_cli_guide(&["--13"], "6.12");
+    run_on_machines("nvme_cli.sh", &["--13"], "6.12", &[]);
 }
 
 /// Builds a command that runs a script in `ops/deb` on the built binaries.

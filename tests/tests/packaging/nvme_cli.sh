@@ -156,6 +156,7 @@ volume_is_mounted() {
     follow 'Grant access'
     follow 'Reconnect at boot and follow moves'
     follow 'Mount the volume'
+    follow 'Disconnect at shutdown'
     await_path 2
     await_path 3
     await_discovery
