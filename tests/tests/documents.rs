@@ -21,11 +21,6 @@ fn shell_blocks(document: &str) -> Vec<String> {
     blocks.map(str::to_owned).collect()
 }
 
-/// Returns the blocks of the tutorial that start a cluster without volumes.
-fn tutorial_setup() -> impl Iterator<Item = String> {
-    shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"))
-}
-
 /// Timeout in seconds for a documentation script.
 const SCRIPT_TIMEOUT_S: &str = "400";
 
@@ -70,116 +65,69 @@ fn tutorial_builds_a_cluster_that_survives_node_failure() {
 }
 
 #[test]
-#[ignore = "make test-long: takes a minute"]
-fn operations_guide_runs_on_the_tutorial_cluster() {
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.starts_with("primary="));
-    let (stdout, _) =
-        run_script(&setup.chain(shell_blocks("how-to/operations.md")).collect::<Vec<_>>().join("\n"));
-    for expected in ["node b drained", "Control plane recovered", "node c removed", "IOPS"] {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn maintenance_guide_runs_on_the_tutorial_cluster() {
-    let setup = tutorial_setup();
-    let (stdout, _) =
-        run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/maintenance.md"))).join("\n"));
-    for expected in ["node b is in maintenance", "c has to wait", "maintenance of node b ended"] {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn snapshot_guide_runs_on_the_tutorial_cluster() {
-    let setup = tutorial_setup();
-    let (stdout, _) =
-        run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/snapshots.md"))).join("\n"));
-    for expected in ["\nverified", "total: 64 KiB of 64 MiB", "staging flattened", "shop reverted"] {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn image_and_backup_guides_run_on_the_tutorial_cluster() {
-    let setup = tutorial_setup();
-    let guides = ["how-to/images.md", "how-to/backups.md"].into_iter().flat_map(shell_blocks);
-    let (stdout, _) = run_script(&Vec::from_iter(setup.chain(guides)).join("\n"));
-    for expected in
-        ["Images are identical", "shop@tuesday completed: incremental", "\nverified", "spare promoted"]
-    {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn policy_guide_runs_on_the_tutorial_cluster() {
-    let (stdout, _) =
-        run_script(&Vec::from_iter(tutorial_setup().chain(shell_blocks("how-to/policies.md"))).join("\n"));
-    for expected in
-        ["runs: daily at 02:30 (Europe/Berlin)", "labels [policies=none]", "hourly set: covers 2 volumes"]
-    {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-#[ignore = "make test-long: make test runs these commands on one node"]
-fn project_guide_runs_on_the_tutorial_cluster() {
-    let (stdout, _) =
-        run_script(&Vec::from_iter(tutorial_setup().chain(shell_blocks("how-to/projects.md"))).join("\n"));
-    for expected in ["of its quota of 256 MiB", "renamed to shop/orders", "project shop deleted"] {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn encryption_guide_runs_on_the_tutorial_cluster() {
-    let setup = tutorial_setup();
-    let (stdout, _) =
-        run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/encrypt-volumes.md"))).join("\n"));
-    for expected in ["vault created: 64 MiB, encrypted", " unused", "\nverified", "legacy deleted"] {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-}
-
-#[test]
-fn api_guide_runs_on_the_tutorial_cluster() {
-    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    // Download while the network is reachable.
-    let tools = succeed(&mut Command::new(format!("{repository}/ops/scripts/grpc-tools")));
-    let variables =
-        format!("export PATH={0}/bin:$PATH PYTHONPATH={0}/python SOURCE={repository}", tools.trim());
-    let setup = tutorial_setup();
-    let script = [variables].into_iter().chain(setup).chain(shell_blocks("how-to/api-clients.md"));
-    let (stdout, _) = run_script(&Vec::from_iter(script).join("\n"));
-    for expected in ["ashlar.v1.VolumeService", "\"displayName\": \"from-grpcurl\"", "\"displayName\": \"c\""]
-    {
-        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
-    }
-    assert_eq!(stdout.matches("from-grpcurl 67108864 ").count(), 2, "{stdout}");
-}
-
-#[test]
 fn single_node_guide_builds_a_mirror_in_four_commands() {
-    let blocks = shell_blocks("how-to/single-node.md");
-    let setup = blocks.iter().find(|block| block.contains("volume create")).expect("find setup block");
-    assert!(setup.starts_with("ashlard ") && setup.lines().count() == 4, "{setup}");
-    let (stdout, _) = run_script(&blocks.join("\n"));
-    for expected in
-        ["/auto-file-1", "/auto-file-2", "2 of 2 replicas in sync", "\nverified", "resized", " removed ("]
-    {
+    let blocks = shell_blocks("how-to/small-clusters.md");
+    assert_eq!(blocks[0].lines().count(), 4, "{}", blocks[0]);
+    // The test has no root, so files replace the disks, and a user-space host replaces the mount.
+    let substitutions = [
+        ("/dev/disk/by-id/", ""),
+        ("--size 100G", "--size 256M"),
+        (
+            "attach db --mount /data --mkfs",
+            "grant db $ASHLAR_HOST_NQN\nashlar volume wait db\nashlar io verify --volume db",
+        ),
+        ("DEVICE_UUID", "$(ashlar device list | awk '/auto-file-1/ { print $1 }')"),
+    ];
+    let mut commands = blocks.join("\n");
+    for (documented, tested) in substitutions {
+        assert!(commands.contains(documented), "{documented}");
+        commands = commands.replace(documented, tested);
+    }
+    let setup = "truncate --size 2G DISK1 DISK2 DISK3\n\
+        export ASHLAR_API=$PWD/state/api.sock ASHLAR_HOST_NQN=nqn.2026-01.com.example:host\n\
+        ashlard --state-dir state 2> ashlard.log &";
+    let (stdout, _) = run_script(&format!("{setup}\n{commands}"));
+    for expected in ["/auto-file-1", "/auto-file-2", "2 of 2 replicas in sync", "\nverified", " removed ("] {
         assert!(stdout.contains(expected), "{expected}:\n{stdout}");
     }
 }
 
 #[test]
 fn guides_need_no_retry_loops_or_process_name_matching() {
-    for document in ["tutorial.md", "how-to/operations.md", "how-to/single-node.md", "how-to/snapshots.md"] {
+    for document in ["tutorial.md", "how-to/small-clusters.md"] {
         let script = shell_blocks(document).join("\n");
         let banned =
             script.split_whitespace().find(|word| ["until", "while", "pkill", "pgrep"].contains(word));
         assert_eq!(banned, None, "{document}");
+    }
+}
+
+/// Returns the paths of the how-to guides, relative to `docs`.
+fn guides() -> Vec<String> {
+    let entries =
+        fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to")).expect("list directory");
+    let names = entries.map(|entry| entry.expect("read directory entry").file_name());
+    names.map(|name| format!("how-to/{}", name.display())).collect()
+}
+
+#[test]
+fn guides_use_existing_commands() {
+    let mut commands = BTreeSet::new();
+    for document in guides().into_iter().chain(["troubleshooting.md".to_owned()]) {
+        let text = read_document(&document);
+        // The prose of the upgrade guide also names commands that were removed.
+        let checked = if document == "how-to/upgrade.md" { "" } else { text.as_str() };
+        let prose = checked.split("```").step_by(2);
+        let inline = prose.flat_map(|part| part.split('`').skip(1).step_by(2));
+        let indented = text.lines().filter(|line| line.starts_with("    ")).map(str::trim_start);
+        for code in inline.chain(indented).filter(|code| code.starts_with("ashlar ")) {
+            let words = code.split_whitespace().take_while(|word| !["|", "\\|", "&&", "#"].contains(word));
+            commands.insert(words.collect::<Vec<_>>().join(" "));
+        }
+    }
+    assert!(commands.len() >= 100, "{commands:?}");
+    for command in commands {
+        assert_command_exists(&command);
     }
 }
 
@@ -230,18 +178,8 @@ fn assert_command_exists(line: &str) {
     let command = words.iter().take_while(|word| word.starts_with(|first: char| first.is_ascii_lowercase()));
     let help = succeed(ashlar().args(command).arg("--help"));
     for option in words.iter().filter(|word| word.starts_with("--")) {
-        assert!(help.contains(option), "{line}");
-    }
-}
-
-#[test]
-fn upgrade_guide_uses_existing_commands() {
-    let text = read_document("how-to/upgrade.md");
-    let indented = text.lines().filter_map(|line| line.strip_prefix("    "));
-    let commands: Vec<&str> = indented.filter(|line| line.starts_with("ashlar ")).collect();
-    assert!(commands.len() >= 4, "{commands:?}");
-    for command in commands {
-        assert_command_exists(command);
+        let name = option.split('=').next().unwrap_or_default();
+        assert!(help.contains(name), "{line}");
     }
 }
 
@@ -258,17 +196,6 @@ fn getting_started_guide_has_at_most_twelve_commands_and_edits_no_file() {
         } else {
             assert!(command.starts_with("scp "), "this command may edit a file: {command}");
         }
-    }
-}
-
-#[test]
-fn troubleshooting_guide_uses_existing_commands() {
-    let text = read_document("troubleshooting.md");
-    let inline = text.split('`').skip(1).step_by(2);
-    let commands: BTreeSet<&str> = inline.filter(|code| code.starts_with("ashlar ")).collect();
-    assert!(commands.len() >= 10, "{commands:?}");
-    for command in commands {
-        assert_command_exists(&command.replace('\n', " "));
     }
 }
 

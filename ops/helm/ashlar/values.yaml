@@ -84,7 +84,7 @@ node:
   healthPort: 9822
   # Allow replicated volumes on nodes without native NVMe multipath. Such nodes cannot fail over.
   allowSinglePath: false
-  # The measures that keep pods from using the volumes of their neighbors. See docs/how-to/isolate-pods.md.
+  # The measures that keep pods from using the volumes of their neighbors. See docs/how-to/kubernetes-operations.md.
   isolation:
     # Admit an attachment only from its node's addresses.
     addresses: true
@@ -101,7 +101,7 @@ node:
   tolerations: [{ operator: Exists, effect: NoExecute }]
 
 # Let the pods of a dead node restart elsewhere: revoke its access to its volumes, then mark it out of service. See
-# docs/how-to/maintenance.md. The pods that do this follow the `controller` values.
+# docs/how-to/kubernetes-operations.md. The pods that do this follow the `controller` values.
 fencing:
   enabled: false
   # How long Kubernetes must have reported the node as unreachable.

@@ -74,12 +74,10 @@ test('example manifests and values are valid', () => {
   }
 });
 
-test('values in the other guides are valid', () => {
-  for (const name of ['kubernetes-platforms', 'maintenance']) {
-    for (const values of readFileSync(repoPath(`docs/how-to/${name}.md`), 'utf8').match(YAML_BLOCK)) {
-      writeFileSync(`${credentials}/values.yaml`, values);
-      const all = objects(render('--set', 'image=x', '--values', `${credentials}/values.yaml`));
-      assert.deepEqual([...schemaErrors(all), ...brokenReferences(all)], []);
-    }
+test('values in the operations guide are valid', () => {
+  for (const values of readFileSync(repoPath('docs/how-to/kubernetes-operations.md'), 'utf8').match(YAML_BLOCK)) {
+    writeFileSync(`${credentials}/values.yaml`, values);
+    const all = objects(render('--set', 'image=x', '--values', `${credentials}/values.yaml`));
+    assert.deepEqual([...schemaErrors(all), ...brokenReferences(all)], []);
   }
 });

@@ -1,4 +1,4 @@
-//! Sampled tracing of individual changes (`docs/how-to/tracing.md`). Sampling depends only on the sequence number, so
+//! Sampled tracing of individual changes (docs/how-to/monitoring.md). Sampling depends only on the sequence number, so
 //! all nodes select the same changes without propagating trace context.
 
 use rand::{Rng, SeedableRng};

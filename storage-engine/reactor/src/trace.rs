@@ -1,4 +1,4 @@
-//! Passes the steps of traced writes from the data cores to the trace exporter (docs/how-to/tracing.md).
+//! Passes the steps of traced writes from the data cores to the trace exporter (docs/how-to/monitoring.md).
 //!
 //! Cores only read a rarely changing sampling threshold and push to a lock-free queue. Steps are dropped when the queue
 //! is full, so tracing never blocks a core.

@@ -1,4 +1,4 @@
-//! Records trace spans for sampled writes (docs/how-to/tracing.md).
+//! Records trace spans for sampled writes (docs/how-to/monitoring.md).
 
 use ashlar_io::trace::{ChangeId, Stage, Step};
 use ashlar_io::{BLOCK_BYTES, Instant, World};

@@ -9,7 +9,7 @@ use ashlar_tests::ports::free_ports;
 
 const WITNESS: usize = 2;
 
-/// Returns the cluster with a mirrored volume `db`. The witness is configured as in `docs/how-to/two-nodes.md`.
+/// Returns the cluster with a mirrored volume `db`. The witness is configured as in `docs/how-to/small-clusters.md`.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::start(2);
     let ports = free_ports(2).expect("reserve ports");

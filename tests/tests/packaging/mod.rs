@@ -1,5 +1,5 @@
 //! Tests the Helm chart and its guide (`ops/scripts/check-helm`), the release files on Kubernetes, the Debian package's
-//! lifecycle and systemd unit (`ops/deb/check`), and the README and two guides on clean systems.
+//! lifecycle and systemd unit (`ops/deb/check`), and the README and the guides on clean systems.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -10,6 +10,7 @@ use std::time::Duration;
 use ashlar_tests::built;
 use ashlar_tests::command::succeed;
 use ashlar_tests::guest::{Guest, Kernel};
+use ashlar_tests::minio::conda_program;
 
 #[test]
 fn helm_chart_and_guide_are_valid() {
@@ -100,6 +101,15 @@ fn run_on_machines(script: &str, options: &[&str], kernel: &str, packages: &[&st
 #[ignore = "make test-long: boots three Debian servers and, twice, an emulated host"]
 fn getting_started_guide_leads_to_a_mount_that_survives_a_reboot() {
     run_on_machines("getting_started.sh", &[], "6.12", &[]);
+}
+
+#[test]
+#[ignore = "make test-long: boots four Debian servers and two emulated hosts"]
+fn how_to_guides_work_on_the_cluster_of_the_first_guide() {
+    // Download while the network is reachable.
+    succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/scripts/grpc-tools")));
+    succeed(conda_program("minio").arg("--version"));
+    run_on_machines("guides.sh", &[], "6.12", &["jq", "python3", "qemu-utils"]);
 }
 
 #[test]

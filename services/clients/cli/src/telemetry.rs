@@ -1,4 +1,4 @@
-//! Trace export for API calls (docs/how-to/tracing.md).
+//! Trace export for API calls (docs/how-to/monitoring.md).
 
 use ashlar_client::output;
 use ashlar_telemetry::{Exporter, Settings};

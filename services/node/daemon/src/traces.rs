@@ -1,4 +1,4 @@
-//! Exports traces of management API calls and sampled host writes (docs/how-to/tracing.md).
+//! Exports traces of management API calls and sampled host writes (docs/how-to/monitoring.md).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};

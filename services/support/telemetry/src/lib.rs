@@ -1,4 +1,4 @@
-//! Distributed tracing with OpenTelemetry (docs/how-to/tracing.md).
+//! Distributed tracing with OpenTelemetry (docs/how-to/monitoring.md).
 //!
 //! A process starts at most one [`Exporter`] and adds its layer to the `tracing` subscriber. Without an exporter no
 //! spans are created.

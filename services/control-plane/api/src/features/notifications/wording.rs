@@ -1,4 +1,4 @@
-//! The subject, text and JSON of a notification. `docs/how-to/notifications.md` describes them.
+//! The subject, text and JSON of a notification. `docs/how-to/monitoring.md` describes them.
 
 use std::time::{Duration, UNIX_EPOCH};
 
