@@ -130,6 +130,13 @@ fn nvme_cli_guide_works_with_keys_on_debian_13() {
     run_on_machines("nvme_cli.sh", &["--13"], "6.12", &[]);
 }
 
+#[test]
+#[ignore = "make test-long: runs a virtual machine inside two emulated hosts"]
+fn libvirt_guest_writes_through_a_failover_a_resize_a_snapshot_and_migrations() {
+    let packages = ["dbus", "libvirt-clients", "libvirt-daemon-system", "openssh-server", "qemu-system-x86"];
+    run_on_machines("libvirt.sh", &[], "6.12", &packages);
+}
+
 /// Builds a command that runs a script in `ops/deb` on the built binaries.
 fn package(script: &str) -> Command {
     let daemon = built::binary("ashlard").expect("build binary");
