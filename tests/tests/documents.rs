@@ -110,6 +110,58 @@ fn guides() -> Vec<String> {
     names.map(|name| format!("how-to/{}", name.display())).collect()
 }
 
+/// Returns the headings of a document under which there is an `sh` code block.
+fn headings_with_commands(document: &str) -> BTreeSet<String> {
+    let text = read_document(document);
+    let mut headings = BTreeSet::new();
+    let mut heading = "";
+    for line in text.lines() {
+        if line.starts_with("##") {
+            heading = line.trim_start_matches(['#', ' ']);
+        } else if line.trim_start() == "```sh" {
+            headings.insert(heading.to_owned());
+        }
+    }
+    headings
+}
+
+/// Returns the parts of the scripts in `packaging` in which the variable `guide` names a document.
+fn script_parts_for(document: &str) -> String {
+    let file_name = format!("/{}", document.trim_start_matches("how-to/"));
+    let mut parts = String::new();
+    for entry in
+        fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packaging")).expect("list directory")
+    {
+        let script = fs::read_to_string(entry.expect("read directory entry").path()).expect("read script");
+        for part in script.split("guide=").skip(1) {
+            if part.split_whitespace().next().is_some_and(|path| path.ends_with(&file_name)) {
+                parts.push_str(part);
+            }
+        }
+    }
+    parts
+}
+
+#[test]
+fn every_shell_block_of_the_guides_is_run_by_a_test() {
+    // `single_node_guide_builds_a_mirror_in_four_commands` runs all blocks of this one.
+    let documents = guides().into_iter().filter(|guide| guide != "how-to/small-clusters.md");
+    let mut untested = Vec::new();
+    for document in documents.chain(["getting-started.md".to_owned()]) {
+        let scripts = script_parts_for(&document);
+        for heading in headings_with_commands(&document) {
+            let is_run = |function: &&str| {
+                scripts.contains(&format!("{function} '{heading}'"))
+                    || scripts.contains(&format!("{function} \"{heading}\""))
+            };
+            if !["follow", "section"].iter().any(is_run) {
+                untested.push(format!("{document}: {heading}"));
+            }
+        }
+    }
+    assert!(untested.is_empty(), "add these sections to tests/packaging/guides.sh: {untested:#?}");
+}
+
 #[test]
 fn guides_use_existing_commands() {
     let mut commands = BTreeSet::new();

@@ -1,18 +1,14 @@
 //! Imports and exports through a cluster. The CLI's unit tests cover the image formats.
 
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use ashlar_sim::Random;
-use ashlar_tests::built;
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{succeed, wait_until};
-use ashlar_tests::guest::{Guest, Kernel};
 
 pub(super) const MIB: usize = 1 << 20;
 
@@ -104,29 +100,4 @@ fn unfinished_import_cannot_be_used() {
     assert!(!import.wait().expect("wait for import").success());
     cluster.wait_until_healthy("db");
     check_unusable(&cluster);
-}
-
-#[test]
-#[ignore = "make test-long: runs the CLI under emulation"]
-fn migration_guide_moves_an_md_array() -> Result<(), Box<dyn Error>> {
-    let guide = include_str!("../../../docs/how-to/migrate.md").split("\n```sh\n").skip(1);
-    let commands =
-        String::from_iter(guide.filter_map(|block| block.split_once("```")).map(|(commands, _)| commands));
-    let cluster = Cluster::start(2);
-    let credential = cluster.nodes[0].directory().join("admin.json");
-    succeed(cluster.command(&["credential", "create", "admin", "--role", "admin"]).arg(&credential));
-    let guest = Guest::builder(Kernel::V6_12, "migration")
-        .program(&built::binary("ashlar")?)
-        .file("etc/admin.json", fs::read_to_string(credential)?.replace("127.0.0.1", "10.0.2.2").as_bytes())
-        .file("etc/guide.sh", commands.as_bytes())
-        .script(include_str!("../linux_host/lib.sh"))
-        .script(include_str!("sqlite_lib.sh"))
-        .script(include_str!("migration.sh"))
-        .start()?;
-    let report = guest.finish(Duration::from_mins(10), |args| match args {
-        ["export", volume] => super::linux_snapshots::export(&cluster, volume),
-        other => panic!("unexpected {other:?}"),
-    })?;
-    assert!(report.passed("the array has the changes"), "{:?}", report.checks);
-    Ok(())
 }

@@ -137,6 +137,12 @@ fn libvirt_guest_writes_through_a_failover_a_resize_a_snapshot_and_migrations() 
     run_on_machines("libvirt.sh", &[], "6.12", &packages);
 }
 
+#[test]
+#[ignore = "make test-long: boots an emulated storage node three times"]
+fn migration_guide_moves_an_md_mirror_without_a_spare_disk() {
+    run_on_machines("migrate.sh", &[], "6.12", &["fdisk", "rsync", "xfsprogs"]);
+}
+
 /// Builds a command that runs a script in `ops/deb` on the built binaries.
 fn package(script: &str) -> Command {
     let daemon = built::binary("ashlard").expect("build binary");
