@@ -57,4 +57,6 @@ pub enum Rule {
     Readme,
     /// A Markdown link points to a missing file or heading.
     BrokenLink,
+    /// A rule or decision is cited by a number that no design page defines.
+    Citation,
 }

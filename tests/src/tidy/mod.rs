@@ -2,6 +2,7 @@
 //!
 //! Each rule has a test that demonstrates a violation being caught.
 
+mod citations;
 mod crates;
 mod file;
 mod finding;
@@ -77,6 +78,7 @@ pub fn findings(sources: &[Source]) -> Vec<Finding> {
     findings.extend(reachability::findings(sources));
     findings.extend(crates::findings(sources));
     findings.extend(links::findings(sources));
+    findings.extend(citations::findings(sources));
     findings
 }
 

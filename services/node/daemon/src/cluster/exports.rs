@@ -26,7 +26,7 @@ use super::security::volume_access;
 /// The only namespace of a volume's subsystem.
 const NSID: Nsid = Nsid(1);
 
-/// Part of the device links that udev creates on hosts, so it must never change (decision 0047).
+/// Part of the device links that udev creates on hosts, so it must never change (NVME N2).
 const MODEL: &str = "Ashlar volume";
 
 /// The volumes exported by this node. Calls for one volume must not overlap.
