@@ -81,6 +81,14 @@ fn quick_start_and_package_work_on_a_clean_system() {
     run_isolated("quick_start.sh", &[], directory.path());
 }
 
+#[test]
+#[ignore = "make test-long: cross-builds the programs, and emulates an arm64 machine"]
+fn demo_and_linux_host_work_on_arm64() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/packaging/arm64.sh"));
+    println!("{}", succeed(script.arg(directory.path())));
+}
+
 /// Runs a script that sources `machines.sh`. Its machines have the system that `ops/deb/debian` unpacks when given
 /// `options`, and more `packages`.
 fn run_on_machines(script: &str, options: &[&str], kernel: &str, packages: &[&str]) {
