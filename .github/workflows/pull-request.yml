@@ -1,7 +1,9 @@
-# Checks every pull request and the main branch. New advisories are also looked for once a week.
+# Checks every pull request and the main branch. The release workflow calls this too.
+# New advisories are also looked for once a week.
 name: pull-request
 
 on:
+  workflow_call:
   pull_request:
   push:
     branches: [main]

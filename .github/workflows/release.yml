@@ -1,5 +1,5 @@
-# Runs `make dist` for each architecture. For a tag, also pushes the image and drafts a release.
-# See docs/how-to/release.md.
+# Runs the tests, and then `make dist` for each architecture. For a tag, also pushes the image and drafts a release with
+# the architectures that were built. See docs/how-to/release.md.
 name: release
 
 on:
@@ -21,8 +21,13 @@ env:
   REGISTRY: ${{ inputs.registry || vars.REGISTRY || format('ghcr.io/{0}', github.repository_owner) }}
 
 jobs:
+  test:
+    uses: ./.github/workflows/pull-request.yml
+
   dist:
+    needs: test
     strategy:
+      fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
@@ -60,8 +65,9 @@ jobs:
           if-no-files-found: error
 
   publish:
-    if: github.ref_type == 'tag'
-    needs: dist
+    # Without a status function, the failure of one architecture would skip this job.
+    if: ${{ !cancelled() && github.ref_type == 'tag' && needs.test.result == 'success' }}
+    needs: [test, dist]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -78,7 +84,16 @@ jobs:
           USERNAME: ${{ vars.REGISTRY_USERNAME || github.actor }}
           # The workflow's token must not be sent to another registry.
           PASSWORD: ${{ startsWith(env.REGISTRY, 'ghcr.io/') && github.token || secrets.REGISTRY_PASSWORD }}
-      - run: ops/scripts/publish target/publish target/download/*
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes 'See CHANGELOG.md.' target/publish/*
+      # A single artifact is unpacked without a directory of its own.
+      - name: Push the image
+        run: |
+          mapfile -t directories < <(find target/download -name SHA256SUMS -printf '%h\n')
+          ops/scripts/publish target/publish "${directories[@]}"
+      # After a failed architecture has been run again, the draft exists.
+      - name: Draft the release
+        run: |
+          gh release view "$GITHUB_REF_NAME" > /dev/null ||
+            gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes 'See CHANGELOG.md.'
+          gh release upload "$GITHUB_REF_NAME" --clobber target/publish/*
         env:
           GH_TOKEN: ${{ github.token }}
