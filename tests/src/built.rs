@@ -60,6 +60,17 @@ pub fn test_binaries(package: &str) -> Result<Vec<PathBuf>, BuildError> {
     Ok(found)
 }
 
+/// Keeps a command that runs Cargo from inheriting the test's package variables. Build scripts track them, so they
+/// would trigger a rebuild.
+pub fn remove_package_variables(command: &mut Command) {
+    let variables = std::env::vars_os().map(|(name, _)| name);
+    let is_package_variable =
+        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for name in variables.filter(|name| name.to_str().is_some_and(is_package_variable)) {
+        command.env_remove(name);
+    }
+}
+
 /// Runs Cargo on the whole workspace, as `make test` does, and returns the matching executables.
 fn executables(
     arguments: &[&str],
@@ -72,13 +83,7 @@ fn executables(
     if !cfg!(debug_assertions) {
         command.arg("--release");
     }
-    // Build scripts track these variables, so inheriting the test's values would trigger a rebuild.
-    let variables = std::env::vars_os().map(|(name, _)| name);
-    let is_package_variable =
-        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for name in variables.filter(|name| name.to_str().is_some_and(is_package_variable)) {
-        command.env_remove(name);
-    }
+    remove_package_variables(&mut command);
     let mut cargo = command
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
         .stdin(Stdio::null())

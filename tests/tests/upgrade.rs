@@ -1,14 +1,15 @@
-//! Rolling upgrades, with a rollback and under verified I/O. Both sides run this build.
+//! Rolling upgrades, with a rollback and under verified I/O. The newer side is this version with
+//! `tests/data/next-version.patch`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use ashlar_tests::built;
 use ashlar_tests::cluster::Cluster;
-use ashlar_tests::command::wait_until;
+use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::node::{Node, NodeError};
 use serde_json::Value;
 
@@ -80,22 +81,126 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
+fn repository() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// The programs of one version.
+struct Version {
+    daemon: PathBuf,
+    cli: PathBuf,
+}
+
+impl Version {
+    fn current() -> Self {
+        let [daemon, cli] = ["ashlard", "ashlar"].map(|name| built::binary(name).expect("build binary"));
+        Self { daemon, cli }
+    }
+
+    fn next() -> Self {
+        let mut build = Command::new(repository().join("ops/scripts/build-next-version"));
+        built::remove_package_variables(&mut build);
+        let directory = PathBuf::from(succeed(&mut build).trim_end());
+        Self { daemon: directory.join("ashlard"), cli: directory.join("ashlar") }
+    }
+
+    /// Builds a command for a node from a line whose arguments contain no spaces.
+    fn command(&self, node: &Node, line: &str) -> Command {
+        let mut command = Command::new(&self.cli);
+        command.args(line.split(' ')).arg("--api").arg(node.directory().join("state/api.sock"));
+        command
+    }
+
+    fn expect_refusal(&self, node: &Node, line: &str, expected: &str) {
+        let output = self.command(node, line).output().expect("run command");
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && errors.contains(expected), "{line}: {errors}");
+    }
+}
+
 #[test]
-#[ignore = "make test-long: restarts nodes five times under I/O"]
+fn patch_of_the_next_version_applies() {
+    let mut check = Command::new("patch");
+    check.args(["--dry-run", "--strip", "1", "--input", "tests/data/next-version.patch"]);
+    succeed(check.current_dir(repository()));
+}
+
+#[test]
+#[ignore = "make test-long: builds another version, and restarts nodes under I/O"]
 fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
-    let cluster = cluster();
+    let old = Version::current();
+    let new = Version::next();
+    let mut cluster = cluster();
     run(&cluster, "io verify --volume db --length 16m --yes");
     let before = cluster.read(VOLUME);
     cluster.snapshot("before", &[VOLUME]);
-    let daemon = built::binary("ashlard").expect("build binary");
-    let cluster = upgrade(cluster, &daemon, &daemon);
+    with_verified_io(&mut cluster, |cluster| {
+        roll(cluster, &new.daemon, "first", |cluster| new_features_are_refused(cluster, &new));
+        roll(cluster, &old.daemon, "back", |_| {});
+        roll(cluster, &new.daemon, "again", |_| {});
+        finalize(cluster, &new);
+        old_version_is_refused(cluster, &old, &new);
+    });
     run(&cluster, "volume clone db@before copy --allow-any-host --timeout 2m");
     assert!(cluster.read("copy") == before, "the snapshot has changed");
     assert_no_divergence(&cluster);
+    for node in &cluster.nodes {
+        assert!(!node.log().contains("malformed replication request"), "{}", node.log());
+    }
 }
 
-/// Upgrades a cluster from the daemon `old` to `new`, while a host writes and verifies the volume.
-fn upgrade(mut cluster: Cluster, old: &Path, new: &Path) -> Cluster {
+/// Installs `program` on each node in turn. While the versions are mixed, runs `check`, and has each node take a
+/// snapshot as the primary, so that the next process finds what this one has stored.
+fn roll(cluster: &mut Cluster, program: &Path, name: &str, check: impl Fn(&Cluster)) {
+    for index in 0..cluster.nodes.len() {
+        replace(cluster, index, program);
+        let node = status(cluster)["members"][index]["node"].take();
+        let node = node.as_str().expect("member has a node");
+        run(cluster, &format!("volume move db {node} --timeout 2m"));
+        cluster.snapshot(&format!("{name}-{index}"), &[VOLUME]);
+        if index + 1 < cluster.nodes.len() {
+            check(cluster);
+        }
+    }
+}
+
+/// The first node runs the new version, and the last one does not.
+fn new_features_are_refused(cluster: &Cluster, new: &Version) {
+    let upgraded = &cluster.nodes[0];
+    new.expect_refusal(upgraded, "volume set db --announcement 7", "finalize-upgrade");
+    new.expect_refusal(upgraded, "volume create other --size 16m --announcement 7", "finalize-upgrade");
+    new.expect_refusal(upgraded, "cluster finalize-upgrade", "upgrade it");
+    new.expect_refusal(&cluster.nodes[2], "volume set db --announcement 7", "cannot be changed");
+}
+
+/// Finalizes the upgrade, and uses the new setting, which makes the primary send the new message.
+fn finalize(cluster: &Cluster, new: &Version) {
+    let level = || status(cluster)["feature_level"].as_u64().expect("cluster has a level");
+    let old_level = level();
+    new.expect_refusal(&cluster.nodes[0], "volume set db --announcement 7", "finalize-upgrade");
+    succeed(&mut new.command(&cluster.nodes[0], "cluster finalize-upgrade"));
+    assert_eq!(level(), old_level + 1);
+    succeed(&mut new.command(&cluster.nodes[0], "volume set db --announcement 7"));
+    let has_message = |node: &&Node| node.log().contains("received announcement value=7");
+    wait_until("both secondaries get the message", || cluster.nodes.iter().filter(has_message).count() == 2);
+}
+
+/// A rollback after the finalization names the remedy, and costs nothing.
+fn old_version_is_refused(cluster: &mut Cluster, old: &Version, new: &Version) {
+    let node = &mut cluster.nodes[2];
+    let is_running = restart(node, &old.daemon).is_ok();
+    wait_until("the old version refuses", || node.log().contains("install that version on this node"));
+    if is_running {
+        node.stop().expect("the old version stops");
+    }
+    node.set_binary(&new.daemon);
+    node.restart().expect("the new version starts");
+    cluster.wait_until_healthy(VOLUME);
+    assert_no_divergence(cluster);
+}
+
+/// Runs `steps` while a host writes and verifies the volume.
+fn with_verified_io(cluster: &mut Cluster, steps: impl FnOnce(&mut Cluster)) {
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state").display().to_string();
     let verify = ["io", "verify", "--state", &state, "-o", "json", "--order", "random", "--size", "16k"];
@@ -111,19 +216,9 @@ fn upgrade(mut cluster: Cluster, old: &Path, new: &Path) -> Cluster {
     thread::scope(|scope| {
         let writing = scope.spawn(|| write_and_check(host, &stop));
         let stop_guard = StopOnDrop(&stop);
-        replace(&mut cluster, 0, new);
-        replace(&mut cluster, 1, new);
-        // Roll one node back, then forward again.
-        replace(&mut cluster, 1, old);
-        replace(&mut cluster, 1, new);
-        replace(&mut cluster, 2, new);
-        cluster.run(&["cluster", "finalize-upgrade"]);
-        cluster.run(&["volume", "set", VOLUME, "--resync-limit", "1g"]);
-        cluster.wait_until_healthy(VOLUME);
-        assert_no_divergence(&cluster);
+        steps(cluster);
         drop(stop_guard);
         println!("{} verification passes during the upgrade", writing.join().expect("all reads verify"));
     });
     assert!(fs::metadata(&state).is_ok_and(|state| state.len() > 4096), "something was written");
-    cluster
 }
