@@ -1,4 +1,4 @@
-# Required. The Ashlar image (see ops/container), such as registry.example/ashlar:0.5.0.
+# Required. The Ashlar image (see ops/container), such as registry.example/ashlar:0.6.0.
 image: ''
 # Names of image pull Secrets in the release's namespace.
 imagePullSecrets: []

@@ -29,6 +29,7 @@ mod listings;
 mod maintenance;
 mod metrics;
 mod multipath;
+mod node_of_0_6;
 pub(crate) mod notifications;
 mod overload;
 mod projects;

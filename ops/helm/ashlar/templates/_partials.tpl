@@ -15,7 +15,7 @@ app.kubernetes.io/component: {{ . }}
 {{- end }}
 
 {{- define "ashlar.image" -}}
-{{ required "image is required: set it to your Ashlar image, such as registry.example/ashlar:0.5.0" .Values.image }}
+{{ required "image is required: set it to your Ashlar image, such as registry.example/ashlar:0.6.0" .Values.image }}
 {{- end }}
 
 {{- /* Not empty if the cluster has the CRDs for snapshots, or for group snapshots. Argument: the root context */}}

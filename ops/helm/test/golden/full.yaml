@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 
 ---
 # Source: ashlar/templates/fencing.yaml
@@ -26,8 +26,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/rbac.yaml
 # Minimal permissions for the controller's sidecars. The node plugin does not use the Kubernetes API.
@@ -41,8 +41,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: v1
@@ -55,8 +55,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/storage.yaml
 apiVersion: v1
@@ -71,8 +71,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
@@ -84,8 +84,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
 provisioner: csi.ashlar.io
@@ -112,8 +112,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -134,8 +134,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -154,8 +154,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   - apiGroups: ['']
     resources: [nodes]
@@ -174,8 +174,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
   - apiGroups: ['']
@@ -249,8 +249,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # A cluster is created only after all labeled nodes have reported.
   - apiGroups: ['']
@@ -271,8 +271,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-fencing }
 subjects:
   - { kind: ServiceAccount, name: ashlar-fencing, namespace: ashlar }
@@ -288,8 +288,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -304,8 +304,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-storage }
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
@@ -321,8 +321,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # Leader election.
   - apiGroups: [coordination.k8s.io]
@@ -351,8 +351,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # RBAC cannot restrict `create` by name, so the admission policy of the same name does.
   - apiGroups: ['']
@@ -389,8 +389,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -407,8 +407,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage }
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: ashlar }
@@ -425,8 +425,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   type: ClusterIP
   selector:
@@ -445,8 +445,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   selector:
     app.kubernetes.io/name: ashlar
@@ -465,8 +465,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -486,8 +486,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   selector:
     matchLabels:
@@ -519,7 +519,7 @@ spec:
         storage: "true"
       initContainers:
         - name: load-nvme-tcp
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           # Only some read-only mounts need the first two.
           command: [sh, -c, 'modprobe -qa loop dm-snapshot; test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
           terminationMessagePolicy: FallbackToLogsOnError
@@ -531,7 +531,7 @@ spec:
           volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME), '--topology=topology.kubernetes.io/region=$(REGION)', '--topology=topology.kubernetes.io/zone=$(ZONE)']
           env:
@@ -627,8 +627,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   selector:
     matchLabels:
@@ -663,7 +663,7 @@ spec:
       tolerations: [{ operator: Exists }]
       containers:
         - name: ashlard
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
             - bash
             - -euc
@@ -744,7 +744,7 @@ spec:
             - { name: dev, mountPath: /dev }
             - { name: keyring, mountPath: /run/keyring, readOnly: true }
         - name: bootstrap
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command:
             - bash
             - -euc
@@ -808,8 +808,8 @@ metadata:
     app.kubernetes.io/component: console
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   # A logout that waits for a quorum is in the memory of one pod.
   replicas: 1
@@ -851,7 +851,7 @@ spec:
               app.kubernetes.io/component: console
       containers:
         - name: console
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar, console]
           args:
             - --api=/etc/ashlar/console.json
@@ -892,8 +892,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   replicas: 3
   selector:
@@ -932,7 +932,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --preferred-topology]
           readinessProbe:
@@ -1135,8 +1135,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   # One may be on the node that fails.
   replicas: 2
@@ -1176,7 +1176,7 @@ spec:
               app.kubernetes.io/component: fencing
       containers:
         - name: fencing
-          image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+          image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
           command: [ashlar-csi, fencing]
           args:
             - --after=5m
@@ -1208,8 +1208,8 @@ metadata:
     app.kubernetes.io/component: driver
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true
@@ -1233,8 +1233,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
     release: kube-prometheus-stack
 spec:
   selector:
@@ -1260,8 +1260,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
     release: kube-prometheus-stack
 spec:
   selector:
@@ -1286,14 +1286,14 @@ metadata:
     app.kubernetes.io/component: drain-guard
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 template:
   metadata:
     labels:
       app.kubernetes.io/name: ashlar
       app.kubernetes.io/component: drain-guard
-    annotations: { ashlar.io/image: "registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000" }
+    annotations: { ashlar.io/image: "registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000" }
   spec:
     automountServiceAccountToken: false
     # A kubelet refuses a pod whose selector does not match, even if the pod names its node.
@@ -1310,7 +1310,7 @@ template:
       - name: registry
     containers:
       - name: idle
-        image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+        image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
         command: [sleep, infinity]
         securityContext:
           allowPrivilegeEscalation: false
@@ -1331,8 +1331,8 @@ metadata:
     app.kubernetes.io/component: monitoring
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
     release: kube-prometheus-stack
 spec:
   jobName: ashlar
@@ -1353,8 +1353,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   address: ashlar-snapshot-metadata.ashlar.svc:443
   audience: ashlar-snapshot-metadata.ashlar.svc
@@ -1371,8 +1371,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   matchConditions:
     - name: account
@@ -1405,8 +1405,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   matchConditions:
     - name: account
@@ -1440,8 +1440,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   matchConditions:
     - name: account
@@ -1506,8 +1506,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   paramKind: { apiVersion: storage.k8s.io/v1, kind: VolumeAttachment }
   matchConstraints:
@@ -1535,8 +1535,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-csi-controller
   validationActions: [Deny]
@@ -1551,8 +1551,8 @@ metadata:
     app.kubernetes.io/component: fencing
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-fencing
   validationActions: [Deny]
@@ -1567,8 +1567,8 @@ metadata:
     app.kubernetes.io/component: storage-node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-storage
   validationActions: [Deny]
@@ -1583,8 +1583,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-uninstall
   # The policy is evaluated for each attachment.
@@ -1602,8 +1602,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     groupsnapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.ashlar.io
@@ -1619,8 +1619,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
     velero.io/csi-volumesnapshot-class: "true"
   annotations:
     groupsnapshot.storage.kubernetes.io/is-default-class: "false"
@@ -1637,8 +1637,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.ashlar.io
@@ -1654,8 +1654,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
     velero.io/csi-volumesnapshot-class: "true"
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "false"
@@ -1674,8 +1674,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     helm.sh/hook: pre-delete
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/rbac.yaml
 apiVersion: v1
@@ -25,8 +25,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 ---
 # Source: ashlar/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
@@ -38,8 +38,8 @@ metadata:
     app.kubernetes.io/component: storage
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     storageclass.kubernetes.io/is-default-class: "false"
 provisioner: csi.ashlar.io
@@ -61,8 +61,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # The provisioner creates and deletes PersistentVolumes; the attacher and resizer patch them.
   - apiGroups: ['']
@@ -105,8 +105,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -122,8 +122,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 rules:
   # Leader election.
   - apiGroups: [coordination.k8s.io]
@@ -141,8 +141,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: ashlar-csi-controller, namespace: ashlar }
@@ -159,8 +159,8 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   selector:
     matchLabels:
@@ -191,7 +191,7 @@ spec:
           operator: Exists
       initContainers:
         - name: load-nvme-tcp
-          image: registry.example/ashlar:0.5.0
+          image: registry.example/ashlar:0.6.0
           # Only some read-only mounts need the first two.
           command: [sh, -c, 'modprobe -qa loop dm-snapshot; test -d /sys/module/nvme_tcp || modprobe nvme-tcp']
           terminationMessagePolicy: FallbackToLogsOnError
@@ -203,7 +203,7 @@ spec:
           volumeMounts: [{ name: modules, mountPath: /lib/modules, readOnly: true }]
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.5.0
+          image: registry.example/ashlar:0.6.0
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME)]
           env:
@@ -295,8 +295,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   replicas: 2
   selector:
@@ -328,7 +328,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: ashlar-csi
-          image: registry.example/ashlar:0.5.0
+          image: registry.example/ashlar:0.6.0
           command: [ashlar-csi]
           args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json]
           readinessProbe:
@@ -455,8 +455,8 @@ metadata:
     app.kubernetes.io/component: driver
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   # Attaching grants a node access to the volume; detaching fences the node.
   attachRequired: true
@@ -479,8 +479,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   matchConditions:
     - name: account
@@ -514,8 +514,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   paramKind: { apiVersion: storage.k8s.io/v1, kind: VolumeAttachment }
   matchConstraints:
@@ -543,8 +543,8 @@ metadata:
     app.kubernetes.io/component: controller
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-csi-controller
   validationActions: [Deny]
@@ -559,8 +559,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
 spec:
   policyName: ashlar-uninstall
   # The policy is evaluated for each attachment.
@@ -579,8 +579,8 @@ metadata:
     app.kubernetes.io/component: uninstall
     app.kubernetes.io/instance: ashlar
     app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/version: "0.5.0"
-    helm.sh/chart: ashlar-0.5.0
+    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: ashlar-0.6.0
   annotations:
     helm.sh/hook: pre-delete
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

@@ -1,5 +1,5 @@
 # Enables the optional resources and overrides most defaults.
-image: registry.example/ashlar:0.5.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
+image: registry.example/ashlar:0.6.0@sha256:0000000000000000000000000000000000000000000000000000000000000000
 imagePullSecrets: [registry]
 storage:
   devices: [/dev/nvme1n1, /dev/nvme2n1]

@@ -1,2 +1,2 @@
 # Only the required values.
-image: registry.example/ashlar:0.5.0
+image: registry.example/ashlar:0.6.0
