@@ -6,6 +6,8 @@ mod actions;
 mod assets;
 mod cluster;
 mod context;
+#[cfg(test)]
+mod fake_api;
 mod http;
 mod login;
 mod names;

@@ -40,6 +40,9 @@ struct Registered {
 #[derive(Default)]
 pub(super) struct Standby {
     registered: Option<Registered>,
+    /// The resource name of a credential that may exist, but is not in use: it has been replaced, or its creation has
+    /// failed or was interrupted by the console's exit.
+    unused: Option<String>,
 }
 
 impl Standby {
@@ -57,6 +60,7 @@ impl Standby {
         if cluster.members.len() < 2 || cluster.leader_id == 0 {
             return Ok(());
         }
+        self.delete_unused(members).await?;
         let credentials = list(members).await?;
         match &self.registered {
             Some(registered) if now < registered.renew_at => {
@@ -75,15 +79,35 @@ impl Standby {
                 }
             }
         }
-        let registered = register(members, &cluster, now).await?;
-        members.set_alternatives(Alternatives::Standby(registered.file.clone()));
-        match self.registered.replace(registered) {
-            Some(previous) => delete(members, previous.name).await,
-            None => Ok(()),
-        }
+        self.replace(members, &cluster, now).await
     }
 
+    async fn replace(&mut self, members: &Members, cluster: &Cluster, now: SystemTime) -> Result<(), Status> {
+        let random =
+            generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a name"))?;
+        let display_name = format!("{NAME_PREFIX}{:08x}", u32::from_le_bytes(random.expose()));
+        let name = format!("credentials/{display_name}");
+        // The credential exists before the response arrives, and this future can be dropped in between.
+        self.unused = Some(name.clone());
+        let file = refreshed(create(members, display_name).await?, cluster);
+        members.set_alternatives(Alternatives::Standby(file.clone()));
+        let previous = self.registered.replace(Registered { name, file, renew_at: now + LIFETIME / 2 });
+        self.unused = previous.map(|previous| previous.name);
+        self.delete_unused(members).await
+    }
+
+    async fn delete_unused(&mut self, members: &Members) -> Result<(), Status> {
+        if let Some(name) = self.unused.clone() {
+            delete(members, name).await?;
+            self.unused = None;
+        }
+        Ok(())
+    }
+
+    /// Deletes every credential that this console may have created.
     pub(super) async fn delete(&mut self, members: &Members) -> Result<(), Status> {
+        // The registered one goes last, because the calls may need it.
+        self.delete_unused(members).await?;
         match self.registered.take() {
             Some(registered) => delete(members, registered.name).await,
             None => Ok(()),
@@ -123,10 +147,8 @@ fn leftovers(mut credentials: Vec<Credential>, now: SystemTime) -> Vec<String> {
     credentials.into_iter().skip(unexpired.min(OTHERS_MAX)).map(|credential| credential.name).collect()
 }
 
-async fn register(members: &Members, cluster: &Cluster, now: SystemTime) -> Result<Registered, Status> {
-    let random = generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a name"))?;
-    let display_name = format!("{NAME_PREFIX}{:08x}", u32::from_le_bytes(random.expose()));
-    let name = format!("credentials/{display_name}");
+/// Returns the file of a new credential, without addresses and CA.
+async fn create(members: &Members, display_name: String) -> Result<CredentialFile, Status> {
     let (key, certificate) = generate_key(&display_name)
         .map_err(|error| Status::internal(format!("failed to generate a key: {error}")))?;
     let request = CreateCredentialRequest {
@@ -146,7 +168,7 @@ async fn register(members: &Members, cluster: &Cluster, now: SystemTime) -> Resu
         CredentialServiceClient::new(channel).create_credential(request).await
     });
     created.await?;
-    Ok(Registered { name, file: refreshed(file, cluster), renew_at: now + LIFETIME / 2 })
+    Ok(file)
 }
 
 async fn delete(members: &Members, name: String) -> Result<(), Status> {
@@ -162,6 +184,7 @@ async fn delete(members: &Members, name: String) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fake_api::FakeApi;
 
     fn time(seconds: usize) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds as u64)
@@ -181,6 +204,22 @@ mod tests {
         let credentials =
             vec![credential(NAME_PREFIX, 10), credential("user-", 11), credential(NAME_PREFIX, 30)];
         assert_eq!(leftovers(credentials, time(20)), ["10"]);
+    }
+
+    #[tokio::test]
+    async fn exit_deletes_a_credential_whose_creation_is_unconfirmed() {
+        let directory = tempfile::tempdir().expect("create directory");
+        let api = FakeApi::new(CredentialRole::Admin);
+        let mut credentials = api.credentials.subscribe();
+        let members = Members::new(api.serve(directory.path()));
+        let cluster = Cluster::default();
+        let mut standby = Standby::default();
+        tokio::select! {
+            result = standby.replace(&members, &cluster, time(0)) => panic!("the creation has ended: {result:?}"),
+            _ = credentials.wait_for(|names| names.len() == 1) => {}
+        }
+        standby.delete(&members).await.expect("delete credential");
+        assert!(credentials.borrow().is_empty());
     }
 
     #[test]

@@ -1,9 +1,8 @@
-//! The middleware, in front of the real routes and an API that implements only `GetCaller`.
+//! The middleware, in front of the real routes and a fake API.
 
 use std::net::SocketAddr;
 
-use ashlar_proto::v1::credential_service_server::{CredentialService, CredentialServiceServer};
-use ashlar_proto::v1::{self, CredentialRole, GetCallerRequest, GetCallerResponse};
+use ashlar_proto::v1::CredentialRole;
 use axum::body::{Body, to_bytes};
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, COOKIE, HOST, SET_COOKIE};
 use axum::http::request::Builder;
@@ -11,8 +10,7 @@ use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixListener};
-use tonic::Status;
+use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::checks::BODY_BYTES_MAX;
@@ -20,67 +18,9 @@ use super::limits::LIMITS;
 use super::tls::Certificate;
 use super::{Access, Config, Console, StartError, Tls};
 use crate::assets;
+use crate::fake_api::FakeApi;
 
 const PROXY: &str = "https://console.example";
-
-struct Api(CredentialRole);
-
-type Reply<T> = Result<tonic::Response<T>, Status>;
-
-#[tonic::async_trait]
-impl CredentialService for Api {
-    async fn get_caller(&self, _: tonic::Request<GetCallerRequest>) -> Reply<GetCallerResponse> {
-        let mut caller = GetCallerResponse { display_name: "alice".to_owned(), ..Default::default() };
-        caller.set_role(self.0);
-        Ok(caller.into())
-    }
-
-    async fn list_credentials(
-        &self,
-        _: tonic::Request<v1::ListCredentialsRequest>,
-    ) -> Reply<v1::ListCredentialsResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn create_credential(
-        &self,
-        _: tonic::Request<v1::CreateCredentialRequest>,
-    ) -> Reply<v1::CreateCredentialResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn update_credential(
-        &self,
-        _: tonic::Request<v1::UpdateCredentialRequest>,
-    ) -> Reply<v1::UpdateCredentialResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn delete_credential(
-        &self,
-        _: tonic::Request<v1::DeleteCredentialRequest>,
-    ) -> Reply<v1::DeleteCredentialResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn create_login(
-        &self,
-        _: tonic::Request<v1::CreateLoginRequest>,
-    ) -> Reply<v1::CreateLoginResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn redeem_login(
-        &self,
-        _: tonic::Request<v1::RedeemLoginRequest>,
-    ) -> Reply<v1::RedeemLoginResponse> {
-        Err(Status::unimplemented(""))
-    }
-
-    async fn end_login(&self, _: tonic::Request<v1::EndLoginRequest>) -> Reply<v1::EndLoginResponse> {
-        Err(Status::unimplemented(""))
-    }
-}
 
 struct Fixture {
     console: Console,
@@ -95,13 +35,7 @@ struct Session {
 impl Fixture {
     async fn bind(role: CredentialRole, access: Access, urls: &[&str]) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().expect("create directory");
-        let api = directory.path().join("api.sock");
-        let listener = UnixListener::bind(&api).expect("bind socket");
-        let incoming = futures_util::stream::poll_fn(move |cx| {
-            listener.poll_accept(cx).map(|accepted| Some(accepted.map(|(stream, _)| stream)))
-        });
-        let server = tonic::transport::Server::builder().add_service(CredentialServiceServer::new(Api(role)));
-        tokio::spawn(server.serve_with_incoming(incoming));
+        let api = FakeApi::new(role).serve(directory.path());
         let urls = urls.iter().map(|url| url.parse().expect("parse URL")).collect();
         Ok(Self { console: Console::bind(Config { api, access, urls }).await?, _directory: directory })
     }
