@@ -101,6 +101,8 @@ bugs! {
     SkipUnwritableJournalBlock = "S34",
     /// The node does not record which shards have left a read-only device.
     ForgetDeferredSteps = "S35",
+    /// Only the writes of its lanes can reveal that a device takes no writes.
+    IgnoreFailedCatalogWrite = "S35",
     /// FUA does not flush a volatile cache.
     FuaWithoutFlush = "S6",
     /// The tail moves before the data is flushed.

@@ -83,7 +83,8 @@ impl<P: Platform> Engine<P> {
         platform.spawn(recorder);
         let lanes =
             Rc::new(Lanes::new(platform.clone(), positions.clone(), cache_failures, settings.index_bytes));
-        let backups = Rc::new(Backups::new(platform.clone(), metadata.clone(), devices.clone()));
+        let backups =
+            Rc::new(Backups::new(platform.clone(), metadata.clone(), devices.clone(), lanes.clone()));
         let move_tracker = Rc::new(MoveTracker::default());
         let mover = Rc::new(Mover::new(
             platform.clone(),

@@ -48,7 +48,10 @@ pub enum CatalogError {
     /// The slot to extend does not have the expected contents.
     #[error("catalog generation {0} is no longer on the device")]
     Replaced(u64),
-    /// Disk I/O failed.
+    /// Neither copy of a slot can be written, although the device takes other writes (PROTOCOL S34).
+    #[error("both copies of the catalog are unwritable: {0}")]
+    Unwritable(DiskError),
+    /// Disk I/O failed for another reason.
     #[error("catalog I/O error: {0}")]
     Disk(#[from] DiskError),
 }
@@ -174,7 +177,11 @@ async fn write_image<W: World>(
             repeated
         };
         if !bytes.is_empty() {
-            writer.write(layout.copies(first), write).await?;
+            match writer.write(layout.copies(first), write).await {
+                Ok(_) => {}
+                Err(error) if unwritable.get().is_some() => return Err(CatalogError::Unwritable(error)),
+                Err(error) => return Err(error.into()),
+            }
             blocks.flush().await?;
         }
     }

@@ -1,6 +1,5 @@
 //! Writes one backup to the catalog of one device.
 
-use std::error::Error;
 use std::time::Duration;
 
 use ashlar_io::CoreId;
@@ -26,13 +25,22 @@ pub(super) enum Update {
     Mark(u64),
 }
 
+/// Why an [`Update`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UpdateError {
+    #[error(transparent)]
+    Open(#[from] std::io::Error),
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+}
+
 /// Writes to a catalog whose newest generation is `generation`, if that is known. Returns `None` after a timeout.
 pub(super) async fn write_update<P: Platform>(
     platform: &P,
     Device { superblock, handle, .. }: Device<P>,
     generation: Option<u64>,
     update: Update,
-) -> Option<Result<WrittenCatalog, Box<dyn Error + Send + Sync>>> {
+) -> Option<Result<WrittenCatalog, UpdateError>> {
     let write = platform.run_on(CoreId::FIRST, move |core| async move {
         let world = core.world();
         let disk = core.platform.open_disk(&handle)?;

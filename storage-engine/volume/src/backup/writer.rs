@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Bug, DeviceId, Instant};
-use ashlar_store::device::WrittenCatalog;
+use ashlar_store::device::{CatalogError, WrittenCatalog};
 use ashlar_store::format::CatalogHeader;
 use ashlar_store::format::catalog::CatalogTooLarge;
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 
-use super::catalog::{Update, WRITE_TIMEOUT, write_update};
+use super::catalog::{Update, UpdateError, WRITE_TIMEOUT, write_update};
 use crate::devices::{Device, Devices};
 use crate::error::EngineError;
+use crate::lanes::Lanes;
 use crate::platform::Platform;
 use crate::state::backup_format::{capacity, compress, encode_changes};
 use crate::state::{MetadataStore, State};
@@ -86,6 +87,7 @@ pub struct Backups<P: Platform> {
     platform: P,
     metadata: MetadataStore,
     devices: Rc<Devices<P>>,
+    lanes: Rc<Lanes<P>>,
     /// The last revision whose writes have all succeeded, failed or timed out.
     attempted: Cell<u64>,
     /// The last revision that any device has stored.
@@ -101,11 +103,17 @@ pub struct Backups<P: Platform> {
 }
 
 impl<P: Platform> Backups<P> {
-    pub(crate) fn new(platform: P, metadata: MetadataStore, devices: Rc<Devices<P>>) -> Self {
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        devices: Rc<Devices<P>>,
+        lanes: Rc<Lanes<P>>,
+    ) -> Self {
         Self {
             platform,
             metadata,
             devices,
+            lanes,
             attempted: Cell::new(0),
             stored: Cell::new(0),
             marked: Cell::new(0),
@@ -267,8 +275,27 @@ impl<P: Platform> Backups<P> {
                 if !was_failing {
                     tracing::warn!(device = %id, %error, "failed to back up node state to device");
                 }
+                self.examine_device(id, error).await;
                 None
             }
+        }
+    }
+
+    /// Finds out whether a failed write means that the device is failing. If its lanes are idle, nothing else would,
+    /// and no volume with snapshots can open until the backup succeeds or the device is read-only.
+    async fn examine_device(&self, id: DeviceId, error: UpdateError) {
+        if self.platform.bug(Bug::IgnoreFailedCatalogWrite) {
+            return;
+        }
+        match error {
+            UpdateError::Catalog(CatalogError::Unwritable(cause)) => {
+                self.devices.update(id, |device| device.record_unwritable(cause.block));
+            }
+            UpdateError::Catalog(CatalogError::Disk(_)) => {
+                // Fails only at shutdown.
+                let _ = self.lanes.test_writes(id).await;
+            }
+            UpdateError::Catalog(_) | UpdateError::Open(_) => {}
         }
     }
 }

@@ -102,6 +102,18 @@ impl<P: Platform> Lanes<P> {
         self.cache_failures.record(device);
     }
 
+    /// Makes a lane of a device write a checkpoint, so that it stops if the device takes no writes (PROTOCOL S35).
+    pub(crate) async fn test_writes(&self, device: DeviceId) -> Result<(), CoreStopped> {
+        let cores = self.platform.core_allocator().base_lane_cores(device);
+        let Some(core) = cores.first() else { return Ok(()) };
+        let requested = self.platform.run_on(*core, move |core| async move {
+            if let Some(lane) = core.lanes_of(device).first() {
+                lane.request_checkpoint();
+            }
+        });
+        requested.await
+    }
+
     /// Repeats the write that has last stopped the lanes of a device, if any has, and returns its error.
     pub(crate) async fn repeat_refused(&self, device: &Device<P>) -> Result<Option<DiskError>, CoreStopped> {
         let refused = self.last_writable.borrow().get(&device.id()).and_then(|slabs| slabs.refused_write());

@@ -176,6 +176,7 @@ scripts! {
     refused_writes::unflushable_write_gets_no_snapshot:
         Setup { cache: Cache::Volatile, slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::read_only_drive_gets_snapshot: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    refused_writes::takeover_reveals_read_only_drive: Setup { cache: Cache::Durable, ..FAMILY },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
     refused_writes::read_only_replica_is_reported_once: PAIR,
     refused_writes::read_only_replica_is_rebuilt: Setup { rebuild_after_s: Some(10), ..PAIR },

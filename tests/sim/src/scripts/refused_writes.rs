@@ -21,6 +21,9 @@ use crate::health;
 /// The first block of the second extent.
 const OTHER_BLOCK: u64 = EXTENT_BLOCKS as u64;
 
+/// Long enough for the lanes to finish their periodic work after the last write.
+const IDLE_MS: u64 = 60_000;
+
 fn is_read_only(h: &Harness, node: usize, drive: &Drive) -> bool {
     let process = h.cluster.machine(node).process();
     process.is_some_and(|process| {
@@ -122,13 +125,14 @@ pub(super) async fn unwritable_metadata_costs_nothing(h: &Harness) {
     h.kill(0);
 }
 
-/// No lane writes the superblock or the catalog, but a dead copy of either marks the drive as failing too.
+/// No lane writes the superblock or the catalog, but dead copies of either mark the drive as failing too.
 pub(super) async fn unwritable_superblock_or_catalog_is_reported(h: &Harness) {
     let drive = h.drive(0, 0);
-    let blocks = if h.random().coin() {
-        vec![*h.random().pick(&drive.layout.superblocks())]
-    } else {
-        Vec::from(Slot::BOTH.map(|slot| drive.layout.catalog(slot).first))
+    let slots = Slot::BOTH.map(|slot| drive.layout.catalog(slot).first);
+    let blocks = match h.random().index(3) {
+        0 => vec![*h.random().pick(&drive.layout.superblocks())],
+        1 => slots.to_vec(),
+        _ => slots.map(|first| drive.layout.copies(first)).concat(),
     };
     let block = blocks[0];
     drive.device.make_unreadable(block);
@@ -192,6 +196,25 @@ pub(super) async fn read_only_drive_gets_snapshot(h: &Harness) {
     wait_until_readable(h, 0, &drive).await;
     h.snapshot().await;
     drive.device.set_refusal(None);
+}
+
+/// The drive of the last replica stops taking writes while its lanes have nothing to write. Only the catalog is written
+/// by the takeover, which a volume with snapshots waits for.
+pub(super) async fn takeover_reveals_read_only_drive(h: &Harness) {
+    let [primary, secondary] = h.roles().await;
+    let drive = h.drive(secondary, 0);
+    h.overwrite().await;
+    h.snapshot().await;
+    h.settle().await;
+    h.sleep_ms(IDLE_MS).await;
+    drive.device.set_refusal(Some(*h.random().pick(&[Refusal::Writes, Refusal::WritesAndFlushes])));
+    h.kill(primary);
+    wait_for_condition(h, "takes no writes").await;
+    wait_until_readable(h, secondary, &drive).await;
+    drive.device.set_refusal(None);
+    h.start(primary);
+    h.settle().await;
+    fill(h).await;
 }
 
 /// A second replica is built from the read-only one, and lets writes resume.
