@@ -186,11 +186,16 @@ pub(super) async fn unflushable_write_gets_no_snapshot(h: &Harness) {
     h.snapshot().await;
 }
 
-/// A drive that takes no writes but can flush is still good for a snapshot, and so for a backup.
+/// A drive that takes no writes but can flush is still good for a snapshot, and so for a backup. Its pool has no
+/// capacity meanwhile, although the snapshot adds to the reservation of the volume.
 pub(super) async fn read_only_drive_gets_snapshot(h: &Harness) {
     let drive = h.drive(0, 0);
     h.overwrite().await;
-    h.snapshot().await;
+    if h.random().coin() {
+        h.snapshot().await;
+    }
+    // The primary reports what the snapshot really holds.
+    h.settle().await;
     h.write(0, 0).await;
     drive.device.set_refusal(Some(Refusal::Flagged));
     wait_until_readable(h, 0, &drive).await;

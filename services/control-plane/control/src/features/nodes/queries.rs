@@ -46,17 +46,19 @@ pub(crate) fn draining_replicas(state: &State) -> BTreeSet<ReplicaId> {
     state.devices.values().filter_map(|device| device.draining.as_ref()).flatten().copied().collect()
 }
 
-/// Returns the pools of a volume whose devices are all missing, with the bytes that will be unprovisioned once the
-/// devices return. The volume can grow into that space, because nothing is written to it until then (CONTROL C11).
+/// Returns the pools of a volume whose devices are all missing or read-only, with the bytes that will be unprovisioned
+/// once the devices recover. The volume and its snapshots can grow into that space, because nothing is written to it
+/// until then (CONTROL C11).
 pub(crate) fn offline_pools(state: &State, volume: &Volume) -> BTreeMap<PoolId, u64> {
     volume.pools().into_iter().filter_map(|id| Some((id, offline_free_bytes(state, id)?))).collect()
 }
 
-/// Estimates the free capacity of a pool whose devices are all missing. Returns `None` for any other pool.
+/// Estimates the free capacity of a pool whose devices are all missing or read-only. Returns `None` for any other pool.
 fn offline_free_bytes(state: &State, id: PoolId) -> Option<u64> {
-    let pool = state.pools.get(&id).filter(|pool| pool.capacity_bytes == 0)?;
+    let pool = state.pools.get(&id).filter(|pool| pool.is_offline())?;
     let devices = state.devices.values().filter(|device| device.pool == id && device.draining.is_none());
-    let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
+    let capacities =
+        devices.map(|device| (device.is_missing || device.is_read_only).then_some(device.capacity_bytes));
     let capacities = capacities.collect::<Option<Vec<u64>>>()?;
     // Each further device reserves at most one shard (PROTOCOL V5).
     let total = capacities.iter().copied().fold(0, u64::saturating_add);

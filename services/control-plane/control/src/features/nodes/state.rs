@@ -167,6 +167,11 @@ impl Pool {
             .unwrap_or(u64::MAX)
     }
 
+    /// Returns whether all devices of the pool are missing, read-only or being removed.
+    pub(crate) fn is_offline(&self) -> bool {
+        self.capacity_bytes == 0
+    }
+
     /// Returns how many more bytes can be provisioned.
     pub fn free_bytes(&self) -> u64 {
         self.capacity_bytes.saturating_sub(self.provisioned_bytes)

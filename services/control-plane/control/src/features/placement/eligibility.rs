@@ -244,7 +244,7 @@ impl Survey<'_> {
         use Effect::{Allow, Avoid, Refuse};
 
         let state = self.view.state;
-        let is_offline = pool.capacity_bytes == 0;
+        let is_offline = pool.is_offline();
         let is_down = match self.purpose {
             // Any member plans these, but only the leader knows which nodes are live.
             Purpose::NewSegment | Purpose::Clone => node.is_down,

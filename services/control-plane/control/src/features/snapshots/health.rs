@@ -90,7 +90,7 @@ pub(crate) fn thick_shortages(state: &State) -> BTreeMap<PoolId, String> {
     for (id, PoolSnapshots { held_bytes, next_bytes, pending_bytes }) in pools {
         let Some(pool) = state.pools.get(&id) else { continue };
         // An offline pool has its own condition.
-        if pool.capacity_bytes == 0 || next_bytes == 0 {
+        if pool.is_offline() || next_bytes == 0 {
             continue;
         }
         let held_bytes = held_bytes.saturating_sub(pending_bytes);

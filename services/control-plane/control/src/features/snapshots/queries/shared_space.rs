@@ -1,7 +1,7 @@
 //! Queries about the unreserved space of pools, which thin volumes and snapshots share (CONTROL C33).
 
 use crate::ids::{PoolId, VolumeId};
-use crate::nodes::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
+use crate::nodes::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT, Pool};
 use crate::report::{Consumer, SharedSpace};
 use crate::snapshots::SnapshotError;
 use crate::state::{EXTENT_BYTES, State};
@@ -74,7 +74,13 @@ pub fn check_growth(view: ClusterView<'_>, after: &State, id: VolumeId) -> Resul
     Ok(())
 }
 
-/// A pool in which nothing uses unreserved space is left to the state machine, which knows all that it holds.
+/// Returns whether a pool reports no free space only because it takes no writes at present.
+fn is_offline(view: ClusterView<'_>, pool: PoolId) -> bool {
+    view.state.pools.get(&pool).is_some_and(Pool::is_offline)
+}
+
+/// A pool in which nothing uses unreserved space is left to the state machine, which knows all that it holds. So is an
+/// offline pool.
 fn check_available(
     view: ClusterView<'_>,
     volume: &Volume,
@@ -82,7 +88,7 @@ fn check_available(
     needed_bytes: u64,
 ) -> Result<(), SnapshotError> {
     let free_bytes = placement::available_bytes(view, pool);
-    if needed_bytes <= free_bytes || shared_space(view, pool).is_none() {
+    if needed_bytes <= free_bytes || shared_space(view, pool).is_none() || is_offline(view, pool) {
         return Ok(());
     }
     let volume = volume.name.clone();
@@ -116,6 +122,9 @@ pub fn check_headroom(view: ClusterView<'_>, id: VolumeId) -> Result<(), Snapsho
     }
     let packed = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
     for ((pool, bytes), packed_bytes) in volume.space_by_pool().into_iter().zip(packed.into_values()) {
+        if is_offline(view, pool) {
+            continue;
+        }
         let capacity_bytes = view.state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes);
         // A pool without a report has its own condition, and is about to leave the in-sync set.
         let Some(usage) = view.pool_usage(pool) else { continue };
