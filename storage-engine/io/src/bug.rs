@@ -183,6 +183,8 @@ bugs! {
     TrustReopenedDevice = "R3",
     /// A replica that was rebuilt within its pool counts as restarted when its former device returns.
     DistrustRebuiltReplica = "R3",
+    /// A core stops looking for restarted replicas as soon as it has closed its last session.
+    SkipProbeAfterLastSession = "R3",
     /// A primary that resigns claims to have flushed all writes.
     ClaimFlushedAtClose = "R36",
     /// A Flush succeeds although the host has not been told of a possible loss.

@@ -11,7 +11,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_io::{CoreId, Instance, World};
+use ashlar_io::{Bug, CoreId, Instance, World};
 use ashlar_replication::remote::NodePeer;
 use ashlar_replication::{Peer as _, PeerError, RemovalReason};
 use ashlar_store::ShardIndex;
@@ -53,8 +53,11 @@ impl<C: CoreCalls> DataCore<C> {
     pub(super) async fn monitor_leases(&self) {
         let mut instances = Vec::new();
         let mut probed_instances = Vec::new();
+        let mut is_probe_due = false;
         loop {
-            if self.id != CoreId::FIRST && self.sessions.borrow().is_empty() {
+            // Once the last session has been closed, the volumes that used it still need a probe.
+            let is_idle = self.sessions.borrow().is_empty() && probed_instances.is_empty() && !is_probe_due;
+            if self.id != CoreId::FIRST && is_idle {
                 until(self.session_added.notified(), self.sleep_and_measure(IDLE_INTERVAL)).await;
                 continue;
             }
@@ -68,16 +71,19 @@ impl<C: CoreCalls> DataCore<C> {
             // A node can restart so quickly that its session never becomes unreachable.
             instances.clear();
             instances.extend(self.sessions.borrow().values().map(|session| session.instance()));
-            if instances == probed_instances
-                && !self.sessions.borrow().values().any(|session| session.is_unreachable(now))
-            {
-                continue;
+            is_probe_due |= instances != probed_instances;
+            is_probe_due |= self.sessions.borrow().values().any(|session| session.is_unreachable(now));
+            if instances.is_empty() && self.world().bug(Bug::SkipProbeAfterLastSession) {
+                is_probe_due = false;
             }
             probed_instances.clone_from(&instances);
+            if !std::mem::take(&mut is_probe_due) {
+                continue;
+            }
             for volume in self.gates.borrow().values().filter_map(|gate| gate.volume()) {
                 if volume.is_probing.replace(true) {
                     // The running probe may predate the restart.
-                    probed_instances.clear();
+                    is_probe_due = true;
                 } else {
                     volume.spawn(async |volume| {
                         evict_expired(volume).await;

@@ -141,3 +141,16 @@ pub(super) async fn late_command(h: &Harness) {
     _ = h.path(first).write_late(0..1, h.value()).await;
     h.read(first, 0).await;
 }
+
+/// The node that has the only replica of a segment, and the only vote, restarts while no host sends requests. The
+/// primary has closed its only session by the time that its attempt to evict the replica is rejected (PROTOCOL R3).
+pub(super) async fn idle_primary_notices_restart_of_last_replica(h: &Harness) {
+    h.overwrite().await;
+    if h.primary().await == 0 {
+        h.switch_over(1).await;
+    }
+    h.kill(0);
+    h.sleep_ms(h.random().between(2_000, 12_000)).await;
+    h.settle().await;
+    h.verify().await;
+}

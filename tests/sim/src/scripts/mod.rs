@@ -54,7 +54,7 @@ use futures_util::future::LocalBoxFuture;
 
 use self::setup::{
     BUSY_FAMILY, BUSY_PAIR, BUSY_TRIPLE, DURABLE_PAIR, FAMILY, FIVE_NODES, MANY_CORES, MIRROR, ONE_DRIVE,
-    ONE_LANE, ONE_SHARD, PAIR, SIX_SEGMENTS, SPARE_POOL, SPARSE, Setup, TIMED, TWO_CORES, TWO_DRIVES,
+    ONE_LANE, ONE_SHARD, PAIR, SIX_SEGMENTS, SPARE_POOL, SPARSE, SPREAD, Setup, TIMED, TWO_CORES, TWO_DRIVES,
     VOLATILE_TRIPLE,
 };
 use crate::harness::{self, Cache, Harness};
@@ -88,6 +88,7 @@ scripts! {
     failover::isolated_primary: DURABLE_PAIR,
     failover::superseded_primary_writes: DURABLE_PAIR,
     failover::late_command: PAIR,
+    failover::idle_primary_notices_restart_of_last_replica: SPREAD,
     // A flush covers a whole drive, so each shard needs its own.
     flush::power_loss_after_flush:
         Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },

@@ -95,6 +95,9 @@ pub(super) const TIMED: Setup = Setup { is_timed: true, cores: Some(4), lanes: S
 /// One node, one drive and one shard.
 pub(super) const ONE_SHARD: Setup =
     Setup { nodes: &[ONE_DRIVE], replicas: 1, shards: 1, shard_extents: 2, ..PAIR };
+/// Two nodes with one segment each, so that the primary depends on a remote replica that cannot be evicted.
+pub(super) const SPREAD: Setup =
+    Setup { nodes: &[ONE_DRIVE; 2], replicas: 1, extents: 4, slabs: FAMILY.slabs, ..DURABLE_PAIR };
 /// Has space for snapshots and clones.
 pub(super) const FAMILY: Setup = Setup { slabs: Drive::SNAPSHOT_SLABS, ..PAIR };
 pub(super) const BUSY_FAMILY: Setup = Setup { is_busy: true, ..FAMILY };
