@@ -185,6 +185,8 @@ bugs! {
     DistrustRebuiltReplica = "R3",
     /// A core stops looking for restarted replicas as soon as it has closed its last session.
     SkipProbeAfterLastSession = "R3",
+    /// Only a host request can make a primary give up a last replica whose device was reopened.
+    IgnoreStoppedLastReplica = "R3",
     /// A primary that resigns claims to have flushed all writes.
     ClaimFlushedAtClose = "R36",
     /// A Flush succeeds although the host has not been told of a possible loss.

@@ -249,6 +249,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.group.is_demoted.get()
     }
 
+    /// Returns whether the last in-sync replica of a shard has stopped, for example because its device was reopened. It
+    /// fails all requests until the volume is opened again (PROTOCOL R3).
+    pub fn has_stopped_replica(&self) -> bool {
+        self.group.has_stopped_replica.get()
+    }
+
     /// Keeps `flag` set for as long as [`Self::flush`] has anything to do (PROTOCOL R20).
     pub fn publish_dirty(&self, flag: DirtyFlag) {
         self.group.dirty.borrow_mut().publish_to(flag);

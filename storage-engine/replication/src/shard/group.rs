@@ -101,6 +101,8 @@ pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) allocation: RefCell<AllocationCounter>,
     /// Whether any shard has learned that another primary took over.
     pub(crate) is_demoted: Cell<bool>,
+    /// Whether the last in-sync replica of any shard has stopped.
+    pub(crate) has_stopped_replica: Cell<bool>,
     /// Whether any shard has ever listed a lost block. Spares periodic checks a visit to each shard.
     pub(crate) has_listed_loss: Cell<bool>,
     pub(super) watchdog_running: Cell<bool>,
@@ -128,6 +130,7 @@ impl<W: World, P> ShardGroup<W, P> {
             dirty: RefCell::default(),
             allocation: RefCell::default(),
             is_demoted: Cell::new(false),
+            has_stopped_replica: Cell::new(false),
             has_listed_loss: Cell::new(false),
             watchdog_running: Cell::new(false),
             watchdog_clock: WatchdogClock::default(),

@@ -145,6 +145,11 @@ impl<W: World, P: Peer<W>> SetListener for Listener<W, P> {
         let Some(shard) = self.0.upgrade() else { return };
         if let Some(member) = shard.members.get(replica) {
             member.is_unremovable.set(true);
+            if matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. }))
+                && !shard.world.bug(Bug::IgnoreStoppedLastReplica)
+            {
+                shard.group.has_stopped_replica.set(true);
+            }
             shard.wake_requests();
         }
     }

@@ -38,7 +38,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Fails the volume if its last in-sync replica has stopped. Nothing else reports a brief outage of a remote device.
+/// Fails the volume if a request has found its last in-sync replica stopped. The shards report that only once the
+/// control plane has refused to remove the replica, and not at all after a failed flush.
 fn note_failure<C: ServerCalls>(volume: &OpenVolume<C>, error: &VolumeError) {
     volume.record_error(error);
     if let VolumeError::Shard(ShardError::Failed { cause: PeerError::Stopped { .. }, .. }) = error {

@@ -104,7 +104,7 @@ impl<C: ServerCalls> OpenVolume<C> {
 
     /// Returns whether the volume was fenced or has lost a last in-sync replica. Only a takeover can make it usable.
     pub fn needs_takeover(&self) -> bool {
-        self.shards.is_demoted() || self.has_failed.get()
+        self.shards.is_demoted() || self.shards.has_stopped_replica() || self.has_failed.get()
     }
 
     /// Returns the block error counters since the volume was opened.

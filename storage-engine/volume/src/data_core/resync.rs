@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_io::{ReplicaId, SegmentIndex, VolumeId};
-use ashlar_replication::{InSyncSet, PeerError, RemovalReason, ResyncError, ShardError};
+use ashlar_replication::{InSyncSet, PeerError, RemovalReason};
 use ashlar_store::{Layer, ShardIndex};
 
 use super::open_volume::{Eviction, OpenVolume, Peer, Resync};
@@ -118,10 +118,6 @@ async fn resync<C: CoreCalls>(
         };
         let reason = RemovalReason::Failed(reason);
         volume.evict_stopped(vec![Eviction { segment, replica, shards, reason }]).await;
-    }
-    // Without host I/O, nothing else notices that the source's device was reopened (PROTOCOL R3).
-    if let Err(ResyncError::Source(ShardError::Failed { cause: PeerError::Stopped { .. }, .. })) = result {
-        volume.has_failed.set(true);
     }
     match result {
         Ok(()) => volume.resyncs.borrow_mut().remove(&replica),

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::failover::PathPolicy;
+use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
 use futures_util::future::{join, join_all};
 
@@ -151,6 +153,24 @@ pub(super) async fn idle_primary_notices_restart_of_last_replica(h: &Harness) {
     }
     h.kill(0);
     h.sleep_ms(h.random().between(2_000, 12_000)).await;
+    h.settle().await;
+    h.verify().await;
+}
+
+/// The drive with the only replica of a segment is reopened before the primary has learned that it was missing. The
+/// next request comes from a snapshot, not from a host (PROTOCOL R3).
+pub(super) async fn idle_primary_notices_reopening_of_last_replica(h: &Harness) {
+    h.overwrite().await;
+    h.ensure(h.path(h.primary().await).flush().await.is_ok(), "the flush failed").await;
+    let [_, remote] = h.roles().await;
+    let drive = h.drive(remote, 0);
+    let opens = drive.device.opens();
+    h.delay(|command| matches!(command, Command::Node(NodeCommand::SetDevice { .. })));
+    drive.device.fail();
+    h.wait_for_delayed().await;
+    drive.device.recover();
+    h.wait("the drive to be reopened", || drive.device.opens() > opens).await;
+    h.snapshot().await;
     h.settle().await;
     h.verify().await;
 }

@@ -89,6 +89,7 @@ scripts! {
     failover::superseded_primary_writes: DURABLE_PAIR,
     failover::late_command: PAIR,
     failover::idle_primary_notices_restart_of_last_replica: SPREAD,
+    failover::idle_primary_notices_reopening_of_last_replica: SPREAD,
     // A flush covers a whole drive, so each shard needs its own.
     flush::power_loss_after_flush:
         Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },
