@@ -43,17 +43,24 @@ fn long_name_folds_no_row_in_a_pipe_and_only_its_own_on_a_terminal() {
     for (line, later_cell) in
         [("volume list", "healthy"), ("replica list", "in sync"), ("snapshot list", "ready")]
     {
-        let piped = run(&cluster, line);
-        assert_eq!(piped.lines().count(), 3, "{piped}");
+        // A primary that is slow to answer makes the status unknown for one call.
+        wait_until(&format!("{line} has one line per row"), || run(&cluster, line).lines().count() == 3);
 
-        let shown = run_on_terminal(&cluster, line);
+        let mut shown = String::new();
+        wait_until(&format!("the short row of {line} has {later_cell}"), || {
+            shown = run_on_terminal(&cluster, line);
+            let short_row = shown.lines().skip(1).find(|line| line.contains(" db"));
+            short_row.is_some_and(|line| line.contains(later_cell))
+        });
         assert!(shown.lines().all(|line| line.chars().count() <= 80) && shown.contains(&long), "{shown}");
-        let short_row = shown.lines().skip(1).find(|line| line.contains(" db"));
-        assert!(short_row.is_some_and(|line| line.contains(later_cell)), "{shown}");
     }
 
     run(&cluster, "volume grant db nqn.2026-01.com.example:web1");
-    let listed = run(&cluster, "volume list");
+    let mut listed = String::new();
+    wait_until("both volumes are healthy", || {
+        listed = run(&cluster, "volume list");
+        ["db", &long].iter().all(|name| row(&listed, name).contains(" healthy 1/1 "))
+    });
     assert!(
         row(&listed, "db").ends_with("healthy 1/1 a nqn.2026-01.com.example:web1 (not connected)"),
         "{listed}"

@@ -10,6 +10,16 @@ use serde_json::Value;
 
 use super::fixture::{assert_hidden, button, create_volume, refusal, run, run_shown};
 
+/// Returns the policies without the time of their next run, which moves on by itself.
+fn policy_settings(cluster: &Cluster) -> Vec<Value> {
+    let listed: Value = serde_json::from_str(&run(cluster, "policy list -o json")).expect("parse JSON");
+    let mut policies = listed["policies"].as_array().expect("policies are listed").clone();
+    for policy in &mut policies {
+        policy["next_time"] = Value::Null;
+    }
+    policies
+}
+
 #[test]
 fn page_shows_unprotected_volumes_and_backups_of_deleted_ones_without_the_target() {
     let cluster = Cluster::start(1);
@@ -113,7 +123,7 @@ fn policies_are_added_for_a_directory_and_replace_none() {
     let shared = "/actions/add-policy";
     let page = user.submit(shared, &[("label", "tier=gold"), ("target", ""), ("schedule", "1d 12h")]).body;
     assert!(page.contains("covers 1 volume, runs every 1d 12h"), "{page}");
-    let before = run(&cluster, "policy list");
+    let before = policy_settings(&cluster);
     for form in [own.as_str(), shared] {
         assert!(refusal(&console, &user, form, &[("keep-daily", "1")], 422).contains("already exists"));
     }
@@ -127,7 +137,7 @@ fn policies_are_added_for_a_directory_and_replace_none() {
     ] {
         refusal(&console, &user, shared, &[("name", "new"), (field, value)], status);
     }
-    assert_eq!(run(&cluster, "policy list"), before);
+    assert_eq!(policy_settings(&cluster), before);
 
     run_shown(
         &cluster,

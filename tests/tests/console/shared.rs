@@ -188,7 +188,10 @@ fn used_forged_expired_and_revoked_logins_get_nothing() {
 }
 
 fn login_names(cluster: &Cluster) -> Vec<String> {
-    let listing = run(cluster, "credential list");
+    find_logins(&run(cluster, "credential list"))
+}
+
+fn find_logins(listing: &str) -> Vec<String> {
     listing.split_whitespace().filter(|word| word.starts_with("login.")).map(str::to_owned).collect()
 }
 
@@ -248,8 +251,13 @@ fn login_outlasts_the_quorum_and_a_restart_of_the_console() {
     for node in &mut cluster.nodes[1..] {
         node.resume().expect("resume node");
     }
+    // A code is used up even if the response is lost, so it is tried only after the cluster has committed again.
+    wait_until("the console revokes the login", || {
+        let listing = cluster.command(&["credential", "list"]).output().expect("run command");
+        find_logins(&String::from_utf8_lossy(&listing.stdout)).len() == 2
+    });
     wait_until("the link works", || console.visitor().log_in(&unused).status == 303);
-    wait_until("the console revokes the login", || login_names(&cluster).len() == 2);
+    assert_eq!(login_names(&cluster).len(), 2);
     assert_eq!(lasting.get("/volumes").status, 200);
 }
 

@@ -1,6 +1,7 @@
 //! What the pages say about a running cluster.
 
 use ashlar_tests::cluster::Cluster;
+use ashlar_tests::command::wait_until;
 use ashlar_tests::console::{Console, Visitor};
 
 use super::fixture::run;
@@ -40,9 +41,10 @@ fn reservation_counts_toward_the_capacity_before_anything_is_written() {
     let console = Console::local(&cluster.nodes[0]);
     let user = console.log_in(&console.link());
     for path in ["/", "/nodes"] {
-        user.wait_for(path, "0 B written, ");
-        let page = user.get(path).body;
-        assert!(page.contains(" MiB more reserved"), "{page}");
+        wait_until(&format!("{path} shows the reservation"), || {
+            let page = user.get(path).body;
+            page.contains("0 B written, ") && page.contains(" MiB more reserved")
+        });
     }
     let status = run(&cluster, "status");
     assert!(status.contains("reserved or written") && !status.contains("(0.0 %)"), "{status}");
