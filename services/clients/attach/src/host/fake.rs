@@ -43,6 +43,8 @@ pub struct FakeState {
     pub is_mounted_elsewhere: bool,
     /// What `systemctl is-system-running` prints.
     pub system_state: &'static str,
+    /// The sectors that are still to be written back. Each `sync` writes one, and times out if more remain.
+    pub dirty_sectors: u64,
     /// udev has not made the volume's link lead to the disk.
     pub is_link_stale: bool,
     /// All of the volume's addresses are unreachable.
@@ -123,6 +125,7 @@ impl FakeHost {
             users: Vec::new(),
             is_mounted_elsewhere: false,
             system_state: "running",
+            dirty_sectors: 0,
             is_link_stale: false,
             is_unreachable: false,
             multipath_disabled: false,
@@ -314,7 +317,8 @@ impl Host for FakeHost {
     }
 
     fn traffic(&self, controller: &Controller) -> Traffic {
-        Traffic { is_usable: controller.is_live, ..Traffic::default() }
+        let sectors = u64::MAX - self.state().dirty_sectors;
+        Traffic { is_usable: controller.is_live, in_flight: 0, sectors }
     }
 
     async fn is_claimed(&self, _: &Disk) -> io::Result<bool> {
@@ -420,9 +424,13 @@ impl Host for FakeHost {
             "systemctl" if arguments == ["is-system-running"] => {
                 output.stdout = self.state().system_state.into()
             }
-            "e2fsck" | "modprobe" | "sync" | "systemctl" | "udevadm" | "unshare" => {
-                self.apply_effect(|_| ())?
+            "sync" => {
+                self.apply_effect(|state| state.dirty_sectors = state.dirty_sectors.saturating_sub(1))?;
+                if self.state().dirty_sectors > 0 {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
             }
+            "e2fsck" | "modprobe" | "systemctl" | "udevadm" | "unshare" => self.apply_effect(|_| ())?,
             "dmsetup" => self.apply_effect(|state| {
                 state.overlay = if state.mounts.is_empty() { None } else { Some(Overlay::Released) };
             })?,

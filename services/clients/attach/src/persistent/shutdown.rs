@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::system::{REQUEST_TIMEOUT, SERVICE, SHUTDOWN_SERVICE};
 use super::{Attacher, Cluster};
-use crate::host::{Host, Layer, LayerKind, Traffic};
+use crate::host::{Controller, Host, Layer, LayerKind, Traffic};
 use crate::{SHORT_TIMEOUT, io_error, mounts, paths, run};
 
 /// How long a volume may stall before its unwritten data is discarded. A failover takes about 12 s at worst. After
@@ -41,8 +41,12 @@ const LIST_FAILURES_MAX: usize = 10;
 const SIGNALS: [(&str, Duration); 2] =
     [("-TERM", Duration::from_secs(30)), ("-KILL", Duration::from_secs(5))];
 
-/// Timeout for a command that writes cached data. It matters only if something other than a volume blocks the command.
+/// Timeout for a command that writes cached data. A slow volume can exceed it, and so can a hung file system that is
+/// not on a volume.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// How often the last `sync` is run while the volumes keep transferring data, which makes an hour.
+const SYNC_ATTEMPTS_MAX: usize = 12;
 
 /// The shutdown itself needs these. They depend on a volume if that is, for example, one half of their mirror.
 const SYSTEM_DIRECTORIES: [&str; 3] = ["/", "/usr", "/var"];
@@ -119,11 +123,25 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         for volume in &volumes {
             report_failure(self.stop_remaining_users(*volume, report).await);
         }
-        // This covers mounts in other namespaces, and waits for an unmount that systemd has abandoned.
-        report_failure(run(&self.host, "sync", &[], WRITEBACK_TIMEOUT).await);
         let mut controllers = paths::controllers(&self.host)?;
         controllers.retain(|controller| volumes.contains(&controller.volume));
+        report_failure(self.write_back(&controllers).await);
         paths::disconnect(&self.host, &controllers).await
+    }
+
+    /// Writes out all cached data. That covers mounts in other namespaces, and waits for an unmount that has timed out.
+    async fn write_back(&self, controllers: &[Controller]) -> Result<(), Status> {
+        let sectors =
+            || Vec::from_iter(controllers.iter().map(|controller| self.host.traffic(controller).sectors));
+        let mut attempts = 0;
+        loop {
+            let before = sectors();
+            let result = run(&self.host, "sync", &[], WRITEBACK_TIMEOUT).await;
+            attempts += 1;
+            if result.is_ok() || sectors() == before || attempts == SYNC_ATTEMPTS_MAX {
+                return result;
+            }
+        }
     }
 
     async fn wait_for_other_units(&self) {

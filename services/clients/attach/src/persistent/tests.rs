@@ -389,6 +389,16 @@ async fn only_a_shutdown_disconnects_and_the_volume_stays_attached() {
 }
 
 #[tokio::test]
+async fn shutdown_waits_for_writeback_that_makes_progress() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().system_state = "stopping";
+    fixture.fake.state().dirty_sectors = 3;
+    fixture.attacher.shut_down(&|problem: &str| panic!("{problem}")).await.expect("shut down");
+    assert_eq!(fixture.fake.state().dirty_sectors, 0);
+    assert!(fixture.connected().is_empty());
+}
+
+#[tokio::test]
 async fn attach_fails_until_the_link_leads_to_the_device() {
     let fixture = Fixture::new();
     fixture.fake.state().is_link_stale = true;
