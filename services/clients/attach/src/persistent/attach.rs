@@ -337,8 +337,11 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         directory: Option<&Path>,
     ) -> Result<Record, Status> {
         let volume = volume_id(attachment)?;
+        let earlier = self.store.load(volume)?;
+        // A new attachment outlasts a reboot only once its disk is known not to be a copy of another.
+        let is_checked = earlier.as_ref().is_some_and(|earlier| earlier.lifetime == Lifetime::UntilDetached);
         let mut mount = None;
-        match self.store.load(volume)? {
+        match earlier {
             Some(earlier) if earlier.nqn == attachment.nqn => mount = earlier.mount,
             Some(earlier) if request.continues(&earlier, directory) => {
                 // If the volume was renamed since, `clear_conflicts` has not found this record.
@@ -363,7 +366,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             discovered: BTreeSet::new(),
             mount,
             is_detaching: false,
-            lifetime: request.lifetime,
+            lifetime: if is_checked { request.lifetime } else { Lifetime::UntilReboot },
         };
         let record = self.updated(&new, attachment)?;
         if request.is_for_guest {
@@ -392,7 +395,9 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let params = record.connect_params(&self.host);
         let disk = paths::connect_volume(&self.host, &params, &record.addresses).await?;
         self.wait_for_links(&record, &disk).await?;
-        warnings.extend(self.limit_duplicate(&mut record, &disk).await?);
+        if request.lifetime == Lifetime::UntilDetached {
+            warnings.extend(self.persist_unless_duplicate(&mut record, &disk).await?);
+        }
         if !self.has_systemd() {
             warnings
                 .push("systemd is not running, so nothing follows new paths or mounts at boot".to_owned());

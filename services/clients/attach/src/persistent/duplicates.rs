@@ -46,16 +46,13 @@ fn find_original<'a>(database: &'a str, disk: &Disk, ignored: &[Disk]) -> Option
 }
 
 impl<H: Host, C: Cluster> Attacher<H, C> {
-    /// Limits an attachment to this boot if its disk is a copy of one that the host will have at the next. Returns a
-    /// warning if so.
-    pub(super) async fn limit_duplicate(
+    /// Makes an attachment outlast reboots. Limits it to this boot instead, and returns a warning, if its disk is a
+    /// copy of one that the host will have at the next.
+    pub(super) async fn persist_unless_duplicate(
         &self,
         record: &mut Record,
         disk: &Disk,
     ) -> Result<Option<String>, Status> {
-        if record.lifetime == Lifetime::UntilReboot {
-            return Ok(None);
-        }
         // udev may still be probing the partitions.
         self.settle_udev().await;
         let database = self.host.run("udevadm", &["info", "--export-db"], REQUEST_TIMEOUT).await;
@@ -66,9 +63,10 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
                 temporary.extend(paths::disk(&self.host, other.volume)?);
             }
         }
-        let Some(original) = find_original(&database, disk, &temporary) else { return Ok(None) };
-        record.lifetime = Lifetime::UntilReboot;
+        let original = find_original(&database, disk, &temporary);
+        record.lifetime = if original.is_some() { Lifetime::UntilReboot } else { Lifetime::UntilDetached };
         self.store.save(record)?;
+        let Some(original) = original else { return Ok(None) };
         Ok(Some(format!(
             "the volume has the same UUID as /dev/{original} and could be activated in its place at boot, so it stays \
              attached only until the next reboot; to keep it, change its UUIDs, for LVM with `vgimportclone`, and \

@@ -409,6 +409,23 @@ async fn attach_fails_until_the_link_leads_to_the_device() {
 }
 
 #[tokio::test]
+async fn attachment_outlasts_a_reboot_only_once_its_disk_has_been_examined() {
+    let fixture = Fixture::new();
+    let lifetime = || fixture.attacher.store.records().expect("read records")[0].lifetime;
+    let fail_to_attach = async || {
+        fixture.fake.state().is_link_stale = true;
+        fixture.attach().await.expect_err("the link is stale");
+        fixture.fake.state().is_link_stale = false;
+    };
+    fail_to_attach().await;
+    assert_eq!(lifetime(), Lifetime::UntilReboot);
+    fixture.attach().await.expect("attach volume");
+    assert_eq!(lifetime(), Lifetime::UntilDetached);
+    fail_to_attach().await;
+    assert_eq!(lifetime(), Lifetime::UntilDetached);
+}
+
+#[tokio::test]
 async fn only_a_blank_volume_is_formatted_and_only_on_request() {
     let mut fixture = Fixture::new();
     fixture.request.mkfs = Mkfs::Never;
