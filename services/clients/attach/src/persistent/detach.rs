@@ -8,7 +8,7 @@ use ashlar_proto::v1::{Attachment, DetachVolumeRequest};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::holder::Refusal;
+use super::holder::{Refusal, is_successor};
 use super::reconcile::Standing;
 use super::{Attacher, Cluster, Endpoint, MountRecord, Record, resource_name, volume_id, with_hint};
 use crate::host::{Disk, Host};
@@ -94,11 +94,18 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             return Ok(Detached::Completely);
         };
         if !request.is_forced {
-            self.take_over_to_detach(&record).await?;
+            self.take_over_to_detach(&Record { api: api.clone(), ..record.clone() }).await?;
         }
         let unreachable = if request.is_forced { Unreachable::Discard } else { Unreachable::Refuse };
         self.disconnect(&mut record, unreachable).await?;
-        let detached = match self.release_recorded(&api, &record).await {
+        let released = match self.standing(&api, &record).await {
+            // The holder also looks disconnected while the volume is unavailable.
+            Standing::Current(response) if response.attachment.as_ref().is_some_and(is_successor) => {
+                Err(Status::unavailable("another boot with the identity of this system still holds it"))
+            }
+            standing => self.release_recorded(&api, &record, standing).await,
+        };
+        let detached = match released {
             Ok(detached) => detached,
             Err(status) if request.is_forced => Detached::OnlyOnHost(status.message().to_owned()),
             Err(status) => {
@@ -141,7 +148,8 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         };
         // The host comes first, because it refuses a device that is in use. The cluster would fail that device's I/O.
         self.disconnect(&mut record, Unreachable::Refuse).await?;
-        self.release_recorded(&record.api, &record).await?;
+        let standing = self.standing(&record.api, &record).await;
+        self.release_recorded(&record.api, &record, standing).await?;
         self.store.remove(volume)?;
         self.store.remove_unused_credentials()
     }
@@ -153,8 +161,13 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     }
 
     /// Like [`Self::release`], but spares an attachment that another system has made with the same NQN, or holds.
-    async fn release_recorded(&self, api: &Path, record: &Record) -> Result<Detached, Status> {
-        match self.standing(api, record).await {
+    async fn release_recorded(
+        &self,
+        api: &Path,
+        record: &Record,
+        standing: Standing,
+    ) -> Result<Detached, Status> {
+        match standing {
             Standing::Current(_) => {
                 self.release(api, &record.volume.to_string(), &record.host_nqn).await?;
                 Ok(Detached::Completely)

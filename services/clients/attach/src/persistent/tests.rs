@@ -671,6 +671,17 @@ async fn new_boot_waits_for_its_takeover_to_attach_or_detach() {
 }
 
 #[tokio::test]
+async fn forced_detach_leaves_an_attachment_that_this_boot_has_not_taken_over() {
+    let fixture = Fixture::attached().await;
+    fixture.reboot();
+    fixture.set_other_holder(Some((BootRole::Successor, false)));
+    let forced = DetachRequest { is_forced: true, ..fixture.detach_request() };
+    let detached = fixture.attacher.detach(&forced).await;
+    assert!(matches!(detached, Ok(Detached::OnlyOnHost(_))), "{detached:?}");
+    assert_eq!(fixture.fake.state().volume.host_nqns.len(), 1);
+}
+
+#[tokio::test]
 async fn volume_is_attached_again_with_the_credential_that_it_had() {
     let mut fixture = Fixture::attached().await;
     let stored = fixture.attacher.store.load(ID).expect("load record").expect("record exists").api;
