@@ -48,6 +48,14 @@ pub(super) enum Unreachable {
     Discard,
 }
 
+/// What to assume about a disconnected holder that has the identity of this machine, but that of another boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EarlierBoot {
+    /// This machine may be an exact copy of the holder, which also looks disconnected while the volume is unavailable.
+    MayBeRunning,
+    HasEnded,
+}
+
 fn in_use(users: &str) -> Status {
     Status::failed_precondition(format!("the device is in use: {users}; stop using it, and try again"))
 }
@@ -98,14 +106,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         }
         let unreachable = if request.is_forced { Unreachable::Discard } else { Unreachable::Refuse };
         self.disconnect(&mut record, unreachable).await?;
-        let released = match self.standing(&api, &record).await {
-            // The holder also looks disconnected while the volume is unavailable.
-            Standing::Current(response) if response.attachment.as_ref().is_some_and(is_successor) => {
-                Err(Status::unavailable("another boot with the identity of this system still holds it"))
-            }
-            standing => self.release_recorded(&api, &record, standing).await,
-        };
-        let detached = match released {
+        let detached = match self.release_recorded(&api, &record, EarlierBoot::MayBeRunning).await {
             Ok(detached) => detached,
             Err(status) if request.is_forced => Detached::OnlyOnHost(status.message().to_owned()),
             Err(status) => {
@@ -148,8 +149,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         };
         // The host comes first, because it refuses a device that is in use. The cluster would fail that device's I/O.
         self.disconnect(&mut record, Unreachable::Refuse).await?;
-        let standing = self.standing(&record.api, &record).await;
-        self.release_recorded(&record.api, &record, standing).await?;
+        self.release_recorded(&record.api, &record, EarlierBoot::HasEnded).await?;
         self.store.remove(volume)?;
         self.store.remove_unused_credentials()
     }
@@ -165,10 +165,16 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         &self,
         api: &Path,
         record: &Record,
-        standing: Standing,
+        earlier_boot: EarlierBoot,
     ) -> Result<Detached, Status> {
-        match standing {
-            Standing::Current(_) => {
+        match self.standing(api, record).await {
+            Standing::Current(response) => {
+                let is_held_by_earlier_boot = response.attachment.as_ref().is_some_and(is_successor);
+                if is_held_by_earlier_boot && earlier_boot == EarlierBoot::MayBeRunning {
+                    return Err(Status::unavailable(
+                        "another boot with the identity of this system still holds it",
+                    ));
+                }
                 self.release(api, &record.volume.to_string(), &record.host_nqn).await?;
                 Ok(Detached::Completely)
             }
