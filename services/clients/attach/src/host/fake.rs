@@ -47,6 +47,8 @@ pub struct FakeState {
     pub dirty_sectors: u64,
     /// udev has not made the volume's link lead to the disk.
     pub is_link_stale: bool,
+    /// [`Host::controllers`] fails.
+    pub is_sysfs_unreadable: bool,
     /// All of the volume's addresses are unreachable.
     pub is_unreachable: bool,
     /// Native NVMe multipath is disabled.
@@ -127,6 +129,7 @@ impl FakeHost {
             system_state: "running",
             dirty_sectors: 0,
             is_link_stale: false,
+            is_sysfs_unreadable: false,
             is_unreachable: false,
             multipath_disabled: false,
             missing_option: None,
@@ -235,7 +238,10 @@ impl From<FakeState> for FakeHost {
 
 impl Host for FakeHost {
     fn controllers(&self) -> io::Result<Vec<Controller>> {
-        let FakeState { controllers, is_unreachable, .. } = &*self.state();
+        let FakeState { controllers, is_unreachable, is_sysfs_unreadable, .. } = &*self.state();
+        if *is_sysfs_unreadable {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
         let current = controllers.iter().map(|path| Controller { is_live: !is_unreachable, ..path.clone() });
         Ok(current.collect())
     }

@@ -123,10 +123,13 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         for volume in &volumes {
             report_failure(self.stop_remaining_users(*volume, report).await);
         }
-        let mut controllers = paths::controllers(&self.host)?;
-        controllers.retain(|controller| volumes.contains(&controller.volume));
-        report_failure(self.write_back(&controllers).await);
-        paths::disconnect(&self.host, &controllers).await
+        let controllers = paths::controllers(&self.host).map(|mut controllers| {
+            controllers.retain(|controller| volumes.contains(&controller.volume));
+            controllers
+        });
+        // The data must be written even if the controllers are unknown.
+        report_failure(self.write_back(controllers.as_deref().unwrap_or_default()).await);
+        paths::disconnect(&self.host, &controllers?).await
     }
 
     /// Writes out all cached data. That covers mounts in other namespaces, and waits for an unmount that has timed out.

@@ -399,6 +399,17 @@ async fn shutdown_waits_for_writeback_that_makes_progress() {
 }
 
 #[tokio::test]
+async fn shutdown_writes_back_even_if_it_cannot_list_the_controllers() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().system_state = "stopping";
+    fixture.fake.state().dirty_sectors = 1;
+    fixture.fake.state().is_sysfs_unreadable = true;
+    let failure = fixture.attacher.shut_down(&|_: &str| ()).await.expect_err("no controllers");
+    assert!(failure.message().contains("list NVMe controllers"), "{failure}");
+    assert_eq!(fixture.fake.state().dirty_sectors, 0);
+}
+
+#[tokio::test]
 async fn attach_fails_until_the_link_leads_to_the_device() {
     let fixture = Fixture::new();
     fixture.fake.state().is_link_stale = true;
