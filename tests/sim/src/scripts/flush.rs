@@ -1,6 +1,7 @@
 //! The host's Flush command (PROTOCOL R20), the last flush of a stopping primary (R13), and write-through volumes,
 //! which need neither (NVME N16).
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_io::World;
@@ -90,9 +91,11 @@ pub(super) async fn power_loss_before_shutdown(h: &Harness) {
 pub(super) async fn power_loss_during_shutdown(h: &Harness) {
     let [primary, other] = h.roles().await;
     let path = h.path(primary);
+    // The in-sync set cannot tell, because the primary may resync its replica while a write waits for the other one.
+    let has_lost_power = Cell::new(false);
     let writes = async {
         for block in (0..BLOCKS).cycle() {
-            if !h.is_in_sync(primary) {
+            if has_lost_power.get() {
                 break;
             }
             // The last write may fail.
@@ -106,6 +109,7 @@ pub(super) async fn power_loss_during_shutdown(h: &Harness) {
         let flush = h.cluster.history(h.volume_id()).model.flush();
         h.cluster.history(h.volume_id()).model.flushed(flush);
         h.cut_power(other);
+        has_lost_power.set(true);
     };
     join3(stop(h, primary), writes, power_loss).await;
     restart_and_read(h).await;
