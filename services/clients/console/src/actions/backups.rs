@@ -10,7 +10,7 @@ use ashlar_proto::v1::{
     Backup, BackupState, CreateBackupRequest, CreateVolumeRequest, DeleteBackupRequest, ListBackupsResponse,
     RestoreBackupRequest, Volume,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::action::{Action, Done, Source};
 use super::command::Command;
@@ -180,7 +180,7 @@ pub(super) struct Delete {
 }
 
 impl Delete {
-    fn status(&self) -> Markup {
+    fn status(&self) -> Html {
         view::reading(&self.own_backups, "other backups", |own, _| {
             let is_alternative = |other: &Backup| {
                 other.volume_uid == self.backup.volume_uid

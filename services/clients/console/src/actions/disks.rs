@@ -7,7 +7,7 @@ use ashlar_client::devices::{Replacement, add_device};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::device_path::DevicePath;
 use ashlar_proto::v1::{AddDeviceRequest, Device, DeviceHealth, Node, ScanDisksResponse};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tonic::Response;
 
 use super::action::{Action, Done, Source};
@@ -47,7 +47,7 @@ fn blank_disks(
     scan: &Reading<ScanDisksResponse>,
     nodes: &[Node],
     form_url: impl Fn(&Node, &str) -> String,
-) -> Markup {
+) -> Html {
     let list = |scan: &ScanDisksResponse, _| {
         let node_named = |name: &str| nodes.iter().find(|node| node.display_name == name);
         let blank = scan.disks.iter().filter(|disk| disk.usable);

@@ -13,7 +13,7 @@ use axum::extract::{Path, State};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
-use maud::{Markup, html};
+use maud::{Html, html};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -132,7 +132,7 @@ async fn send(cx: Context, State(downloads): State<Arc<Downloads>>, Path(id): Pa
     }
 }
 
-fn steps(cx: &Context, entry: &Entry) -> Markup {
+fn steps(cx: &Context, entry: &Entry) -> Html {
     let download = &entry.download;
     html! {
         div.card.action {

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use maud::Markup;
+use maud::Html;
 use ring::digest::{SHA256, digest};
 
 use super::command::Command;
@@ -17,7 +17,7 @@ pub(super) struct Form {
     /// What the action does. It may contain `code` spans.
     pub(super) summary: String,
     /// Shown above the fields, and kept up to date.
-    pub(super) status: Option<Markup>,
+    pub(super) status: Option<Html>,
     /// Set if the action is destructive.
     pub(super) confirmation: Option<Confirmation>,
     pub(super) button: &'static str,

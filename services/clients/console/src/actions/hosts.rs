@@ -11,7 +11,7 @@ use ashlar_client::display::{format_time, host_name};
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{Credential, GrantHostRequest, RevokeHostRequest, UpdateCredentialRequest, Volume};
-use maud::Markup;
+use maud::Html;
 use tonic::Response;
 
 use super::action::{Action, Done, Source};
@@ -40,7 +40,7 @@ fn title(subject: &NamedVolume) -> String {
 }
 
 /// Says what may keep another host from using the volume.
-fn obstacles(volume: &Volume) -> Option<Markup> {
+fn obstacles(volume: &Volume) -> Option<Html> {
     let text = if let Some(activity) = activity(volume) {
         format!("No host can connect to the volume in its current state: {activity}.")
     } else if let Some(claim) = claim(volume) {

@@ -6,7 +6,7 @@ use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{
     DrainNodeRequest, EndMaintenanceRequest, Node, StartMaintenanceRequest, UncordonNodeRequest,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::action::{Action, Done, Source};
 use super::command::Command;
@@ -40,7 +40,7 @@ pub(super) struct StartMaintenance {
 
 impl StartMaintenance {
     /// An empty list does not mean that the node can be stopped: only StartMaintenance reserves that right.
-    fn status(&self) -> Markup {
+    fn status(&self) -> Html {
         let name = &self.node.display_name;
         html! {
             @if !self.node.maintenance_reason.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::form::{Confirmation, Field, Form, Input, Variant};
 use super::problem::Problem;
@@ -90,7 +90,7 @@ pub(super) fn without_form(section: Section, cause: &Problem, submission: Option
     Page::new(section, "This action is not available", body).fixed().http_status(status)
 }
 
-fn variants(variants: &[Variant]) -> Markup {
+fn variants(variants: &[Variant]) -> Html {
     html! {
         @if !variants.is_empty() {
             nav.action-variants aria-label="Variants of this form" {
@@ -102,7 +102,7 @@ fn variants(variants: &[Variant]) -> Markup {
     }
 }
 
-fn alert(problem: &Problem, id: &str) -> Markup {
+fn alert(problem: &Problem, id: &str) -> Html {
     let message = html! {
         strong { (problem.heading()) }
         @for detail in problem.details() { p { (view::prose(&view::capitalize(detail))) } }
@@ -111,7 +111,7 @@ fn alert(problem: &Problem, id: &str) -> Markup {
     html! { div id=(id) role="alert" { (view::callout(Tone::Critical, message)) } }
 }
 
-fn input(shown: &Shown, field: &Field) -> Markup {
+fn input(shown: &Shown, field: &Field) -> Html {
     let name = field.name;
     let id = format!("field-{name}");
     let value = shown.values.get(name);
@@ -154,7 +154,7 @@ fn input(shown: &Shown, field: &Field) -> Markup {
     }
 }
 
-fn confirm(shown: &Shown, confirmation: &Confirmation) -> Markup {
+fn confirm(shown: &Shown, confirmation: &Confirmation) -> Html {
     let invalid = shown.is_invalid(CONFIRM).then_some("true");
     // The user has to type again what applied to other consequences.
     let is_current = shown.values.get(REVIEWED) == confirmation.digest();

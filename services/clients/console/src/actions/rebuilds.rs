@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use ashlar_client::display::counted;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{Node, RebuildNodeRequest, Volume};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::action::{Action, Done, Source};
 use super::command::Command;
@@ -44,7 +44,7 @@ impl Start {
         self.pending.iter().map(|pending| &pending.node).find(|node| node.uid == values.get("node"))
     }
 
-    fn status(&self) -> Markup {
+    fn status(&self) -> Html {
         html! {
             @if self.pending.is_empty() { (view::callout(Tone::Neutral, html! { (NOTHING_PENDING) })) }
             @for Pending { node, volumes } in &self.pending {

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::denial::Denial;
 use crate::view::{command, prose, standalone_page};
@@ -35,7 +35,7 @@ pub(super) fn confirmation(token: &str) -> Response {
     standalone_page(StatusCode::OK, "Log in to the console", content)
 }
 
-fn instructions(remedy: &Remedy) -> Markup {
+fn instructions(remedy: &Remedy) -> Html {
     html! {
         @match remedy {
             Remedy::Terminal => {

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::extract::Query;
 use axum::response::Response;
 use axum::routing::get;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use crate::cluster::query;
@@ -67,7 +67,7 @@ async fn show(cx: Context, Query(filter): Query<Filter>) -> Response {
 }
 
 /// Renders up to `shown_max` operations. Blocked ones come first, because they need attention.
-pub(super) fn running(cx: &Context, operations: &[Operation], shown_max: usize) -> Markup {
+pub(super) fn running(cx: &Context, operations: &[Operation], shown_max: usize) -> Html {
     let mut sorted = Vec::from_iter(operations);
     sorted.sort_by_key(|operation| operation.blocked_reason.is_empty());
     let shown = Vec::from_iter(sorted.into_iter().take(shown_max).cloned());
@@ -81,7 +81,7 @@ pub(super) fn running(cx: &Context, operations: &[Operation], shown_max: usize) 
     }
 }
 
-fn filter_form(filter: &Filter) -> Markup {
+fn filter_form(filter: &Filter) -> Html {
     html! {
         form.toolbar method="get" action="/activity" role="search" data-filter {
             input type="search" name="q" value=(filter.q) placeholder="Search events" aria-label="Search events";
@@ -94,7 +94,7 @@ fn filter_form(filter: &Filter) -> Markup {
     }
 }
 
-fn history(cx: &Context, events: &[Event], filter: &Filter) -> Markup {
+fn history(cx: &Context, events: &[Event], filter: &Filter) -> Html {
     let mut shown = Vec::from_iter(events.iter().filter(|event| filter.matches(&cx.names, event)).cloned());
     if filter.q.is_empty() {
         shown = fold(&shown);

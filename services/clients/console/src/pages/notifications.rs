@@ -5,7 +5,7 @@ use ashlar_proto::v1::Receiver;
 use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cluster::{Freshness, query};
 use crate::context::Context;
@@ -41,7 +41,7 @@ async fn show(cx: Context) -> Response {
         .await
 }
 
-fn table(cx: &Context, receivers: &[Receiver], freshness: Freshness) -> Markup {
+fn table(cx: &Context, receivers: &[Receiver], freshness: Freshness) -> Html {
     let head = html! {
         @for label in ["Receiver", "Destination", "State", "Last message"] { th scope="col" { (label) } }
         th scope="col" { span.visually-hidden { "Actions" } }

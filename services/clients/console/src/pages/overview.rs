@@ -10,7 +10,7 @@ use ashlar_proto::v1::{
 use axum::Router;
 use axum::response::Response;
 use axum::routing::get;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::activity::running;
 use super::nodes::state_badge;
@@ -86,11 +86,11 @@ async fn show(cx: Context) -> Response {
         .await
 }
 
-fn link(label: &str, url: &str) -> Markup {
+fn link(label: &str, url: &str) -> Html {
     html! { a href=(url) { (label) } }
 }
 
-fn subtitle(scope: &Scope) -> Markup {
+fn subtitle(scope: &Scope) -> Html {
     match scope {
         Scope::Project { name, .. } => html! { "Project " (name) },
         Scope::Cluster { cluster, .. } => html! {
@@ -102,7 +102,7 @@ fn subtitle(scope: &Scope) -> Markup {
 }
 
 /// Tells a new cluster what it needs next.
-fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
+fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Html {
     let step = |title: &str, text: &str, label: &str, action: &str| {
         let button = view::action_link(cx, label, url::action(action, &[]), ButtonStyle::Primary);
         html! { div.card id="first-step" { (view::empty_state(title, text, button)) } }
@@ -121,12 +121,7 @@ fn first_step(cx: &Context, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Ma
     html! {}
 }
 
-fn remedy_buttons(
-    cx: &Context,
-    incident: &Incident,
-    scope: &Scope,
-    volumes: &Reading<Vec<Volume>>,
-) -> Markup {
+fn remedy_buttons(cx: &Context, incident: &Incident, scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Html {
     let nodes = match scope {
         Scope::Cluster { nodes, .. } => nodes.value().map(Vec::as_slice).unwrap_or_default(),
         Scope::Project { .. } => &[],
@@ -140,7 +135,7 @@ fn remedy_buttons(
     }
 }
 
-fn health_summary(cx: &Context, health: &Reading<Health>, buttons: impl Fn(&Incident) -> Markup) -> Markup {
+fn health_summary(cx: &Context, health: &Reading<Health>, buttons: impl Fn(&Incident) -> Html) -> Html {
     let unknown = view::callout(Tone::Unknown, html! { strong { "Health is unknown." } });
     let Some(known) = health.value() else {
         return view::card("Health", view::reading(health, "health", |_, _| html! {}));
@@ -175,7 +170,7 @@ fn health_summary(cx: &Context, health: &Reading<Health>, buttons: impl Fn(&Inci
     view::card_with("Health", count, conditions)
 }
 
-fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
+fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Html {
     let volume_tile = tile("Volumes", volumes, |volumes, freshness| volume_figure(volumes, freshness));
     match scope {
         Scope::Cluster { cluster, nodes, available_bytes } => html! {
@@ -197,7 +192,7 @@ fn figures(scope: &Scope, volumes: &Reading<Vec<Volume>>) -> Markup {
 
 struct Figure {
     value: String,
-    detail: Markup,
+    detail: Html,
 }
 
 impl Figure {
@@ -206,7 +201,7 @@ impl Figure {
     }
 }
 
-fn tile<T>(label: &str, reading: &Reading<T>, figure: impl FnOnce(&T, Freshness) -> Figure) -> Markup {
+fn tile<T>(label: &str, reading: &Reading<T>, figure: impl FnOnce(&T, Freshness) -> Figure) -> Html {
     let Figure { value, detail } =
         reading.value().map_or_else(Figure::unknown, |value| figure(value, reading.freshness()));
     match reading {
@@ -276,7 +271,7 @@ fn quota_figure(projects: &ListProjectsResponse, name: &str) -> Figure {
 }
 
 /// Nodes with problems come first, so that the limit does not hide them.
-fn node_table(nodes: &[Node], freshness: Freshness) -> Markup {
+fn node_table(nodes: &[Node], freshness: Freshness) -> Html {
     let mut sorted = Vec::from_iter(nodes);
     sorted.sort_by(|a, b| {
         let rank = |node: &Node| (!node.unreachable, node.conditions.is_empty());

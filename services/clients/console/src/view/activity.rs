@@ -3,7 +3,7 @@
 use ashlar_client::describe::operation::progress;
 use ashlar_client::display::format_age;
 use ashlar_proto::v1::{Event, EventType, Operation};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::status::{Tone, badge};
 use super::text::{sentence, time};
@@ -50,7 +50,7 @@ impl EventCategory {
 }
 
 /// Renders operations with their progress, in the given order.
-pub(crate) fn operations(cx: &Context, operations: &[Operation]) -> Markup {
+pub(crate) fn operations(cx: &Context, operations: &[Operation]) -> Html {
     html! {
         @if operations.is_empty() {
             p.muted { "No operations are running. Rebuilds, drains, backups and restores appear here." }
@@ -60,7 +60,7 @@ pub(crate) fn operations(cx: &Context, operations: &[Operation]) -> Markup {
     }
 }
 
-fn operation(cx: &Context, operation: &Operation) -> Markup {
+fn operation(cx: &Context, operation: &Operation) -> Html {
     let is_blocked = !operation.blocked_reason.is_empty();
     let total_bytes = operation.total_bytes.filter(|total| *total > 0);
     let done_percent = total_bytes
@@ -90,7 +90,7 @@ fn operation(cx: &Context, operation: &Operation) -> Markup {
 }
 
 /// Renders events in the given order. They are history, so none has the color of a healthy state.
-pub(crate) fn events(cx: &Context, events: &[Event]) -> Markup {
+pub(crate) fn events(cx: &Context, events: &[Event]) -> Html {
     html! {
         @if events.is_empty() {
             p.muted { "No events yet." }
@@ -100,7 +100,7 @@ pub(crate) fn events(cx: &Context, events: &[Event]) -> Markup {
     }
 }
 
-fn event(cx: &Context, event: &Event) -> Markup {
+fn event(cx: &Context, event: &Event) -> Html {
     let (tone, icon) = match EventCategory::of(event) {
         EventCategory::Problem => (Tone::Warning, Tone::Warning.icon()),
         EventCategory::Recovery => (Tone::Neutral, Tone::Good.icon()),

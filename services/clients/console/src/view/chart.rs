@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 use plotters::prelude::{AreaSeries, BLACK, ChartBuilder, IntoDrawingArea, LineSeries, SVGBackend};
 
 /// Size of the plot area in SVG units. Coordinates are rounded to these.
@@ -49,19 +49,18 @@ pub(super) fn round_up(value: f64) -> f64 {
 }
 
 /// Draws each series, whose points are oldest first, as a group with its CSS class.
-pub(super) fn plot(description: &str, axes: Axes, series: &[(&str, &[Point])]) -> Markup {
+pub(super) fn plot(description: &str, axes: Axes, series: &[(&str, &[Point])]) -> Html {
     html! {
         svg.plot role="img" aria-label=(description) viewBox={ "0 0 " (WIDTH) " " (HEIGHT) }
             preserveAspectRatio="none" {
             @for (class, points) in series {
-                // The output of plotters contains only shapes and numbers.
-                g class=(class) { @if let Ok(shapes) = draw(points, axes) { (PreEscaped(shapes)) } }
+                g class=(class) { @if let Ok(shapes) = draw(points, axes) { (shapes) } }
             }
         }
     }
 }
 
-fn draw(points: &[Point], axes: Axes) -> Result<String, Box<dyn Error>> {
+fn draw(points: &[Point], axes: Axes) -> Result<Html, Box<dyn Error>> {
     let mut document = String::new();
     {
         let area = SVGBackend::with_string(&mut document, (WIDTH, HEIGHT)).into_drawing_area();
@@ -78,7 +77,8 @@ fn draw(points: &[Point], axes: Axes) -> Result<String, Box<dyn Error>> {
         area.present()?;
     }
     let shapes = document.lines().filter(|line| line.starts_with("<poly"));
-    Ok(String::from_iter(shapes))
+    // The output of plotters contains only shapes and numbers.
+    Ok(Html::from_already_escaped(String::from_iter(shapes)))
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
         let points =
             Vec::from_iter(ages_seconds.iter().map(|&age_seconds| Point { age_seconds, value: 1.0 }));
         let axes = Axes { window_minutes: 2, value_max: 2.0, step_seconds: 10.0 };
-        draw(&points, axes).expect("draw the series").matches("<polyline").count()
+        draw(&points, axes).expect("draw the series").into_string().matches("<polyline").count()
     }
 
     #[test]

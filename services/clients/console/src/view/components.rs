@@ -3,7 +3,7 @@
 use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::display::counted;
 use ashlar_client::units::format_bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::icon::Icon;
 use super::status::Tone;
@@ -36,12 +36,12 @@ impl ButtonStyle {
     }
 }
 
-pub(crate) fn card(title: &str, body: Markup) -> Markup {
+pub(crate) fn card(title: &str, body: Html) -> Html {
     card_with(title, html! {}, body)
 }
 
 /// Renders a card with links or buttons beside its title.
-pub(crate) fn card_with(title: &str, tools: Markup, body: Markup) -> Markup {
+pub(crate) fn card_with(title: &str, tools: Html, body: Html) -> Html {
     html! {
         section.card data-key=(title) {
             div.card-head { h2 { (title) } div.row { (tools) } }
@@ -51,7 +51,7 @@ pub(crate) fn card_with(title: &str, tools: Markup, body: Markup) -> Markup {
 }
 
 /// Renders a table that scrolls sideways if it must. `head` holds `th` cells, and `rows` holds `tr` elements.
-pub(crate) fn table(caption: &str, head: Markup, rows: Markup) -> Markup {
+pub(crate) fn table(caption: &str, head: Html, rows: Html) -> Html {
     html! {
         div.table-scroll role="group" aria-label=(caption) tabindex="0" {
             table {
@@ -63,12 +63,12 @@ pub(crate) fn table(caption: &str, head: Markup, rows: Markup) -> Markup {
     }
 }
 
-pub(crate) fn facts(rows: Vec<(&str, Markup)>) -> Markup {
+pub(crate) fn facts(rows: Vec<(&str, Html)>) -> Html {
     html! { dl.facts { @for (name, value) in rows { div { dt { (name) } dd { (value) } } } } }
 }
 
 /// Renders a tile with one large figure.
-pub(crate) fn stat(label: &str, value: &str, detail: Markup) -> Markup {
+pub(crate) fn stat(label: &str, value: &str, detail: Html) -> Html {
     html! {
         div.stat {
             div.stat-label { (label) }
@@ -79,7 +79,7 @@ pub(crate) fn stat(label: &str, value: &str, detail: Markup) -> Markup {
 }
 
 /// Renders a bar and its figures. `label` is for screen readers.
-pub(crate) fn usage_bar(label: &str, used_bytes: u64, total_bytes: u64) -> Markup {
+pub(crate) fn usage_bar(label: &str, used_bytes: u64, total_bytes: u64) -> Html {
     let percent = percent_of(used_bytes, total_bytes);
     html! {
         div.usage {
@@ -94,7 +94,7 @@ pub(crate) fn usage_bar(label: &str, used_bytes: u64, total_bytes: u64) -> Marku
 
 /// Renders the share of pools that is reserved or written, with the written part in a stronger color. Reservations
 /// alone are no reason for a warning: writes within them cannot fail.
-pub(crate) fn capacity_bar(capacity: &Capacity) -> Markup {
+pub(crate) fn capacity_bar(capacity: &Capacity) -> Html {
     let committed_percent = percent_of(capacity.committed_bytes, capacity.total_bytes);
     let written_percent = percent_of(capacity.used_bytes, capacity.total_bytes);
     html! {
@@ -136,14 +136,14 @@ fn usage_tone(percent: f64) -> Tone {
     }
 }
 
-fn bar(label: &str, class: &str, percent: f64) -> Markup {
+fn bar(label: &str, class: &str, percent: f64) -> Html {
     html! {
         progress class={ "bar " (class) } aria-label=(label) max="100" value=(format!("{:.1}", percent.min(100.0))) {}
     }
 }
 
 /// Says why a list is empty and what to do. `text` may contain code in backticks.
-pub(crate) fn empty_state(title: &str, text: &str, action: Markup) -> Markup {
+pub(crate) fn empty_state(title: &str, text: &str, action: Html) -> Html {
     html! {
         div.empty {
             div.empty-icon { (Icon::Empty) }
@@ -155,7 +155,7 @@ pub(crate) fn empty_state(title: &str, text: &str, action: Markup) -> Markup {
 }
 
 /// Renders a shell command with a button that copies it.
-pub(crate) fn command(text: &str) -> Markup {
+pub(crate) fn command(text: &str) -> Html {
     html! {
         div.command {
             code { (text) }
@@ -168,7 +168,7 @@ pub(crate) fn command(text: &str) -> Markup {
 
 /// Renders a link to the form of an action, or nothing if the user cannot change anything. Without a quorum it is
 /// disabled, but can still get the focus, so that a screen reader announces the reason.
-pub(crate) fn action_link(cx: &Context, label: &str, url: impl AsRef<str>, style: ButtonStyle) -> Markup {
+pub(crate) fn action_link(cx: &Context, label: &str, url: impl AsRef<str>, style: ButtonStyle) -> Html {
     if !cx.can_change() {
         return html! {};
     }
@@ -182,7 +182,7 @@ pub(crate) fn action_link(cx: &Context, label: &str, url: impl AsRef<str>, style
 }
 
 /// Renders the button that runs an action. It follows the quorum while the rest of its form stays as it was loaded.
-pub(crate) fn submit_button(cx: &Context, label: &str, style: ButtonStyle) -> Markup {
+pub(crate) fn submit_button(cx: &Context, label: &str, style: ButtonStyle) -> Html {
     let is_disabled = cx.quorum == Quorum::Lost;
     html! {
         button id="run-action" class=(style.class()) type="submit" data-live

@@ -4,7 +4,7 @@ use ashlar_client::describe::health::{
     incident_label, is_routine, object_name, overall, severity as severity_name,
 };
 use ashlar_proto::v1::{Condition, Health, Incident, ObjectReference, Severity};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::facts;
 use super::status::{Tone, badge};
@@ -16,7 +16,7 @@ use crate::context::Context;
 /// Number of objects that are shown above a remedy. The others are folded, so that the remedy stays in view.
 const UNFOLDED_MAX: usize = 3;
 
-pub(crate) fn health_badge(health: &Reading<Health>) -> Markup {
+pub(crate) fn health_badge(health: &Reading<Health>) -> Html {
     let severity = health.value().map_or(Severity::Unspecified, Health::status);
     match (severity, health.freshness()) {
         (Severity::Ok, Freshness::Fresh) => badge(Tone::Good, "healthy", Freshness::Fresh),
@@ -35,7 +35,7 @@ fn tone(severity: Severity) -> Tone {
 }
 
 /// Renders an incident as an item of a `conditions` list. `buttons` lead to the forms of its remedy, and may be empty.
-pub(crate) fn incident(cx: &Context, incident: &Incident, buttons: Markup, freshness: Freshness) -> Markup {
+pub(crate) fn incident(cx: &Context, incident: &Incident, buttons: Html, freshness: Freshness) -> Html {
     let tone = if is_routine(incident) { Tone::Info } else { tone(incident.severity()) };
     let mut story = Vec::from_iter(incident.cause.iter().map(|cause| ("Cause", describe(cx, cause))));
     if !incident.impact.is_empty() {
@@ -59,14 +59,14 @@ pub(crate) fn incident(cx: &Context, incident: &Incident, buttons: Markup, fresh
             div.stack.tight {
                 (facts(story))
                 (remedy(cx, &incident.remedy))
-                @if !buttons.0.is_empty() { div.row { (buttons) } }
+                div.row { (buttons) }
             }
         }
     }
 }
 
 /// Renders conditions under one heading per kind, or nothing if there are none.
-pub(crate) fn conditions(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Markup {
+pub(crate) fn conditions(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Html {
     html! {
         @if !conditions.is_empty() {
             ul.conditions {
@@ -76,7 +76,7 @@ pub(crate) fn conditions(cx: &Context, conditions: &[Condition], freshness: Fres
     }
 }
 
-fn kind(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Markup {
+fn kind(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Html {
     let first = &conditions[0];
     let (unfolded, folded) = conditions.split_at(conditions.len().min(UNFOLDED_MAX));
     html! {
@@ -96,7 +96,7 @@ fn kind(cx: &Context, conditions: &[Condition], freshness: Freshness) -> Markup 
 }
 
 /// Consecutive conditions share an identical remedy.
-fn causes(cx: &Context, conditions: &[Condition]) -> Markup {
+fn causes(cx: &Context, conditions: &[Condition]) -> Html {
     html! {
         @for same_remedy in conditions.chunk_by(|a, b| a.remedy == b.remedy) {
             @for condition in same_remedy { (describe(cx, condition)) }
@@ -105,7 +105,7 @@ fn causes(cx: &Context, conditions: &[Condition]) -> Markup {
     }
 }
 
-fn describe(cx: &Context, condition: &Condition) -> Markup {
+fn describe(cx: &Context, condition: &Condition) -> Html {
     html! {
         p {
             @if let Some(reference) = &condition.object { (object(cx, reference)) ": " }
@@ -114,11 +114,11 @@ fn describe(cx: &Context, condition: &Condition) -> Markup {
     }
 }
 
-fn remedy(cx: &Context, text: &str) -> Markup {
+fn remedy(cx: &Context, text: &str) -> Html {
     html! { p.remedy { strong { "Remedy" } span { (sentence(cx, text)) } } }
 }
 
-fn object(cx: &Context, object: &ObjectReference) -> Markup {
+fn object(cx: &Context, object: &ObjectReference) -> Html {
     let name = capitalize(&cx.names.apply(&object_name(object)));
     match object.r#type.as_str() {
         "volume" => html! { a href=(url::volume(&object.uid)) { (name) } },

@@ -1,6 +1,6 @@
 //! Line icons on a grid of 16 by 16 units. They are decorative: a text always accompanies them.
 
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Icon {
@@ -53,8 +53,8 @@ impl Icon {
     }
 }
 
-impl Render for Icon {
-    fn render(&self) -> Markup {
-        html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(self.path()) {} } }
+impl ToHtml for Icon {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(self.path()) {} } });
     }
 }

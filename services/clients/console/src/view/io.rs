@@ -2,7 +2,7 @@
 
 use ashlar_client::units::{format_bytes, format_count, format_ns, format_rate};
 use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::chart::{self, Axes, Point};
 use super::status::{Tone, callout, reading};
@@ -111,7 +111,7 @@ impl<'a> History<'a> {
 }
 
 /// Renders three tiles side by side. They have their own frames, and need no card.
-pub(crate) fn io_charts(cx: &Context, statistics: &Reading<GetIoStatisticsResponse>) -> Markup {
+pub(crate) fn io_charts(cx: &Context, statistics: &Reading<GetIoStatisticsResponse>) -> Html {
     let tiles = reading(statistics, "I/O statistics", |statistics, freshness| {
         let history = History::new(statistics, freshness, now_seconds(cx));
         html! {
@@ -129,7 +129,7 @@ pub(crate) fn io_charts(cx: &Context, statistics: &Reading<GetIoStatisticsRespon
     html! { div.stack.tight data-key="io" { (tiles) } }
 }
 
-fn tile(metric: Metric, history: &History<'_>) -> Markup {
+fn tile(metric: Metric, history: &History<'_>) -> Html {
     let reads = history.points(metric, Direction::Read);
     let writes = history.points(metric, Direction::Write);
     let peak = |points: &[Point]| points.iter().map(|point| point.value).fold(0.0, f64::max);

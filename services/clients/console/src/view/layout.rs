@@ -4,8 +4,8 @@
 
 use ashlar_proto::v1::Health;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use axum::response::{self, IntoResponse, Response};
+use maud::{DOCTYPE, Html, html};
 
 use super::components::{NO_QUORUM_ID, empty_state};
 use super::health::health_badge;
@@ -82,18 +82,18 @@ struct Breadcrumb {
 pub(crate) struct Page {
     section: Section,
     title: String,
-    body: Markup,
+    body: Html,
     parents: Vec<Breadcrumb>,
-    status: Option<Markup>,
-    subtitle: Option<Markup>,
-    actions: Option<Markup>,
+    status: Option<Html>,
+    subtitle: Option<Html>,
+    actions: Option<Html>,
     is_live: bool,
     http_status: StatusCode,
 }
 
 impl Page {
     /// The elements of `body` are stacked, with a gap between them.
-    pub(crate) fn new(section: Section, title: impl Into<String>, body: Markup) -> Self {
+    pub(crate) fn new(section: Section, title: impl Into<String>, body: Html) -> Self {
         Self {
             section,
             title: title.into(),
@@ -114,16 +114,16 @@ impl Page {
     }
 
     /// Sets the badges beside the title.
-    pub(crate) fn status(self, status: Markup) -> Self {
+    pub(crate) fn status(self, status: Html) -> Self {
         Self { status: Some(status), ..self }
     }
 
-    pub(crate) fn subtitle(self, subtitle: Markup) -> Self {
+    pub(crate) fn subtitle(self, subtitle: Html) -> Self {
         Self { subtitle: Some(subtitle), ..self }
     }
 
     /// Sets the buttons beside the title. Viewers do not get them.
-    pub(crate) fn actions(self, actions: Markup) -> Self {
+    pub(crate) fn actions(self, actions: Html) -> Self {
         Self { actions: Some(actions), ..self }
     }
 
@@ -158,7 +158,7 @@ impl Page {
         document(self.http_status, &self.title, body)
     }
 
-    fn heading(&self, cx: &Context) -> Markup {
+    fn heading(&self, cx: &Context) -> Html {
         html! {
             div.page-head {
                 div.page-title {
@@ -189,7 +189,7 @@ pub(crate) fn not_found(section: Section, reason: &str) -> Page {
 }
 
 /// Renders a page without navigation or data from the cluster, for a user who may not have logged in.
-pub(crate) fn standalone_page(status: StatusCode, title: &str, body: Markup) -> Response {
+pub(crate) fn standalone_page(status: StatusCode, title: &str, body: Html) -> Response {
     let body = html! {
         main.standalone {
             div.brand { (brand()) }
@@ -199,7 +199,7 @@ pub(crate) fn standalone_page(status: StatusCode, title: &str, body: Markup) -> 
     document(status, title, body)
 }
 
-fn document(status: StatusCode, title: &str, body: Markup) -> Response {
+fn document(status: StatusCode, title: &str, body: Html) -> Response {
     let document = html! {
         (DOCTYPE)
         html lang="en" {
@@ -216,14 +216,14 @@ fn document(status: StatusCode, title: &str, body: Markup) -> Response {
             body { (body) div.visually-hidden id="announcement" role="status" {} }
         }
     };
-    (status, Html(document.into_string())).into_response()
+    (status, response::Html(document.into_string())).into_response()
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { img src=(assets::icon_url()) alt="" width="24" height="24"; span { "Ashlar" } }
 }
 
-fn sidebar(cx: &Context, current: Section, health: &Reading<Health>) -> Markup {
+fn sidebar(cx: &Context, current: Section, health: &Reading<Health>) -> Html {
     let sections = Section::ALL.into_iter().filter(|section| section.is_visible(cx));
     let access = if cx.can_change() { "Administrator" } else { "Read-only" };
     html! {
@@ -259,7 +259,7 @@ fn sidebar(cx: &Context, current: Section, health: &Reading<Health>) -> Markup {
 }
 
 /// The script reveals this banner when its polls fail.
-fn offline_banner() -> Markup {
+fn offline_banner() -> Html {
     let message = html! {
         strong { "The console is not responding." }
         " This page shows the last known state, and updates when the connection is back."
@@ -267,7 +267,7 @@ fn offline_banner() -> Markup {
     callout(Tone::Critical, message)
 }
 
-fn banner(health: &Reading<Health>, quorum: Quorum) -> Markup {
+fn banner(health: &Reading<Health>, quorum: Quorum) -> Html {
     if quorum == Quorum::Lost {
         let message = html! {
             strong { "The control plane has no quorum." }

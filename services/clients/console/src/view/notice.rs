@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use maud::{Markup, html};
+use maud::{Html, html};
 use ring::hmac;
 
 use super::status::{Tone, callout};
@@ -25,7 +25,7 @@ pub(crate) fn attach(cx: &Context, path: &str, text: &str) -> String {
 }
 
 /// Renders the notice in the URL, if there is a valid one.
-pub(crate) fn render(cx: &Context) -> Markup {
+pub(crate) fn render(cx: &Context) -> Html {
     let token =
         cx.uri.query().and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix(PARAMETER)));
     html! {

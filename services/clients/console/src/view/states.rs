@@ -2,12 +2,12 @@
 
 use ashlar_client::describe;
 use ashlar_proto::v1::{Backup, BackupState, DeviceHealth};
-use maud::Markup;
+use maud::Html;
 
 use super::status::{Tone, badge};
 use crate::cluster::Freshness;
 
-pub(crate) fn backup_badge(backup: &Backup, freshness: Freshness) -> Markup {
+pub(crate) fn backup_badge(backup: &Backup, freshness: Freshness) -> Html {
     let tone = match backup.state() {
         BackupState::Unspecified => Tone::Unknown,
         BackupState::Pending if backup.error.is_empty() => Tone::Info,
@@ -18,7 +18,7 @@ pub(crate) fn backup_badge(backup: &Backup, freshness: Freshness) -> Markup {
     badge(tone, &describe::backup::state(backup), freshness)
 }
 
-pub(crate) fn device_badge(health: DeviceHealth, freshness: Freshness) -> Markup {
+pub(crate) fn device_badge(health: DeviceHealth, freshness: Freshness) -> Html {
     let tone = match health {
         DeviceHealth::Unspecified => Tone::Unknown,
         DeviceHealth::Healthy => Tone::Good,

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use ashlar_client::display::format_time;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::icon::Icon;
 use super::text::{capitalize, prose};
@@ -54,14 +54,14 @@ impl Tone {
 }
 
 /// Renders a state. A good state that is stale reads "Was healthy", in the tone of unknown states.
-pub(crate) fn badge(tone: Tone, label: &str, freshness: Freshness) -> Markup {
+pub(crate) fn badge(tone: Tone, label: &str, freshness: Freshness) -> Html {
     let shown = tone.given(freshness);
     let label = if shown == tone { capitalize(label) } else { format!("Was {}", label.to_lowercase()) };
     html! { span class={ "badge " (shown.class()) } { (shown.icon()) span { (label) } } }
 }
 
 /// Renders a message in a colored box.
-pub(crate) fn callout(tone: Tone, message: Markup) -> Markup {
+pub(crate) fn callout(tone: Tone, message: Html) -> Html {
     html! { div class={ "callout " (tone.class()) } { (tone.icon()) div { (message) } } }
 }
 
@@ -69,8 +69,8 @@ pub(crate) fn callout(tone: Tone, message: Markup) -> Markup {
 pub(crate) fn reading<T>(
     reading: &Reading<T>,
     what: &str,
-    render: impl FnOnce(&T, Freshness) -> Markup,
-) -> Markup {
+    render: impl FnOnce(&T, Freshness) -> Html,
+) -> Html {
     match reading {
         Reading::Fresh(value) => render(value, Freshness::Fresh),
         Reading::Stale { value, as_of, reason } => html! {
@@ -83,13 +83,13 @@ pub(crate) fn reading<T>(
     }
 }
 
-fn absence(icon: Icon, title: &str, reason: &str) -> Markup {
+fn absence(icon: Icon, title: &str, reason: &str) -> Html {
     html! {
         div.callout.unknown { (icon) div { strong { (capitalize(title)) } p { (prose(&capitalize(reason))) } } }
     }
 }
 
-fn clock(time: SystemTime) -> Markup {
+fn clock(time: SystemTime) -> Html {
     let exact = format_time(Some(time.into()));
     html! { time datetime=(exact) { (exact.replace('T', " ").replace('Z', " UTC")) } }
 }

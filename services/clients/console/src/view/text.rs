@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use ashlar_client::display::{format_age, format_time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use prost_types::Timestamp;
 
 use crate::context::Context;
@@ -12,7 +12,7 @@ use crate::context::Context;
 const CLOCK_SKEW_SECONDS: i64 = 5;
 
 /// Renders text in which backticks enclose code. A backtick without a partner stays as it is.
-pub(crate) fn prose(text: &str) -> Markup {
+pub(crate) fn prose(text: &str) -> Html {
     let parts = Vec::from_iter(text.split('`'));
     html! {
         @for (index, part) in parts.iter().enumerate() {
@@ -28,7 +28,7 @@ pub(crate) fn prose(text: &str) -> Markup {
 }
 
 /// Renders a message of the API as a sentence, with the names that users know.
-pub(crate) fn sentence(cx: &Context, message: &str) -> Markup {
+pub(crate) fn sentence(cx: &Context, message: &str) -> Html {
     prose(&cx.names.apply(&capitalize(message)))
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn capitalize(text: &str) -> String {
 }
 
 /// Renders a time relative to now, with the time in UTC as a tooltip.
-pub(crate) fn time(cx: &Context, time: &Timestamp) -> Markup {
+pub(crate) fn time(cx: &Context, time: &Timestamp) -> Html {
     let exact = format_time(Some(*time));
     html! { time datetime=(exact) title=(exact) { (relative(time.seconds.saturating_sub(now_seconds(cx)))) } }
 }

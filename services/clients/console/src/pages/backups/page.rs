@@ -4,7 +4,7 @@ use ashlar_client::units::format_count;
 use ashlar_proto::v1::{BackupState, ListBackupsResponse, ListPoliciesResponse};
 use axum::extract::Query;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::rows::Rows;
@@ -50,13 +50,13 @@ pub(super) async fn show(cx: Context, Query(parameters): Query<Parameters>) -> R
     Page::new(Section::Backups, "Backups", body).render(&cx).await
 }
 
-fn figure(label: &str, count: Option<usize>, detail: &str) -> Markup {
+fn figure(label: &str, count: Option<usize>, detail: &str) -> Html {
     let value = count.map_or_else(|| "Unknown".to_owned(), |count| format_count(count as u64));
     stat(label, &value, html! { (detail) })
 }
 
 /// A figure such as "0 failed" reads as good news, so it is shown only while it is current and complete.
-fn figures(policies: &Reading<ListPoliciesResponse>, own: &Reading<ListBackupsResponse>) -> Markup {
+fn figures(policies: &Reading<ListPoliciesResponse>, own: &Reading<ListBackupsResponse>) -> Html {
     let policies = match policies {
         Reading::Fresh(policies) => Some(policies),
         _ => None,

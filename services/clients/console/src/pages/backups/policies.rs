@@ -6,7 +6,7 @@ use ashlar_client::describe::policy as describe;
 use ashlar_client::display::counted;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Backup, BackupState, BackupTarget, ListPoliciesResponse, Policy};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::recent::{Sources, age_key, is_truncated};
 use super::rows::Rows;
@@ -16,11 +16,11 @@ use crate::view::{
     ButtonStyle, Tone, action_link, badge, card, card_with, empty_state, reading, table, time, url,
 };
 
-fn add_button(cx: &Context, style: ButtonStyle) -> Markup {
+fn add_button(cx: &Context, style: ButtonStyle) -> Html {
     action_link(cx, "Add policy", url::action("add-policy", &[]), style)
 }
 
-pub(super) fn section(cx: &Context, policies: &Reading<ListPoliciesResponse>, rows: Rows) -> Markup {
+pub(super) fn section(cx: &Context, policies: &Reading<ListPoliciesResponse>, rows: Rows) -> Html {
     let body = reading(policies, "policies", |all, freshness| {
         if all.policies.is_empty() {
             let text =
@@ -60,7 +60,7 @@ pub(super) fn section(cx: &Context, policies: &Reading<ListPoliciesResponse>, ro
     html! { div id=(rows.id) { (card_with("Policies", tools, body)) } }
 }
 
-fn state_badge(policy: &Policy, freshness: Freshness) -> Markup {
+fn state_badge(policy: &Policy, freshness: Freshness) -> Html {
     if policy.behind_count > 0 {
         badge(
             Tone::Warning,
@@ -92,7 +92,7 @@ pub(super) fn unprotected(
     sources: &Sources<'_>,
     targets: &Reading<Vec<BackupTarget>>,
     rows: Rows,
-) -> Markup {
+) -> Html {
     let body = reading(policies, "policies", |all, _| {
         if all.volumes_without_backups == 0 {
             return html! { p.muted { "None. A policy backs up every writable volume." } };

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use ashlar_client::naming::Naming;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Backup, BackupState, ListBackupsResponse, Volume};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::rows::Rows;
 use crate::cluster::{Freshness, Reading};
@@ -55,7 +55,7 @@ impl<'a> Sources<'a> {
     }
 
     /// Says if the targets could not be read.
-    fn target_problems(&self) -> Markup {
+    fn target_problems(&self) -> Html {
         match self.all {
             Reading::Fresh(all) => html! {
                 @for error in all.target_errors.iter().take(TARGET_ERRORS_MAX) {
@@ -81,7 +81,7 @@ pub(super) fn age_key(backup: &Backup) -> Reverse<Option<(i64, i32)>> {
     Reverse(backup.create_time.map(|time| (time.seconds, time.nanos)))
 }
 
-pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: Rows) -> Markup {
+pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: Rows) -> Html {
     let rows = if search.is_empty() { rows } else { rows.expanded() };
     let body = reading(sources.own, "backups", |own, freshness| {
         let found = sources.matching(&cx.names, search);
@@ -111,7 +111,7 @@ pub(super) fn section(cx: &Context, sources: &Sources<'_>, search: &str, rows: R
     html! { div id=(rows.id) { (card_with("Recent backups", form, body)) } }
 }
 
-fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshness: Freshness) -> Markup {
+fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshness: Freshness) -> Html {
     let volumes = sources.volumes_by_uid();
     let naming = cx.user.project.as_deref().map_or_else(Naming::default, Naming::within);
     let head = html! {
@@ -165,7 +165,7 @@ fn backup_table(cx: &Context, sources: &Sources<'_>, backups: &[&Backup], freshn
     table("Backups, newest first", head, rows)
 }
 
-fn state(backup: &Backup, freshness: Freshness) -> Markup {
+fn state(backup: &Backup, freshness: Freshness) -> Html {
     html! {
         (backup_badge(backup, freshness))
         @if !backup.error.is_empty() { div.muted.backup-error { (prose(&backup.error)) } }

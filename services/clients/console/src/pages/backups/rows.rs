@@ -1,7 +1,7 @@
 //! Keeps the tables of the page short, whatever the number of volumes.
 
 use ashlar_client::units::format_count;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Rows of a table at first.
 const SHORT_ROWS: usize = 10;
@@ -26,7 +26,7 @@ impl Rows {
     }
 
     /// Says how many of `total` rows are left out, if any.
-    pub(super) fn footer(self, total: usize) -> Markup {
+    pub(super) fn footer(self, total: usize) -> Html {
         html! {
             @if total > self.limit {
                 p.muted.small {

@@ -3,13 +3,13 @@
 use ::url::{Position, Url};
 use ashlar_client::describe::backup_target;
 use ashlar_proto::v1::BackupTarget;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cluster::{Freshness, Reading};
 use crate::context::Context;
 use crate::view::{ButtonStyle, Tone, action_link, badge, card_with, empty_state, reading, table, url};
 
-pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Markup {
+pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Html {
     let body = reading(targets, "backup targets", |targets, freshness| {
         if targets.is_empty() {
             return no_targets(cx);
@@ -29,11 +29,11 @@ pub(super) fn section(cx: &Context, targets: &Reading<Vec<BackupTarget>>) -> Mar
     html! { div id="targets" { (card_with("Targets", tools, body)) } }
 }
 
-fn add_button(cx: &Context, style: ButtonStyle) -> Markup {
+fn add_button(cx: &Context, style: ButtonStyle) -> Html {
     action_link(cx, "Add target", url::action("add-target", &[]), style)
 }
 
-fn no_targets(cx: &Context) -> Markup {
+fn no_targets(cx: &Context) -> Html {
     if !cx.sees_cluster() {
         let text = "Your project may not use any target yet. An administrator of the cluster can add one.";
         return empty_state("No backup target", text, html! {});
@@ -42,7 +42,7 @@ fn no_targets(cx: &Context) -> Markup {
     empty_state("No backup target", text, add_button(cx, ButtonStyle::Primary))
 }
 
-fn row(target: &BackupTarget, freshness: Freshness) -> Markup {
+fn row(target: &BackupTarget, freshness: Freshness) -> Html {
     html! {
         tr id={ "target-" (target.display_name) } {
             td {

@@ -7,7 +7,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Cluster, Node};
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::devices::{self, Scope};
 use super::list::limited_to_project;
@@ -122,7 +122,7 @@ fn actions(node: &Node) -> Vec<Action> {
     actions
 }
 
-fn details(node: &Node, cluster: &Reading<Cluster>) -> Markup {
+fn details(node: &Node, cluster: &Reading<Cluster>) -> Html {
     let addresses = |all: &[String]| html! { @for address in all { div.mono { (address) } } };
     let volumes = url::with_query("/volumes", &[("node", &node.display_name)]);
     let mut rows = vec![
@@ -139,7 +139,7 @@ fn details(node: &Node, cluster: &Reading<Cluster>) -> Markup {
     facts(rows)
 }
 
-fn pools(node: &Node) -> Markup {
+fn pools(node: &Node) -> Html {
     let head = html! {
         th scope="col" { "Pool" }
         th scope="col" { "Class" }

@@ -3,7 +3,7 @@
 use ashlar_client::describe;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Device, DeviceHealth, Disk, Node, ScanDisksResponse};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::summary::unknown;
 use crate::cluster::{Freshness, Reading};
@@ -40,7 +40,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Names the node of a row, unless all rows have the same.
-    fn prefix(self, name: &str) -> Markup {
+    fn prefix(self, name: &str) -> Html {
         html! {
             @if self.is_all() {
                 @match self.node(name) {
@@ -53,7 +53,7 @@ impl<'a> Scope<'a> {
     }
 }
 
-pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Device>>) -> Markup {
+pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Device>>) -> Html {
     let body = reading(devices, "devices", |devices, freshness| {
         let mut shown = Vec::from_iter(devices.iter().filter(|device| scope.contains(&device.node)));
         if shown.is_empty() {
@@ -102,17 +102,17 @@ pub(super) fn devices(cx: &Context, scope: Scope<'_>, devices: &Reading<Vec<Devi
     card("Devices", body)
 }
 
-fn actions_header(cx: &Context) -> Markup {
+fn actions_header(cx: &Context) -> Html {
     html! { @if cx.can_change() { th scope="col" { span.visually-hidden { "Actions" } } } }
 }
 
-fn omitted(count: usize) -> Markup {
+fn omitted(count: usize) -> Html {
     html! {
         @if count > ROWS_MAX { p.muted.small { "Showing the first " (ROWS_MAX) " of " (count) "." } }
     }
 }
 
-fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> Markup {
+fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> Html {
     // The nodes are read more often than the devices, whose last report can predate the failure of their node.
     let is_unreachable = node.is_some_and(|node| node.unreachable);
     let health = if is_unreachable { DeviceHealth::Unspecified } else { device.health() };
@@ -137,14 +137,14 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> M
     }
 }
 
-fn identity(model: &str, serial: &str) -> Markup {
+fn identity(model: &str, serial: &str) -> Html {
     html! {
         @if model.is_empty() { (unknown()) } @else { (model) }
         @if !serial.is_empty() { div.mono.muted { (serial) } }
     }
 }
 
-pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDisksResponse>) -> Markup {
+pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDisksResponse>) -> Html {
     let body = reading(scan, "blank disks", |scan, _| {
         let disks =
             Vec::from_iter(scan.disks.iter().filter(|disk| disk.usable && scope.contains(&disk.node)));
@@ -176,7 +176,7 @@ pub(super) fn blank_disks(cx: &Context, scope: Scope<'_>, scan: &Reading<ScanDis
     card("Blank disks", body)
 }
 
-fn disk_row(cx: &Context, scope: Scope<'_>, disk: &Disk) -> Markup {
+fn disk_row(cx: &Context, scope: Scope<'_>, disk: &Disk) -> Html {
     html! {
         tr {
             td {

@@ -4,7 +4,7 @@ use ashlar_client::describe::node::State;
 use ashlar_proto::v1::{Cluster, GetIoStatisticsResponse, Node};
 use axum::http::StatusCode;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::devices::{self, Scope};
 use super::{load, summary};
@@ -63,7 +63,7 @@ fn node_card(
     freshness: Freshness,
     cluster: &Reading<Cluster>,
     loads: &Reading<GetIoStatisticsResponse>,
-) -> Markup {
+) -> Html {
     html! {
         article.card.node-card id={ "node-" (node.uid) } {
             div.node-title {

@@ -2,7 +2,7 @@
 
 use ashlar_client::units::{format_bytes, format_rate};
 use ashlar_proto::v1::{GetIoStatisticsResponse, IoRates, LinkLoad, Node, NodeLoad, ThreadLoad};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::summary::unknown;
 use crate::cluster::{Freshness, Reading};
@@ -30,7 +30,7 @@ fn is_saturated(thread: &ThreadLoad) -> bool {
 }
 
 /// Compares the busy time with all threads, because a light load is packed onto one of them.
-fn cpu_usage(load: Option<&NodeLoad>) -> Markup {
+fn cpu_usage(load: Option<&NodeLoad>) -> Html {
     let Some(NodeLoad { threads, .. }) = load.filter(|load| !load.threads.is_empty()) else {
         return unknown();
     };
@@ -41,16 +41,16 @@ fn cpu_usage(load: Option<&NodeLoad>) -> Markup {
     }
 }
 
-fn bandwidth(bytes_per_second: Option<f64>) -> Markup {
+fn bandwidth(bytes_per_second: Option<f64>) -> Html {
     bytes_per_second.map_or_else(unknown, |rate| html! { (format_bytes(rate as u64)) "/s" })
 }
 
-fn iops(rates: Option<&IoRates>) -> Markup {
+fn iops(rates: Option<&IoRates>) -> Html {
     rates.map_or_else(unknown, |rates| html! { (format_rate(rates.read_iops + rates.write_iops)) })
 }
 
 /// The three figures on a node's card. A node that only has replicas is busy without any host I/O.
-pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
+pub(super) fn figures(load: Option<&NodeLoad>) -> Html {
     html! {
         dl.node-figures {
             div {
@@ -69,11 +69,11 @@ pub(super) fn figures(load: Option<&NodeLoad>) -> Markup {
     }
 }
 
-fn unreported() -> Markup {
+fn unreported() -> Html {
     html! { p.muted { "Unknown: there is no current report from this node." } }
 }
 
-pub(super) fn threads(load: Option<&NodeLoad>) -> Markup {
+pub(super) fn threads(load: Option<&NodeLoad>) -> Html {
     let Some(load) = load else { return unreported() };
     if load.threads.is_empty() {
         return unreported();
@@ -101,7 +101,7 @@ pub(super) fn threads(load: Option<&NodeLoad>) -> Markup {
     }
 }
 
-pub(super) fn links(load: Option<&NodeLoad>) -> Markup {
+pub(super) fn links(load: Option<&NodeLoad>) -> Html {
     let Some(load) = load else { return unreported() };
     if load.links.is_empty() {
         return html! { p.muted { "This node has no links to other nodes." } };
@@ -123,7 +123,7 @@ pub(super) fn links(load: Option<&NodeLoad>) -> Markup {
     table("Links to other nodes", head, rows)
 }
 
-fn link_badge(link: &LinkLoad) -> Markup {
+fn link_badge(link: &LinkLoad) -> Html {
     if !link.connected {
         badge(Tone::Critical, "disconnected", Freshness::Fresh)
     } else if link.slow {

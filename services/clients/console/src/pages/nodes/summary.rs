@@ -6,18 +6,18 @@ use ashlar_client::describe::node::State;
 use ashlar_client::display::counted;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Cluster, Drain, Node, Severity};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cluster::{Freshness, Reading};
 use crate::names::Names;
 use crate::view::{Tone, badge, callout, capacity_bar, prose};
 
 /// Stands for a value that was not reported, so that it is not mistaken for 0.
-pub(super) fn unknown() -> Markup {
+pub(super) fn unknown() -> Html {
     html! { span.muted { "unknown" } }
 }
 
-pub(crate) fn state_badge(node: &Node, freshness: Freshness) -> Markup {
+pub(crate) fn state_badge(node: &Node, freshness: Freshness) -> Html {
     let state = State::of(node);
     badge(tone(state), state.name(), freshness)
 }
@@ -33,7 +33,7 @@ fn tone(state: State) -> Tone {
 }
 
 /// Counts the node's conditions. A node that is ready can still have a failed device or a full pool.
-pub(super) fn problems_badge(node: &Node, freshness: Freshness) -> Markup {
+pub(super) fn problems_badge(node: &Node, freshness: Freshness) -> Html {
     let is_critical = node.conditions.iter().any(|condition| condition.severity() == Severity::Critical);
     let tone = if is_critical { Tone::Critical } else { Tone::Warning };
     html! {
@@ -42,7 +42,7 @@ pub(super) fn problems_badge(node: &Node, freshness: Freshness) -> Markup {
 }
 
 /// The node's role in the control plane.
-pub(super) fn role(node: &Node, cluster: &Reading<Cluster>) -> Markup {
+pub(super) fn role(node: &Node, cluster: &Reading<Cluster>) -> Html {
     let Some(status) = cluster.value() else { return unknown() };
     let Some(member) = status.members.iter().find(|member| member.id == node.member_id) else {
         return html! { "not a member" };
@@ -53,7 +53,7 @@ pub(super) fn role(node: &Node, cluster: &Reading<Cluster>) -> Markup {
     }
 }
 
-pub(super) fn capacity(node: &Node) -> Markup {
+pub(super) fn capacity(node: &Node) -> Html {
     if node.pools.is_empty() {
         return html! { p.muted { "This node has no devices, so it stores no replicas." } };
     }
@@ -61,7 +61,7 @@ pub(super) fn capacity(node: &Node) -> Markup {
 }
 
 /// Says why the node is in maintenance, and how far its drain is.
-pub(super) fn notices(names: &Names, node: &Node) -> Markup {
+pub(super) fn notices(names: &Names, node: &Node) -> Html {
     let notice = |tone, title: &str, text: &str| {
         callout(tone, html! { strong { (title) ": " } (prose(&names.apply(text))) })
     };

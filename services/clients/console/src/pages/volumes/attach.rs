@@ -3,11 +3,11 @@
 use ashlar_client::describe::volume::{activity, claim};
 use ashlar_client::naming::argument;
 use ashlar_proto::v1::Volume;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::view;
 
-pub(super) fn render(volume: &Volume) -> Markup {
+pub(super) fn render(volume: &Volume) -> Html {
     if let Some(activity) = activity(volume) {
         return html! { p.muted { "No host can attach the volume in its current state: " (activity) "." } };
     }

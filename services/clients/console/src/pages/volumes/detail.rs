@@ -9,7 +9,7 @@ use ashlar_client::units::{format_bytes, format_count};
 use ashlar_proto::v1::Volume;
 use axum::extract::Path;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::selection::Selection;
 use super::status::health_badge;
@@ -43,7 +43,7 @@ pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
     page.parent("Volumes", "/volumes").render(&cx).await
 }
 
-async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> Markup {
+async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> Html {
     let uid = || volume.uid.clone();
     let (nodes, devices, connections, credentials, statistics, snapshots, space, backups, latency) = tokio::join!(
         read_if_visible(cx, query::Nodes),
@@ -99,7 +99,7 @@ fn current<T>(reading: &Reading<T>) -> Option<&T> {
 }
 
 /// A measurement occupies all nodes with a replica, so a volume without hosts is not measured.
-async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
+async fn measure_latency(cx: &Context, volume: &Volume) -> Html {
     if !is_served(volume) {
         return html! { p.muted { "The latency is unknown, because no primary has reported on the volume." } };
     }
@@ -112,7 +112,7 @@ async fn measure_latency(cx: &Context, volume: &Volume) -> Markup {
     view::reading(&measured, "latency", |response, freshness| latency::render(&cx.names, response, freshness))
 }
 
-fn subtitle(volume: &Volume) -> Markup {
+fn subtitle(volume: &Volume) -> Html {
     html! {
         "Volume of " (format_bytes(volume.size_bytes))
         " with " (counted(volume.spec().replica_count as usize, "replica"))
@@ -122,7 +122,7 @@ fn subtitle(volume: &Volume) -> Markup {
     }
 }
 
-pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
+pub(super) fn actions(cx: &Context, volume: &Volume) -> Html {
     let link = |label: &str, action: &str, style: ButtonStyle| {
         view::action_link(cx, label, url::action(action, &[("volume", &volume.uid)]), style)
     };
@@ -139,12 +139,12 @@ pub(super) fn actions(cx: &Context, volume: &Volume) -> Markup {
     }
 }
 
-fn policy_button(cx: &Context, volume: &Volume) -> Markup {
+fn policy_button(cx: &Context, volume: &Volume) -> Html {
     let form = url::action("add-policy", &[("volume", &volume.uid)]);
     html! { @if !volume.read_only { (view::action_link(cx, "Add policy", form, ButtonStyle::Plain)) } }
 }
 
-pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
+pub(super) fn facts(cx: &Context, volume: &Volume) -> Html {
     let spec = volume.spec();
     let used = match volume.used_bytes {
         Some(bytes) => format!("{} per replica ({})", format_bytes(bytes), percent(bytes, volume.size_bytes)),
@@ -190,7 +190,7 @@ pub(super) fn facts(cx: &Context, volume: &Volume) -> Markup {
     }
 }
 
-fn last_scrub(cx: &Context, volume: &Volume) -> Markup {
+fn last_scrub(cx: &Context, volume: &Volume) -> Html {
     let Some(scrub) = &volume.scrub else { return html! { "unknown" } };
     let blocks = volume.blocks.unwrap_or_default();
     html! {
@@ -203,7 +203,7 @@ fn last_scrub(cx: &Context, volume: &Volume) -> Markup {
 }
 
 /// Each label links to a search for it.
-fn labels(volume: &Volume) -> Markup {
+fn labels(volume: &Volume) -> Html {
     html! {
         span.volume-labels {
             @for (key, value) in BTreeMap::from_iter(&volume.spec().labels) {

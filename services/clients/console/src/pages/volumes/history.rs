@@ -14,7 +14,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{
     Backup, BackupState, ListBackupsResponse, Snapshot, SnapshotSpace, SnapshotState, Volume,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use prost_types::Timestamp;
 
 use crate::cluster::{Freshness, Reading};
@@ -52,7 +52,7 @@ pub(super) fn render(
     volume: &Volume,
     snapshots: &Snapshots<'_>,
     backups: &Reading<ListBackupsResponse>,
-) -> Markup {
+) -> Html {
     let own_backups = backups.value().map(|response| backups_of(volume, response));
     html! {
         div #history .stack {
@@ -83,7 +83,7 @@ fn backups_of<'a>(volume: &Volume, response: &'a ListBackupsResponse) -> Vec<&'a
 }
 
 /// A list that could not be read is `None`.
-fn timeline(cx: &Context, snapshots: Option<&[Snapshot]>, backups: Option<&[&Backup]>) -> Markup {
+fn timeline(cx: &Context, snapshots: Option<&[Snapshot]>, backups: Option<&[&Backup]>) -> Html {
     let snapshots = snapshots.map(|all| {
         Vec::from_iter(all.iter().map(|snapshot| Marker {
             name: &snapshot.display_name,
@@ -121,7 +121,7 @@ fn timeline(cx: &Context, snapshots: Option<&[Snapshot]>, backups: Option<&[&Bac
     }
 }
 
-fn lane(lane: Lane, markers: Option<&[Marker]>, position: &impl Fn(&Marker) -> Option<String>) -> Markup {
+fn lane(lane: Lane, markers: Option<&[Marker]>, position: &impl Fn(&Marker) -> Option<String>) -> Html {
     let Some(markers) = markers else { return html! { span.muted { "unknown" } } };
     html! {
         svg.timeline-lane {
@@ -154,7 +154,7 @@ fn recent<'a, T>(cx: &Context, all: &'a [T], time: impl Fn(&T) -> Option<Timesta
     rows
 }
 
-fn show_all_link(count: usize, noun: &str) -> Markup {
+fn show_all_link(count: usize, noun: &str) -> Html {
     html! { p { a href={ "?" (SHOW_ALL_QUERY) "#" (noun) "s" } { "Show all " (counted(count, noun)) } } }
 }
 
@@ -165,7 +165,7 @@ fn snapshot_table(
     space: Option<&HashMap<String, SnapshotSpace>>,
     backups: &[&Backup],
     freshness: Freshness,
-) -> Markup {
+) -> Html {
     if all.is_empty() {
         return html! { p { "This volume has no snapshots." } };
     }
@@ -213,11 +213,11 @@ fn snapshot_table(
     }
 }
 
-fn size(bytes: Option<u64>) -> Markup {
+fn size(bytes: Option<u64>) -> Html {
     html! { @if let Some(bytes) = bytes { (format_bytes(bytes)) } @else { span.muted { "unknown" } } }
 }
 
-fn snapshot_actions(cx: &Context, volume: &Volume, snapshot: &Snapshot) -> Markup {
+fn snapshot_actions(cx: &Context, volume: &Volume, snapshot: &Snapshot) -> Html {
     let link = |label: &str, action: &str| {
         let url = url::action(action, &[("volume", &volume.uid), ("snapshot", &snapshot.uid)]);
         view::action_link(cx, label, &url, ButtonStyle::Plain)
@@ -232,12 +232,7 @@ fn snapshot_actions(cx: &Context, volume: &Volume, snapshot: &Snapshot) -> Marku
     }
 }
 
-fn backup_table(
-    cx: &Context,
-    volume: &Volume,
-    response: &ListBackupsResponse,
-    freshness: Freshness,
-) -> Markup {
+fn backup_table(cx: &Context, volume: &Volume, response: &ListBackupsResponse, freshness: Freshness) -> Html {
     let all = backups_of(volume, response);
     let is_truncated = !response.next_page_token.is_empty();
     let shown = recent(cx, &all, |backup| backup.create_time);
@@ -286,6 +281,6 @@ fn backup_table(
     }
 }
 
-fn policy_note(name: &str) -> Markup {
+fn policy_note(name: &str) -> Html {
     html! { @if !name.is_empty() { span.volume-note { "by policy " (name) } } }
 }

@@ -2,7 +2,7 @@
 
 use ashlar_client::describe::volume::{activity, claim, is_served};
 use ashlar_proto::v1::{Connection, Credential, ListConnectionsResponse, Volume};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cluster::host_access::{HostAccess, has_expired, hosts_of};
 use crate::cluster::{Freshness, Reading};
@@ -15,7 +15,7 @@ pub(super) struct Sources<'a> {
     pub(super) connections: Option<&'a ListConnectionsResponse>,
 }
 
-pub(super) fn card(cx: &Context, volume: &Volume, sources: &Sources<'_>, freshness: Freshness) -> Markup {
+pub(super) fn card(cx: &Context, volume: &Volume, sources: &Sources<'_>, freshness: Freshness) -> Html {
     let hosts = hosts_of(volume, sources.credentials.value().map(Vec::as_slice).unwrap_or_default());
     // Kubernetes grants and revokes the access to the volume of a claim.
     let can_manage = cx.can_change() && claim(volume).is_none();
@@ -53,7 +53,7 @@ pub(super) fn card(cx: &Context, volume: &Volume, sources: &Sources<'_>, freshne
     html! { div #hosts { (view::card_with("Hosts", tools, body)) } }
 }
 
-fn access(cx: &Context, volume: &Volume, name: &str, host: &HostAccess) -> Markup {
+fn access(cx: &Context, volume: &Volume, name: &str, host: &HostAccess) -> Html {
     let is_in = |list: &[String]| host.nqns.iter().any(|nqn| list.contains(nqn));
     let state = if host.nqns.is_empty() {
         "May attach"
@@ -81,7 +81,7 @@ fn paths(
     host: &HostAccess,
     all: Option<&ListConnectionsResponse>,
     freshness: Freshness,
-) -> Markup {
+) -> Html {
     if host.nqns.is_empty() {
         return html! { span.muted { "none until it attaches the volume" } };
     }

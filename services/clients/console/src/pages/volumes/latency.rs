@@ -5,13 +5,13 @@ use ashlar_client::units::{format_ns, format_rate};
 use ashlar_proto::v1::{
     Bottleneck, BottleneckKind, LatencyBreakdown, MeasureLatencyResponse, ReplicaLatency,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::cluster::Freshness;
 use crate::names::Names;
 use crate::view::{self, Tone};
 
-pub(super) fn render(names: &Names, response: &MeasureLatencyResponse, freshness: Freshness) -> Markup {
+pub(super) fn render(names: &Names, response: &MeasureLatencyResponse, freshness: Freshness) -> Html {
     let commands = by_operation([response.reads, response.writes, response.flushes]);
     let scale_ns = commands.iter().map(|(_, breakdown)| breakdown.total_ns).max().unwrap_or_default();
     html! {
@@ -43,7 +43,7 @@ pub(super) fn render(names: &Names, response: &MeasureLatencyResponse, freshness
     }
 }
 
-fn verdict(names: &Names, bottleneck: &Bottleneck, freshness: Freshness) -> Markup {
+fn verdict(names: &Names, bottleneck: &Bottleneck, freshness: Freshness) -> Html {
     let (tone, label) = match bottleneck.kind() {
         BottleneckKind::Unspecified | BottleneckKind::Unknown => (Tone::Unknown, "Unknown"),
         BottleneckKind::Idle => (Tone::Neutral, "Idle"),
@@ -78,7 +78,7 @@ fn parts(breakdown: &LatencyBreakdown) -> [(&'static str, Option<u64>); 4] {
 
 /// Draws the known parts over a bar of the total, which remains visible where a part is unknown. `scale_ns` fills
 /// the width.
-fn bar(breakdown: &LatencyBreakdown, scale_ns: u64) -> Markup {
+fn bar(breakdown: &LatencyBreakdown, scale_ns: u64) -> Html {
     let percent = |ns: u64| format!("{:.1}%", ns as f64 * 100.0 / scale_ns.max(1) as f64);
     let mut start_ns = 0_u64;
     let mut segments = Vec::new();
@@ -97,7 +97,7 @@ fn bar(breakdown: &LatencyBreakdown, scale_ns: u64) -> Markup {
     }
 }
 
-fn replica_table(replicas: &[ReplicaLatency]) -> Markup {
+fn replica_table(replicas: &[ReplicaLatency]) -> Html {
     let head = html! {
         th scope="col" { "Replica" }
         th scope="col" { "Operation" }

@@ -7,7 +7,7 @@ use ashlar_client::display::{counted, health_name};
 use ashlar_client::units::{format_bytes, format_count, format_rate};
 use ashlar_proto::v1::{GetIoStatisticsResponse, Volume};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::selection::{
     Column, Direction, HEALTH_STATES, Listing, ROWS_PER_PAGE, Row, Selection, has_health, nodes_of,
@@ -47,11 +47,11 @@ pub(super) async fn page(cx: Context) -> Response {
         .await
 }
 
-fn create_link(cx: &Context) -> Markup {
+fn create_link(cx: &Context) -> Html {
     view::action_link(cx, "Create volume", url::action("create-volume", &[]), ButtonStyle::Primary)
 }
 
-fn no_volumes(cx: &Context) -> Markup {
+fn no_volumes(cx: &Context) -> Html {
     let text = "A volume is a replicated block device that hosts reach over NVMe/TCP. The volumes of Kubernetes \
                 claims appear here too.";
     view::empty_state("No volumes yet", text, create_link(cx))
@@ -62,7 +62,7 @@ pub(super) fn render(
     statistics: Option<&GetIoStatisticsResponse>,
     selection: &Selection,
     freshness: Freshness,
-) -> Markup {
+) -> Html {
     let listing = selection.apply(volumes.iter().map(|volume| Row::new(volume, statistics)));
     let projects = BTreeSet::from_iter(volumes.iter().map(|volume| volume.project.as_str()));
     let has_projects = projects.len() > 1;
@@ -115,7 +115,7 @@ pub(super) fn render(
     }
 }
 
-fn name(row: &Row) -> Markup {
+fn name(row: &Row) -> Html {
     html! {
         a href=(url::volume(&row.volume.uid)) { (row.title()) }
         @if row.alias.is_some() {
@@ -125,11 +125,11 @@ fn name(row: &Row) -> Markup {
     }
 }
 
-fn figure(text: Option<String>) -> Markup {
+fn figure(text: Option<String>) -> Html {
     html! { @if let Some(text) = text { (text) } @else { span.muted { "unknown" } } }
 }
 
-fn hosts(volume: &Volume) -> Markup {
+fn hosts(volume: &Volume) -> Html {
     html! {
         @match volume.connected_host_nqns.as_slice() {
             [] if is_served(volume) => { span.muted { "none" } }
@@ -140,7 +140,7 @@ fn hosts(volume: &Volume) -> Markup {
     }
 }
 
-fn heading(selection: &Selection, column: Column, label: &str) -> Markup {
+fn heading(selection: &Selection, column: Column, label: &str) -> Html {
     let order = (selection.sort.column == column).then_some(match selection.sort.direction {
         Direction::Ascending => "ascending",
         Direction::Descending => "descending",
@@ -153,7 +153,7 @@ fn heading(selection: &Selection, column: Column, label: &str) -> Markup {
     }
 }
 
-fn filters(volumes: &[Volume], projects: BTreeSet<&str>, selection: &Selection) -> Markup {
+fn filters(volumes: &[Volume], projects: BTreeSet<&str>, selection: &Selection) -> Html {
     let nodes = BTreeSet::from_iter(volumes.iter().flat_map(nodes_of));
     html! {
         form #volume-filters .toolbar data-filter method="get" action="/volumes" role="search" {
@@ -178,7 +178,7 @@ fn filters(volumes: &[Volume], projects: BTreeSet<&str>, selection: &Selection) 
 }
 
 /// Left out if there is nothing to choose. A filter that is in effect is always shown, even if no volume has its name.
-fn name_filter<'a>(key: &str, mut names: BTreeSet<&'a str>, selected: Option<&'a str>) -> Markup {
+fn name_filter<'a>(key: &str, mut names: BTreeSet<&'a str>, selected: Option<&'a str>) -> Html {
     names.extend(selected);
     html! {
         @if names.len() > 1 || selected.is_some() {
@@ -190,7 +190,7 @@ fn name_filter<'a>(key: &str, mut names: BTreeSet<&'a str>, selected: Option<&'a
     }
 }
 
-fn pagination(selection: &Selection, listing: &Listing) -> Markup {
+fn pagination(selection: &Selection, listing: &Listing) -> Html {
     let Listing { page_index, page_count, match_count, .. } = *listing;
     let skipped = page_index * ROWS_PER_PAGE;
     html! {

@@ -2,7 +2,7 @@
 
 use ashlar_client::display::health_name;
 use ashlar_proto::v1::VolumeHealth;
-use maud::Markup;
+use maud::Html;
 
 use crate::cluster::Freshness;
 use crate::view::{self, Tone};
@@ -17,6 +17,6 @@ pub(crate) fn health_tone(health: VolumeHealth) -> Tone {
     }
 }
 
-pub(super) fn health_badge(health: VolumeHealth, freshness: Freshness) -> Markup {
+pub(super) fn health_badge(health: VolumeHealth, freshness: Freshness) -> Html {
     view::badge(health_tone(health), health_name(health), freshness)
 }

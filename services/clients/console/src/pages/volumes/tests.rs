@@ -179,7 +179,9 @@ fn filter_without_a_match_can_be_seen_and_cleared() {
 
 #[test]
 fn stale_or_unreported_volume_does_not_look_good() {
-    let draw = |volume: &Volume, freshness| topology::render(volume, Surroundings::default(), freshness).0;
+    let draw = |volume: &Volume, freshness| {
+        topology::render(volume, Surroundings::default(), freshness).into_string()
+    };
     let looks_good = |markup: String| markup.contains("badge good") || markup.contains("line-active");
     let mut volume = with_host("web1");
     assert!(looks_good(draw(&volume, Freshness::Fresh)));

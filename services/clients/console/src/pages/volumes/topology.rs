@@ -7,7 +7,7 @@ use ashlar_client::describe::volume::is_served;
 use ashlar_client::display::{counted, format_age, percent};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Device, DeviceHealth, Replica, Resync, Volume};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::status::health_badge;
 use super::topology_graph::{
@@ -41,13 +41,13 @@ struct Edge {
 /// The boxes of one column. There is at least one.
 struct Stage {
     title: &'static str,
-    boxes: Vec<Markup>,
+    boxes: Vec<Html>,
     /// The boxes beyond [`BOXES_MAX`].
-    overflow: Vec<Markup>,
+    overflow: Vec<Html>,
 }
 
 impl Stage {
-    fn new(title: &'static str, boxes: impl Iterator<Item = Markup>, placeholder: &str) -> Self {
+    fn new(title: &'static str, boxes: impl Iterator<Item = Html>, placeholder: &str) -> Self {
         let mut boxes = Vec::from_iter(boxes);
         let overflow = boxes.split_off(boxes.len().min(BOXES_MAX));
         let note = |text: &str| html! { div.topology-box.topology-note { (text) } };
@@ -60,7 +60,7 @@ impl Stage {
         Self { title, boxes, overflow }
     }
 
-    fn render(&self) -> Markup {
+    fn render(&self) -> Html {
         html! {
             h3 { (self.title) }
             ul aria-label=(self.title) { @for item in &self.boxes { li { (item) } } }
@@ -80,7 +80,7 @@ struct Drawing<'a> {
     freshness: Freshness,
 }
 
-pub(super) fn render(volume: &Volume, surroundings: Surroundings, freshness: Freshness) -> Markup {
+pub(super) fn render(volume: &Volume, surroundings: Surroundings, freshness: Freshness) -> Html {
     let graph = Graph::new(volume, surroundings);
     let observed = if is_served(volume) { freshness } else { Freshness::Stale };
     let drawing = Drawing { volume, surroundings, freshness: observed };
@@ -154,7 +154,7 @@ fn replica_edges(volume: &Volume, graph: &Graph) -> Vec<Edge> {
 }
 
 impl Drawing<'_> {
-    fn lines(&self, left: &Stage, right: &Stage, edges: Vec<Edge>) -> Markup {
+    fn lines(&self, left: &Stage, right: &Stage, edges: Vec<Edge>) -> Html {
         html! {
             svg.topology-lines viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true" {
                 @for Edge { from, to, line } in edges {
@@ -173,7 +173,7 @@ impl Drawing<'_> {
     }
 
     /// Links to the node's page if the user can see it.
-    fn node_link(&self, name: &str, text: &str) -> Markup {
+    fn node_link(&self, name: &str, text: &str) -> Html {
         html! {
             @if let Some(node) = self.surroundings.node(name) {
                 a href=(url::node(&node.uid)) { (text) }
@@ -183,7 +183,7 @@ impl Drawing<'_> {
         }
     }
 
-    fn host(&self, host: &Host, freshness: Freshness) -> Markup {
+    fn host(&self, host: &Host, freshness: Freshness) -> Html {
         let (tone, label) = match host.state {
             HostState::NoPathToPrimary => (Tone::Critical, "No path to the primary"),
             HostState::Revoking => (Tone::Warning, "Being revoked"),
@@ -205,7 +205,7 @@ impl Drawing<'_> {
         }
     }
 
-    fn path(&self, path: &Path, freshness: Freshness) -> Markup {
+    fn path(&self, path: &Path, freshness: Freshness) -> Html {
         let (tone, label) = match path.state {
             PathState::Active => (Tone::Good, "Active"),
             PathState::Unreachable => (Tone::Critical, "Unreachable"),
@@ -220,7 +220,7 @@ impl Drawing<'_> {
         }
     }
 
-    fn primary(&self, freshness: Freshness) -> Markup {
+    fn primary(&self, freshness: Freshness) -> Html {
         let node = &self.volume.primary_node;
         html! {
             div.topology-box.topology-primary {
@@ -232,7 +232,7 @@ impl Drawing<'_> {
         }
     }
 
-    fn pool(&self, pool: &PoolReplicas, freshness: Freshness) -> Markup {
+    fn pool(&self, pool: &PoolReplicas, freshness: Freshness) -> Html {
         let replica = pool.replica;
         let badge = match pool.state {
             ReplicaState::NodeUnreachable => view::badge(Tone::Critical, "Node unreachable", freshness),
@@ -266,7 +266,7 @@ fn segments(replica: &Replica) -> String {
     if behind == 0 { all } else { format!("{} of {all} in sync", replica.segments_in_sync) }
 }
 
-fn progress(pool: &str, resync: &Resync) -> Markup {
+fn progress(pool: &str, resync: &Resync) -> Html {
     let remaining_s = resync.remaining.and_then(|remaining| u64::try_from(remaining.seconds).ok());
     html! {
         progress.bar.info value=(resync.done_bytes) max=(resync.total_bytes.max(1))
@@ -278,7 +278,7 @@ fn progress(pool: &str, resync: &Resync) -> Markup {
     }
 }
 
-fn device(device: &Device, pool: &PoolReplicas, freshness: Freshness) -> Markup {
+fn device(device: &Device, pool: &PoolReplicas, freshness: Freshness) -> Html {
     // The device's last report can predate the failure of its node.
     let health =
         if pool.state == ReplicaState::NodeUnreachable { DeviceHealth::Unspecified } else { device.health() };

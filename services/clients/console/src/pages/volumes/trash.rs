@@ -5,7 +5,7 @@ use ashlar_client::naming::Naming;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::ListTrashResponse;
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::status::health_badge;
 use crate::cluster::{Freshness, query};
@@ -28,7 +28,7 @@ pub(super) async fn page(cx: Context) -> Response {
         .await
 }
 
-pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshness) -> Markup {
+pub(super) fn render(cx: &Context, trash: &ListTrashResponse, freshness: Freshness) -> Html {
     if trash.volumes.is_empty() {
         let text =
             "A deleted volume stays here with its data until it expires, and can be undeleted until then.";
