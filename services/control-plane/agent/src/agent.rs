@@ -132,7 +132,7 @@ impl<E: Environment> Agent<E> {
             devices: Rc::new(DeviceAdmin::new(&node, &registration)),
             corruption: Rc::new(CorruptionMonitor::new(&node, &dispatched)),
             importer: PoolImporter::new(&node, &registration, &locator),
-            shutdown: Shutdown::new(&node, &volumes, &locator),
+            shutdown: Shutdown::new(&node, &dispatched, &volumes, &locator),
             node,
             dispatched,
             volumes,
@@ -238,7 +238,7 @@ impl<E: Environment> Agent<E> {
     /// Ends all I/O after [`Self::stop`], and flushes the devices. The next process can then prove that the node has
     /// lost no write.
     pub async fn flush_devices(&self) {
-        self.shutdown.flush_devices(self.dispatched.get().as_deref()).await;
+        self.shutdown.flush_devices().await;
     }
 
     /// Returns the node's storage engine.

@@ -207,7 +207,7 @@ impl<E: Environment> Dispatcher<E> {
         if saved.is_ok() {
             self.keys.mark_saved(&state);
         }
-        self.dispatched.publish(&state, node);
+        self.dispatched.publish(&state, versioned.revision, node);
         for &id in &changed {
             // The read policy depends on the home, which is not part of the volume's record.
             if previous

@@ -8,7 +8,6 @@ use std::time::Duration;
 use ashlar_control::failover::{self, plan_shutdown};
 use ashlar_control::ids::{NodeId, SegmentId, VolumeId};
 use ashlar_control::nodes::NodeCommand;
-use ashlar_control::state::State;
 use ashlar_control::volumes::Primary;
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
@@ -22,6 +21,7 @@ use crate::monitors::corruption_log::CorruptionMonitor;
 use crate::node::local_node::LocalNode;
 use crate::primary::slow_replicas::awaits_removal;
 use crate::replicas::locator::ReplicaLocator;
+use crate::state::dispatched::DispatchedState;
 use crate::state::volume_table::VolumeTable;
 
 /// Timeout for collecting the block error counters at shutdown.
@@ -47,6 +47,7 @@ const CONCURRENT_FLUSHES_MAX: usize = 256;
 
 pub(crate) struct Shutdown<E: Environment> {
     node: Rc<LocalNode<E>>,
+    dispatched: Rc<DispatchedState>,
     volumes: Rc<VolumeTable>,
     locator: Rc<ReplicaLocator<E>>,
 }
@@ -54,10 +55,16 @@ pub(crate) struct Shutdown<E: Environment> {
 impl<E: Environment> Shutdown<E> {
     pub(crate) fn new(
         node: &Rc<LocalNode<E>>,
+        dispatched: &Rc<DispatchedState>,
         volumes: &Rc<VolumeTable>,
         locator: &Rc<ReplicaLocator<E>>,
     ) -> Self {
-        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), locator: Rc::clone(locator) }
+        Self {
+            node: Rc::clone(node),
+            dispatched: Rc::clone(dispatched),
+            volumes: Rc::clone(volumes),
+            locator: Rc::clone(locator),
+        }
     }
 
     /// Implements [`crate::Agent::stop`].
@@ -71,12 +78,22 @@ impl<E: Environment> Shutdown<E> {
             Some(Err(error)) => tracing::warn!(%error, "switchover failed; remaining volumes will fail over"),
             None => tracing::warn!("switchover timed out; remaining volumes will fail over"),
         }
-        self.node.timeout(FINAL_BACKUP_TIMEOUT, self.node.engine().backups().wait_for_backup()).await;
+        self.node.timeout(FINAL_BACKUP_TIMEOUT, self.back_up_state()).await;
         self.node.engine().stop();
     }
 
-    /// Implements [`crate::Agent::flush_devices`], given the last known cluster state.
-    pub(crate) async fn flush_devices(&self, state: Option<&State>) {
+    /// Waits until the devices record which replicas have just left their in-sync sets. A salvage would otherwise
+    /// present their data as current.
+    async fn back_up_state(&self) {
+        if let Ok(versioned) = self.node.env().read_local().await {
+            self.dispatched.wait_for(versioned.revision).await;
+        }
+        self.node.engine().backups().wait_for_backup().await;
+    }
+
+    /// Implements [`crate::Agent::flush_devices`].
+    pub(crate) async fn flush_devices(&self) {
+        let state = self.dispatched.get();
         let flush = async {
             let mut pools = self.node.pools()?;
             let local = self.node.engine().state()?;
@@ -85,7 +102,7 @@ impl<E: Environment> Shutdown<E> {
                 self.node.engine().devices().interrupted_replicas()
             {
                 let segment = SegmentId { volume: segment.volume, index: segment.index.0 };
-                let record = state.and_then(|state| state.replica(segment, replica));
+                let record = state.as_ref().and_then(|state| state.replica(segment, replica));
                 if record.is_none_or(|record| record.in_sync.is_some())
                     && let Some(device) = local.devices.get(&device)
                 {

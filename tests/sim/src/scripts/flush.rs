@@ -2,13 +2,16 @@
 //! which need neither (NVME N16).
 
 use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::volumes::Volume;
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::{join, join3, select_all};
 
+use super::moves::on_agent;
 use crate::faults::shut_down;
 use crate::harness::Harness;
 use crate::history::BLOCKS;
@@ -113,4 +116,27 @@ pub(super) async fn power_loss_during_shutdown(h: &Harness) {
     };
     join3(stop(h, primary), writes, power_loss).await;
     restart_and_read(h).await;
+}
+
+/// A node that stops must record that its replica is out of sync, even if its agent lags behind the control plane. A
+/// salvage has no other way to tell.
+pub(super) async fn shutdown_records_the_withdrawal(h: &Harness) {
+    let [_, other] = h.roles().await;
+    let machine = h.cluster.machine(other);
+    let engine = on_agent(h, other, async |agent| Rc::clone(agent.engine())).await;
+    h.cluster.frozen_machine.set(Some(other));
+    let catch_up = async {
+        // Longer than the node waits for the withdrawal.
+        h.sleep_ms(1_500).await;
+        h.cluster.frozen_machine.set(None);
+    };
+    let stop_and_read = async {
+        shut_down(&h.cluster, &machine).await;
+        let state = engine.state().expect("read node state");
+        serde_json::from_str::<Volume>(&state.volume_records[&h.volume_id()].spec).expect("decode record")
+    };
+    let (record, ()) = join(stop_and_read, catch_up).await;
+    h.kill(other);
+    h.ensure(!h.is_in_sync(other), "the replica was not withdrawn").await;
+    h.ensure(record.segments[0].in_sync().count() == 1, "the node's record has its replica in sync").await;
 }

@@ -97,6 +97,7 @@ scripts! {
     flush::superseded_primary_flushes: PAIR,
     flush::power_loss_before_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
+    flush::shutdown_records_the_withdrawal: PAIR,
     write_loss::only_drive_is_reset: Setup { cache: Cache::Volatile, replicas: 1, ..PAIR },
     write_loss::flush_finds_the_reset: Setup { cache: Cache::Volatile, ..ONE_SHARD },
     write_loss::restart_follows_the_reset: Setup { cache: Cache::Volatile, ..ONE_SHARD },

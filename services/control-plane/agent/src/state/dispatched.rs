@@ -4,7 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use ashlar_control::ids::NodeId;
+use ashlar_control::recovery::Revision;
 use ashlar_control::state::State;
+use ashlar_io::sync::Notify;
 
 use crate::state::slow_pools::{LatencyLimits, SlowPools};
 
@@ -13,6 +15,8 @@ use crate::state::slow_pools::{LatencyLimits, SlowPools};
 #[derive(Default)]
 pub(crate) struct DispatchedState {
     state: RefCell<Option<Rc<State>>>,
+    revision: Cell<Revision>,
+    published: Notify,
     slow_pools: RefCell<Rc<SlowPools>>,
     latency_limits: Cell<Option<LatencyLimits>>,
 }
@@ -37,8 +41,17 @@ impl DispatchedState {
         self.latency_limits.set(Some(limits));
     }
 
-    pub(crate) fn publish(&self, state: &Rc<State>, local: NodeId) {
+    /// Waits until `revision` or a later one is dispatched. The dispatcher has then tried to save its volume records.
+    pub(crate) async fn wait_for(&self, revision: Revision) {
+        while self.revision.get() < revision {
+            self.published.notified().await;
+        }
+    }
+
+    pub(crate) fn publish(&self, state: &Rc<State>, revision: Revision, local: NodeId) {
         self.state.replace(Some(Rc::clone(state)));
         self.slow_pools.replace(Rc::new(SlowPools::new(state, local)));
+        self.revision.set(revision);
+        self.published.notify_all();
     }
 }
