@@ -10,9 +10,9 @@ use ashlar_backup::{BackupError, Bucket, StoredObject};
 use ashlar_io::World;
 use ashlar_sim::Random;
 
-use super::store::Fault;
+use super::store::{Fault, RunListing};
 use crate::cluster::Cluster;
-use crate::rpc::run_in;
+use crate::rpc::{run_in, wait_until};
 
 /// The longest time that a request takes.
 const LATENCY_MAX: Duration = Duration::from_secs(3);
@@ -111,6 +111,10 @@ impl SimBucket {
 
 impl Bucket for SimBucket {
     async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
+        let listing = &self.cluster.backups.store.run_listing;
+        if listing.get() == RunListing::AwaitsIndex && name.ends_with("/index") {
+            listing.set(RunListing::HoldNext);
+        }
         let name = name.to_owned();
         self.request(RequestKind::Put, move |cluster| cluster.change_object(&name, Some(bytes))).await
     }
@@ -141,6 +145,11 @@ impl Bucket for SimBucket {
     }
 
     async fn list_objects(&self, directory: &str) -> Result<Vec<StoredObject>, BackupError> {
+        let listing = &self.cluster.backups.store.run_listing;
+        if listing.get() == RunListing::HoldNext && directory.contains("/runs") && self.reads.is_none() {
+            listing.set(RunListing::Held);
+            wait_until(&self.cluster.world, || listing.get() == RunListing::Free).await;
+        }
         let prefix = format!("{directory}/");
         let list = move |cluster: &Cluster| {
             let objects = cluster.backups.store.objects.borrow();

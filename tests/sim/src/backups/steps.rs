@@ -1,10 +1,14 @@
 //! The steps of scripts that have backups.
 
+use std::time::Duration;
+
 use ashlar_control::ids::VolumeId;
 use ashlar_io::World;
 use ashlar_proto::v1::CreateBackupRequest;
 use ashlar_workflows as workflows;
+use ashlar_workflows::backups::BackupLimits;
 
+use super::store::RunListing;
 use super::{TARGET, run_jobs};
 use crate::harness::Harness;
 use crate::rpc::wait_until;
@@ -21,6 +25,18 @@ impl Harness {
         if let Err(error) = self.operator.add_backup_target().await {
             cluster.simulation.fail(error);
         }
+    }
+
+    /// Runs `meanwhile` when the next upload begins to check its last run, and delays that check until it has ended.
+    pub(crate) async fn delay_last_check(&self, meanwhile: impl Future<Output = ()>) {
+        // A short upload would skip the check.
+        let limits = self.cluster.backups.limits.get().unwrap_or_default();
+        self.cluster.backups.limits.set(Some(BackupLimits { commit_interval: Duration::ZERO, ..limits }));
+        let listing = &self.cluster.backups.store.run_listing;
+        listing.set(RunListing::AwaitsIndex);
+        wait_until(&self.cluster.world, || listing.get() == RunListing::Held).await;
+        meanwhile.await;
+        listing.set(RunListing::Free);
     }
 
     /// Makes a backup, and returns its UID once it is complete.

@@ -23,6 +23,18 @@ pub(super) struct Store {
     /// The current fault and its end.
     pub(super) fault: Cell<Option<(Fault, Instant)>>,
     pub(super) requests: Cell<u64>,
+    pub(super) run_listing: Cell<RunListing>,
+}
+
+/// Lets a script delay one listing of a series' runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum RunListing {
+    #[default]
+    Free,
+    /// Becomes `HoldNext` when an index is stored.
+    AwaitsIndex,
+    HoldNext,
+    Held,
 }
 
 impl Store {

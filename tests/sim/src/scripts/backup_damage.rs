@@ -1,6 +1,7 @@
 //! Backups whose objects are lost or altered (BACKUP B18).
 
 use ashlar_control::backups::Series;
+use futures_util::future::join;
 
 use crate::backups::Harm;
 use crate::harness::Harness;
@@ -30,6 +31,31 @@ pub(super) async fn lost_object_starts_a_new_chain(h: &Harness) {
     h.harm_backup(&second, Harm::Truncate);
     change_and_back_up(h).await;
     h.ensure(series(h).damaged == [1, 2].into(), "the second backup is not marked (B18)").await;
+    finish(h).await;
+}
+
+/// A former primary checks the run of its fenced attempt after that was collected. The next attempt has stored a run
+/// with the same position, which is intact.
+pub(super) async fn fenced_attempt_reports_no_damage(h: &Harness) {
+    h.start_backups().await;
+    change_and_back_up(h).await;
+    h.overwrite().await;
+    let old = h.primary().await;
+    let fail_over = async {
+        // Otherwise the node would cancel its job.
+        h.cluster.frozen_machine.set(Some(old));
+        h.isolate(old);
+        h.wait("the next attempt and a collection", || {
+            let series = series(h);
+            series.pending.is_empty() && series.collected_revision == series.garbage_revision
+        })
+        .await;
+        h.heal();
+    };
+    join(h.delay_last_check(fail_over), h.back_up(h.volume_id())).await;
+    h.sleep_ms(5_000).await;
+    h.cluster.frozen_machine.take();
+    h.ensure(series(h).damaged.is_empty(), "the intact backup is marked (B18)").await;
     finish(h).await;
 }
 

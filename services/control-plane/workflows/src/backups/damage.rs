@@ -1,6 +1,6 @@
 //! Checks a chain before a backup depends on it, and records the damage that any job or request finds (BACKUP B18).
 
-use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Manifest, Repository};
+use ashlar_backup::{BackupError, BackupName, Bucket, ChainMark, Damage, Manifest, Repository};
 use ashlar_control::backups::{BackupCommand, Chain, DamagedPart, Series, SeriesChange};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::State;
@@ -121,14 +121,11 @@ pub(super) async fn check_manifests<C: DataClient>(
     verify_manifests(client, series, repository, unlisted.map_err(target_status(&series.key.target))?).await
 }
 
-/// Checks that the target has all objects of a chain on which the pending backup `number` is about to depend.
-/// Records and returns any damage.
-pub(super) async fn check_chain<C: DataClient>(
-    client: &C,
+/// Checks that the target has all objects of a chain, which may end with a run that is not committed yet.
+pub(super) async fn find_loss<B: Bucket>(
     state: &State,
     series: &SeriesRef,
-    repository: &Repository<C::Bucket>,
-    number: u64,
+    repository: &Repository<B>,
     chain: &Chain,
 ) -> Result<Option<Damage>, Status> {
     if state.has_bug(Bug::ExtendUncheckedChain) {
@@ -139,11 +136,7 @@ pub(super) async fn check_chain<C: DataClient>(
     let mark = |chain: &Chain| ChainMark { head: stored_link(&chain.head), chain_bytes: chain.stored_bytes };
     let marks = Vec::from_iter(earlier.chain([chain]).map(mark));
     let name = series_name(series.find(state)?);
-    let found = repository.find_loss(&name, &marks).await.map_err(target_status(&series.key.target))?;
-    if let Some(damage) = &found {
-        record_damage(client, series, number, damage).await?;
-    }
-    Ok(found)
+    repository.find_loss(&name, &marks).await.map_err(target_status(&series.key.target))
 }
 
 /// Forgets what the restore of the volume with a resource name has left out.

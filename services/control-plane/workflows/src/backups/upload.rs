@@ -7,7 +7,9 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::pin::pin;
 
-use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
+use ashlar_backup::{
+    BackupName, Chunk, ChunkEntry, ChunkId, Damage, Index, Manifest, Repository, RunId, SeriesName,
+};
 use ashlar_control::backups::{self, Chain, Parent, PendingBackup, SeriesChange, Upload, VolumeBackup};
 use ashlar_control::snapshots::SnapshotRef;
 use ashlar_control::state::State;
@@ -19,7 +21,7 @@ use futures_util::{Stream, TryStreamExt as _, future, stream};
 use tonic::Status;
 
 use super::bandwidth::burst_bytes;
-use super::damage::{check_chain, check_manifests};
+use super::damage::{check_manifests, find_loss, record_damage};
 use super::recovery::continuation::{check_owner, seal};
 use super::window::{Admission, UPLOADS_MAX, Window};
 use super::{SeriesRef, change_series, job_failure, recorded_link, series_name, stored_link, target_status};
@@ -151,11 +153,8 @@ pub(super) async fn upload_backup<C: DataClient>(
     change_series(client, series, SeriesChange::Claim { attempt }).await?;
     // The previous attempt may have committed a run until the claim.
     let state = client.read().await?;
-    let pending = first_pending(&state, series, number)?;
+    let pending = claimed_backup(&state, series, number, attempt)?;
     let current = series.find(&state)?;
-    if current.next_attempt != attempt + 1 || !pending.is_claimed {
-        return Err(Reason::Changed.status("another attempt has begun"));
-    }
     let name = series_name(current);
     let backup = &pending.backup;
     let job = Attempt {
@@ -180,6 +179,20 @@ pub(super) async fn upload_backup<C: DataClient>(
 fn first_pending(state: &State, series: &SeriesRef, number: u64) -> Result<PendingBackup, Status> {
     let first = series.find(state)?.pending.first().filter(|first| first.number == number);
     first.cloned().ok_or_else(|| Reason::Changed.status("the backup is no longer pending"))
+}
+
+/// Like [`first_pending`], but also fails if `attempt` has been fenced.
+fn claimed_backup(
+    state: &State,
+    series: &SeriesRef,
+    number: u64,
+    attempt: u64,
+) -> Result<PendingBackup, Status> {
+    let pending = first_pending(state, series, number)?;
+    if series.find(state)?.next_attempt != attempt + 1 || !pending.is_claimed {
+        return Err(Reason::Changed.status("another attempt has begun"));
+    }
+    Ok(pending)
 }
 
 /// Stores all data that earlier attempts have not committed. `parent` is what an incremental backup would extend.
@@ -233,7 +246,7 @@ async fn extend_chain<C: DataClient>(
     if backups::is_snapshot_altered(state, base) {
         return full("a remedy for lost data has changed the volume since the previous backup");
     }
-    if check_chain(client, state, job.series, job.repository, job.backup_number, &chain).await?.is_some() {
+    if check_chain(client, state, job, &chain).await?.is_some() {
         return full("the previous backup is damaged");
     }
     job.checked.set(Some(client.now()));
@@ -359,6 +372,20 @@ async fn commit_run<C: DataClient>(
     Ok(new)
 }
 
+/// Checks a chain on which the backup is about to depend. Records and returns any damage.
+async fn check_chain<C: DataClient>(
+    client: &C,
+    state: &State,
+    job: &Attempt<'_, C::Bucket>,
+    chain: &Chain,
+) -> Result<Option<Damage>, Status> {
+    let Some(damage) = find_loss(state, job.series, job.repository, chain).await? else { return Ok(None) };
+    // The last run of a fenced attempt is garbage, and another attempt may have stored its own at that position.
+    claimed_backup(&client.read().await?, job.series, job.backup_number, job.number)?;
+    record_damage(client, job.series, job.backup_number, &damage).await?;
+    Ok(Some(damage))
+}
+
 /// Fails if objects have been lost during the upload, unless that took no longer than a run (BACKUP B18).
 async fn check_before_completion<C: DataClient>(
     client: &C,
@@ -370,7 +397,7 @@ async fn check_before_completion<C: DataClient>(
     if job.checked.get().is_some_and(|checked| client.now().since(checked) < limit) {
         return Ok(());
     }
-    match check_chain(client, state, job.series, job.repository, job.backup_number, chain).await? {
+    match check_chain(client, state, job, chain).await? {
         Some(damage) => Err(Reason::BackupDamaged.status(format!(
             "target {} has lost data during the upload: {}",
             job.series.key.target, damage.cause
