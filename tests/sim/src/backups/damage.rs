@@ -207,6 +207,14 @@ impl Harness {
         panic!("there is no backup {uid}");
     }
 
+    /// Loses the index of the run at `position` of `chain`.
+    pub(crate) fn lose_index(&self, chain: u64, position: u64) {
+        let run = format!("/runs/{chain}-{position}-");
+        let is_index = |name: &&String| name.contains(&run) && name.ends_with("/index");
+        let index = self.cluster.backups.store.objects.borrow().keys().find(is_index).cloned();
+        self.cluster.harm_object(&index.expect("the run has an index"), Harm::Lose);
+    }
+
     async fn verify_every(&self, interval_s: u32) {
         let current =
             || self.cluster.state().backups.targets.get(TARGET).and_then(|target| target.verify_interval_s);

@@ -27,6 +27,12 @@ impl Harness {
         }
     }
 
+    /// Keeps backups incremental, however much of their chain has been overwritten.
+    pub(crate) fn allow_long_chains(&self) {
+        let limits = self.cluster.backups.limits.get().unwrap_or_default();
+        self.cluster.backups.limits.set(Some(BackupLimits { chain_cost_bytes_min: u64::MAX, ..limits }));
+    }
+
     /// Runs `meanwhile` when the next upload begins to check its last run, and delays that check until it has ended.
     pub(crate) async fn delay_last_check(&self, meanwhile: impl Future<Output = ()>) {
         // A short upload would skip the check.

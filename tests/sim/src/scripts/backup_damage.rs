@@ -59,6 +59,24 @@ pub(super) async fn fenced_attempt_reports_no_damage(h: &Harness) {
     finish(h).await;
 }
 
+/// The target loses a run before it is committed. The next attempt repeats that run, and keeps the rest of the chain.
+pub(super) async fn lost_uncommitted_run_is_repeated(h: &Harness) {
+    h.start_backups().await;
+    h.allow_long_chains();
+    change_and_back_up(h).await;
+    h.overwrite().await;
+    let kept_head = || series(h).parent.expect("the backup has kept its snapshot").chain.head;
+    let first = kept_head();
+    let lose = async {
+        let committed = series(h).pending[0].backup.head().cloned().unwrap_or_else(kept_head);
+        h.lose_index(committed.chain, committed.position + 1);
+    };
+    join(h.delay_last_check(lose), h.back_up(h.volume_id())).await;
+    h.ensure(kept_head().chain == first.chain, "the backup has started a new chain (B18)").await;
+    h.ensure(series(h).damaged.is_empty(), "an intact backup is marked (B18)").await;
+    finish(h).await;
+}
+
 /// A verification also reaches a chain that no new backup depends on.
 pub(super) async fn verification_finds_an_altered_object(h: &Harness) {
     h.start_backups().await;

@@ -306,6 +306,7 @@ scripts! {
     recovery::recover_from_drives: BUSY_PAIR,
     backup_damage::lost_object_starts_a_new_chain: FAMILY,
     backup_damage::fenced_attempt_reports_no_damage: FAMILY,
+    backup_damage::lost_uncommitted_run_is_repeated: FAMILY,
     backup_damage::verification_finds_an_altered_object: FAMILY,
     backup_damage::restore_skips_a_damaged_chunk: FAMILY,
     backups::backup_writes_fail: Setup { slabs: FAMILY.slabs, ..MIRROR },

@@ -121,6 +121,22 @@ pub(super) async fn check_manifests<C: DataClient>(
     verify_manifests(client, series, repository, unlisted.map_err(target_status(&series.key.target))?).await
 }
 
+/// Checks a committed chain on which the pending backup `number` is about to depend. Records and returns any damage.
+pub(super) async fn check_chain<C: DataClient>(
+    client: &C,
+    state: &State,
+    series: &SeriesRef,
+    repository: &Repository<C::Bucket>,
+    number: u64,
+    chain: &Chain,
+) -> Result<Option<Damage>, Status> {
+    let found = find_loss(state, series, repository, chain).await?;
+    if let Some(damage) = &found {
+        record_damage(client, series, number, damage).await?;
+    }
+    Ok(found)
+}
+
 /// Checks that the target has all objects of a chain, which may end with a run that is not committed yet.
 pub(super) async fn find_loss<B: Bucket>(
     state: &State,

@@ -7,9 +7,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::pin::pin;
 
-use ashlar_backup::{
-    BackupName, Chunk, ChunkEntry, ChunkId, Damage, Index, Manifest, Repository, RunId, SeriesName,
-};
+use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
 use ashlar_control::backups::{self, Chain, Parent, PendingBackup, SeriesChange, Upload, VolumeBackup};
 use ashlar_control::snapshots::SnapshotRef;
 use ashlar_control::state::State;
@@ -21,7 +19,7 @@ use futures_util::{Stream, TryStreamExt as _, future, stream};
 use tonic::Status;
 
 use super::bandwidth::burst_bytes;
-use super::damage::{check_manifests, find_loss, record_damage};
+use super::damage::{check_chain, check_manifests, find_loss};
 use super::recovery::continuation::{check_owner, seal};
 use super::window::{Admission, UPLOADS_MAX, Window};
 use super::{SeriesRef, change_series, job_failure, recorded_link, series_name, stored_link, target_status};
@@ -153,8 +151,11 @@ pub(super) async fn upload_backup<C: DataClient>(
     change_series(client, series, SeriesChange::Claim { attempt }).await?;
     // The previous attempt may have committed a run until the claim.
     let state = client.read().await?;
-    let pending = claimed_backup(&state, series, number, attempt)?;
+    let pending = first_pending(&state, series, number)?;
     let current = series.find(&state)?;
+    if current.next_attempt != attempt + 1 || !pending.is_claimed {
+        return Err(Reason::Changed.status("another attempt has begun"));
+    }
     let name = series_name(current);
     let backup = &pending.backup;
     let job = Attempt {
@@ -181,20 +182,6 @@ fn first_pending(state: &State, series: &SeriesRef, number: u64) -> Result<Pendi
     first.cloned().ok_or_else(|| Reason::Changed.status("the backup is no longer pending"))
 }
 
-/// Like [`first_pending`], but also fails if `attempt` has been fenced.
-fn claimed_backup(
-    state: &State,
-    series: &SeriesRef,
-    number: u64,
-    attempt: u64,
-) -> Result<PendingBackup, Status> {
-    let pending = first_pending(state, series, number)?;
-    if series.find(state)?.next_attempt != attempt + 1 || !pending.is_claimed {
-        return Err(Reason::Changed.status("another attempt has begun"));
-    }
-    Ok(pending)
-}
-
 /// Stores all data that earlier attempts have not committed. `parent` is what an incremental backup would extend.
 async fn store_data<C: DataClient>(
     client: &C,
@@ -206,7 +193,7 @@ async fn store_data<C: DataClient>(
     let start = match &job.backup.upload {
         // An earlier attempt stored all data, but did not complete the backup.
         Some(upload) if upload.offset == job.backup.bytes => {
-            check_before_completion(client, state, job, &upload.chain).await?;
+            check_before_completion(client, state, job, &upload.chain, Some(&upload.chain)).await?;
             return Ok(upload.clone());
         }
         // An incremental backup whose base is gone starts over as a full one.
@@ -246,7 +233,7 @@ async fn extend_chain<C: DataClient>(
     if backups::is_snapshot_altered(state, base) {
         return full("a remedy for lost data has changed the volume since the previous backup");
     }
-    if check_chain(client, state, job, &chain).await?.is_some() {
+    if check_chain(client, state, job.series, job.repository, job.backup_number, &chain).await?.is_some() {
         return full("the previous backup is damaged");
     }
     job.checked.set(Some(client.now()));
@@ -363,7 +350,7 @@ async fn commit_run<C: DataClient>(
     };
     // Until its last run is committed, a backup can start over.
     if offset == job.backup.bytes {
-        check_before_completion(client, state, job, &chain).await?;
+        check_before_completion(client, state, job, &chain, before).await?;
     }
     let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
     let new = Upload { base, offset, stored_bytes: own_bytes, chain };
@@ -372,38 +359,29 @@ async fn commit_run<C: DataClient>(
     Ok(new)
 }
 
-/// Checks a chain on which the backup is about to depend. Records and returns any damage.
-async fn check_chain<C: DataClient>(
-    client: &C,
-    state: &State,
-    job: &Attempt<'_, C::Bucket>,
-    chain: &Chain,
-) -> Result<Option<Damage>, Status> {
-    let Some(damage) = find_loss(state, job.series, job.repository, chain).await? else { return Ok(None) };
-    // The last run of a fenced attempt is garbage, and another attempt may have stored its own at that position.
-    claimed_backup(&client.read().await?, job.series, job.backup_number, job.number)?;
-    record_damage(client, job.series, job.backup_number, &damage).await?;
-    Ok(Some(damage))
-}
-
 /// Fails if objects have been lost during the upload, unless that took no longer than a run (BACKUP B18).
+///
+/// Records damage only in the `committed` part of `chain`. If this attempt has been fenced, the rest is garbage, and
+/// another attempt may have stored an intact run at the same position.
 async fn check_before_completion<C: DataClient>(
     client: &C,
     state: &State,
     job: &Attempt<'_, C::Bucket>,
     chain: &Chain,
+    committed: Option<&Chain>,
 ) -> Result<(), Status> {
     let limit = client.backup_limits().commit_interval;
     if job.checked.get().is_some_and(|checked| client.now().since(checked) < limit) {
         return Ok(());
     }
-    match check_chain(client, state, job, chain).await? {
-        Some(damage) => Err(Reason::BackupDamaged.status(format!(
-            "target {} has lost data during the upload: {}",
-            job.series.key.target, damage.cause
-        ))),
-        None => Ok(()),
+    let Some(damage) = find_loss(state, job.series, job.repository, chain).await? else { return Ok(()) };
+    if let Some(committed) = committed {
+        check_chain(client, state, job.series, job.repository, job.backup_number, committed).await?;
     }
+    Err(Reason::BackupDamaged.status(format!(
+        "target {} has lost data during the upload: {}",
+        job.series.key.target, damage.cause
+    )))
 }
 
 /// Stores the manifest. It depends only on the committed state, so a fenced attempt can write nothing else.
