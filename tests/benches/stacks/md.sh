@@ -72,6 +72,8 @@ add_integrity() {
     fill "/dev/mapper/$1"
 }
 
+# Older kernels have the CPU's CRC-32C instruction in a module, which udev would load. Without it, they use a table.
+modprobe --quiet crc32c-intel || true
 modprobe dm-integrity
 # Each stack gets two new devices.
 create_devices 6 2
