@@ -8,6 +8,11 @@ import json
 import sys
 from pathlib import Path
 
+# Before the imports that may be missing.
+if {"--help", "-h"} & set(sys.argv[1:]):
+    print(__doc__.strip())
+    sys.exit()
+
 import grpc
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
