@@ -57,8 +57,9 @@ check: clippy ## before each commit: format, clippy, unit tests and a few simula
 	PROPTEST_RNG_SEED=1 PROPTEST_CASES=48 $(CARGO) nextest run --locked --profile check \
 		--workspace --exclude ashlar-fuzz --lib --bin ashlar --bin ashlar-csi --test simulation
 
-lint: clippy ## check formatting, clippy, Protobuf style, licenses and workflows
+lint: clippy ## check formatting, clippy, new scripts, Protobuf style, licenses and workflows
 	@ops/scripts/setup lint
+	ops/scripts/check-scripts
 	ops/scripts/conda-program buf lint proto
 	ops/scripts/conda-program cargo-deny --locked check --config ops/deny.toml licenses
 	ops/scripts/conda-program actionlint .github/workflows/*.yml
