@@ -17,6 +17,7 @@ mod linux_tls;
 mod monitoring;
 mod packaging;
 mod proxmox;
+mod scripts;
 mod traces;
 mod upgrade;
 mod volumes;
