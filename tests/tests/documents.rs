@@ -9,7 +9,7 @@ use ashlar_tests::built;
 use ashlar_tests::command::{ashlar, succeed};
 
 /// Reads a file whose path is relative to `docs`.
-fn read_document(document: &str) -> String {
+pub(crate) fn read_document(document: &str) -> String {
     let path = format!("{}/../docs/{document}", env!("CARGO_MANIFEST_DIR"));
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
@@ -184,7 +184,7 @@ fn guides_use_existing_commands() {
 }
 
 /// Returns the valid keys of a configuration table, extracted from the daemon's unknown-key error.
-fn keys(table: &str) -> BTreeSet<String> {
+pub(crate) fn configuration_keys_of(table: &str) -> BTreeSet<String> {
     let daemon = built::binary("ashlard").expect("build binary");
     let directory = tempfile::tempdir().expect("create temp directory");
     let file = directory.path().join("ashlard.toml");
@@ -201,12 +201,12 @@ fn keys(table: &str) -> BTreeSet<String> {
 fn every_key_of_the_configuration_is_documented() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
     let document = fs::read_to_string(path).expect("read document");
-    let mut tables = keys("");
+    let mut tables = configuration_keys_of("");
     for section in document.split("\n## ").skip(1).filter(|section| section.starts_with("`[")) {
         let (title, text) = section.split_once('\n').expect("section has a body");
         let named: Vec<&str> =
             title.split('`').skip(1).step_by(2).filter(|name| name.starts_with('[')).collect();
-        let known: BTreeSet<String> = named.iter().flat_map(|table| keys(table)).collect();
+        let known: BTreeSet<String> = named.iter().flat_map(|table| configuration_keys_of(table)).collect();
         // Skip Markdown tables that describe values instead of keys.
         let tables_of_keys = text.split("\n\n").filter(|part| {
             part.trim_start().starts_with("| key |") || part.trim_start().starts_with("| `[[")

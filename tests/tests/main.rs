@@ -2,6 +2,7 @@
 
 mod bench_devices;
 mod cluster;
+mod compatibility;
 mod console;
 mod csi;
 mod documents;
