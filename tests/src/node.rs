@@ -50,6 +50,8 @@ pub struct Node {
     directory: tempfile::TempDir,
     /// Cached, because invoking cargo is slow.
     binary: PathBuf,
+    /// The CLI, unless it is that of this source tree.
+    cli: Option<PathBuf>,
     process: Child,
     /// Length of the log when the current process started.
     log_offset: usize,
@@ -82,7 +84,8 @@ impl Node {
             tempfile::tempdir_in(scratch_directory()?).map_err(io_error("creating the node directory"))?;
         write_configuration(directory.path(), &configuration(directory.path()))?;
         let process = spawn(&binary, directory.path(), &[])?;
-        let mut node = Self { directory, binary, process, log_offset: 0, portals: portals.to_vec() };
+        let mut node =
+            Self { directory, binary, cli: None, process, log_offset: 0, portals: portals.to_vec() };
         node.wait_until_ready()?;
         Ok(node)
     }
@@ -96,7 +99,7 @@ impl Node {
     /// Builds a CLI command addressed to this node, whose state directory must be `state` in [`Node::directory`].
     #[must_use]
     pub fn cli(&self, args: &[&str]) -> Command {
-        let mut command = crate::command::ashlar();
+        let mut command = self.cli.as_ref().map_or_else(crate::command::ashlar, Command::new);
         command.args(args).arg("--api").arg(self.directory().join("state/api.sock"));
         command
     }
@@ -202,6 +205,11 @@ impl Node {
     /// Sets the binary used by subsequent restarts.
     pub fn set_binary(&mut self, binary: &Path) {
         binary.clone_into(&mut self.binary);
+    }
+
+    /// Sets the program that [`Node::cli`] runs.
+    pub fn set_cli(&mut self, cli: &Path) {
+        self.cli = Some(cli.to_owned());
     }
 
     /// Starts a stopped daemon with the same configuration.
