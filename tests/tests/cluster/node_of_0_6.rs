@@ -1,21 +1,14 @@
 //! Starts the daemon on the node in `tests/data/node-0.6`, whose README lists the commands that made it.
 
 use std::fs;
-use std::process::Command;
 
-use ashlar_tests::command::succeed;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 use ashlar_tests::testbed;
 use serde_json::json;
 
 use super::images::MIB;
-
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/node-0.6/node.tar.zst");
-const VOLUME_BYTES: usize = 8 * MIB;
-
-/// Offset, length and fill byte.
-type Write = (usize, usize, u8);
+use super::stored_data::{Write, assert_contents, command, run, unpack};
 
 const FIRST: Write = (MIB, 8192, b'a');
 const SECOND: Write = (MIB + 4096, 4096, b'b');
@@ -27,7 +20,7 @@ fn start() -> Node {
     let portal = ports[0];
     let peers = ports[1];
     let node = Node::start(&[portal], |directory| {
-        succeed(Command::new("tar").args(["--extract", "--zstd", "--file", ARCHIVE]).current_dir(directory));
+        unpack("node-0.6/node.tar.zst", directory);
         let directory = directory.display();
         format!(
             r#"
@@ -44,31 +37,10 @@ fn start() -> Node {
     node.expect("start process")
 }
 
-fn command(node: &Node, line: &str) -> Command {
-    let mut command = node.cli(&Vec::from_iter(line.split_whitespace()));
-    command.current_dir(node.directory());
-    command
-}
-
-fn run(node: &Node, line: &str) {
-    succeed(&mut command(node, &format!("{line} --timeout 4m")));
-}
-
-/// Checks that a volume or snapshot has only zeros, apart from `writes`.
-#[track_caller]
-fn assert_contents(node: &Node, name: &str, writes: &[Write]) {
-    let mut expected = vec![0; VOLUME_BYTES];
-    for &(offset, length, byte) in writes {
-        expected[offset..][..length].fill(byte);
-    }
-    let volume = name.split('@').next().unwrap_or(name);
-    run(node, &format!("volume wait {volume}"));
-    let output = command(node, &format!("volume export {name} -")).output().expect("run command");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert!(output.stdout == expected, "{name} has other contents");
-}
-
 fn check_volumes(node: &Node) {
+    for volume in ["default/db", "default/copy", "default/vault", "shop/cart"] {
+        run(node, &format!("volume wait {volume} --for healthy"));
+    }
     assert_contents(node, "default/db", &[FIRST, SECOND, LAST]);
     assert_contents(node, "default/db@first", &[FIRST]);
     assert_contents(node, "default/copy", &[FIRST, (0, 4096, b'c')]);
