@@ -19,5 +19,5 @@ pub(crate) fn run(settings: &Settings) {
         &format!("baseline: {old:.2}"),
     );
     let [old, new] = settings.iops(mirrors.each_ref().map(|(_, volume)| volume), "--rw commit --depth 1");
-    iops_ratio("protected drives: commits ÷ baseline, depth 1", &new, &old, Goal::AtLeast(1.0));
+    iops_ratio("protected drives: commits ÷ baseline, depth 1", &new, &old, Goal::AtLeast(0.95));
 }

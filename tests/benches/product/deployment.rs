@@ -33,13 +33,13 @@ pub(crate) enum Threads {
 
 /// Returns the body of the `[cores]` table for unpinned cores that never poll, followed by buffer pools that are small
 /// enough for many cores.
-pub(crate) fn cores(build: &Build, count: usize, threads: Threads) -> String {
-    let table = format!("count = {count}\npin = false\nspin_us = 0\n");
-    let fixed = format!("{table}threads = {count}\n");
-    // A build that lacks the setting always runs a thread per core.
-    let is_fixed = threads == Threads::PerCore && build.accepts(&format!("[cores]\n{fixed}"));
-    let table = if is_fixed { fixed } else { table };
-    table + "[buffers]\nblocks = 256\ncapsules = 128\nslices = 32"
+pub(crate) fn cores(count: usize, threads: Threads) -> String {
+    let threads = match threads {
+        Threads::Varying => String::new(),
+        Threads::PerCore => format!("threads = {count}\n"),
+    };
+    let buffers = "[buffers]\nblocks = 256\ncapsules = 128\nslices = 32";
+    format!("count = {count}\npin = false\nspin_us = 0\n{threads}{buffers}")
 }
 
 /// The volumes of a deployment.
@@ -144,7 +144,7 @@ impl Deployment {
 
     fn one_node(build: &Build, shape: Shape, volumes: usize, size: &str) -> io::Result<Self> {
         let devices = create_devices(shape.devices)?;
-        let cores = cores(build, shape.cores, shape.threads);
+        let cores = cores(shape.cores, shape.threads);
         let server = Server::start_cluster(build, &cores, NO_GRAY_FAILURE_DETECTION);
         server.add_devices(&devices);
         let volumes = (0..volumes).map(|index| server.create_mirror(&format!("db{index}"), size)).collect();
@@ -156,7 +156,7 @@ impl Deployment {
         let paths = Vec::from_iter(devices.iter().map(|device| build.format(device.path(), "")));
         let tables = [&paths[..shape.devices], &paths[shape.devices..]]
             .map(|paths| format!("{NO_GRAY_FAILURE_DETECTION}{}", pools(1, paths)));
-        let pair = Pair::start(build, &cores(build, shape.cores, shape.threads), tables, size);
+        let pair = Pair::start(build, &cores(shape.cores, shape.threads), tables, size);
         Ok(Self { shape, servers: vec![pair.primary, pair.secondary], volumes: vec![pair.volume], devices })
     }
 

@@ -28,6 +28,8 @@ const CORES: &str = "count = 1\npin = false\nspin_us = 0";
 const VOLUME_MIB: u64 = 64;
 /// The devices are sparse. Their size determines that of the journal, and so how rare checkpoints are.
 const DEVICE_MIB: u64 = 256 << 10;
+/// The instructions of any request, as a ratio to the baseline's.
+const RATIO_GOAL: Goal = Goal::AtMost(1.03);
 
 /// Where the two replicas of each volume are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,34 +88,32 @@ struct Case {
     name: &'static str,
     subject: Subject,
     load: Load,
-    /// The largest acceptable ratio to the baseline.
-    goal: f64,
 }
 
-const fn case(name: &'static str, subject: Subject, load: Load, goal: f64) -> Case {
-    Case { name, subject, load, goal }
+const fn case(name: &'static str, subject: Subject, load: Load) -> Case {
+    Case { name, subject, load }
 }
 
 const LOCAL: &[Case] = &[
-    case("local write, depth 1", Subject::Plain, Load::writes(1), 0.78),
-    case("local write, depth 128", Subject::Plain, Load::writes(128), 0.8),
-    case("local read, depth 1", Subject::Plain, Load::reads(1), 1.03),
-    case("local read, depth 128", Subject::Plain, Load::reads(128), 1.03),
-    case("local write of 128 KiB, depth 8", Subject::Plain, Load { kib: 128, ..Load::writes(8) }, 1.03),
-    case("local write with a snapshot, depth 128", Subject::WithSnapshot, Load::writes(128), 0.9),
-    case("local write beside a competing volume, depth 128", Subject::Competing, Load::writes(128), 0.9),
-    case("encrypted write, depth 128", Subject::Encrypted, Load::writes(128), 1.03),
+    case("local write, depth 1", Subject::Plain, Load::writes(1)),
+    case("local write, depth 128", Subject::Plain, Load::writes(128)),
+    case("local read, depth 1", Subject::Plain, Load::reads(1)),
+    case("local read, depth 128", Subject::Plain, Load::reads(128)),
+    case("local write of 128 KiB, depth 8", Subject::Plain, Load { kib: 128, ..Load::writes(8) }),
+    case("local write with a snapshot, depth 128", Subject::WithSnapshot, Load::writes(128)),
+    case("local write beside a competing volume, depth 128", Subject::Competing, Load::writes(128)),
+    case("encrypted write, depth 128", Subject::Encrypted, Load::writes(128)),
 ];
 
 const LOCAL_WITH_CACHES: &[Case] = &[
-    case("write with volatile caches, depth 1", Subject::Plain, Load::writes(1), 1.03),
-    case("write with volatile caches, depth 128", Subject::Plain, Load::writes(128), 1.03),
+    case("write with volatile caches, depth 1", Subject::Plain, Load::writes(1)),
+    case("write with volatile caches, depth 128", Subject::Plain, Load::writes(128)),
 ];
 
 const TWO_NODES: &[Case] = &[
-    case("write to two nodes, depth 1", Subject::Plain, Load::writes(1), 0.89),
-    case("write to two nodes, depth 128", Subject::Plain, Load::writes(128), 0.89),
-    case("read on two nodes, depth 128", Subject::Plain, Load::reads(128), 1.03),
+    case("write to two nodes, depth 1", Subject::Plain, Load::writes(1)),
+    case("write to two nodes, depth 128", Subject::Plain, Load::writes(128)),
+    case("read on two nodes, depth 128", Subject::Plain, Load::reads(128)),
 ];
 
 /// A copy of a build whose `ashlard` runs under callgrind.
@@ -313,7 +313,7 @@ fn compare(settings: &Settings, placement: Placement, cases: &[Case]) -> io::Res
     for ((case, count), baseline_count) in cases.iter().zip(counts).zip(baseline_counts) {
         let figure = format!("{}: instructions ÷ baseline", case.name);
         let details = format!("{count:.0} ÷ {baseline_count:.0}");
-        row(&figure, count / baseline_count, Goal::AtMost(case.goal), &details);
+        row(&figure, count / baseline_count, RATIO_GOAL, &details);
     }
     Ok(())
 }

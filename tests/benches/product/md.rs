@@ -77,7 +77,7 @@ fn run_guest(kernel: Kernel) -> Result<Report, GuestError> {
 
 /// Runs the script of a report on the newest kernel, with `threads` data cores.
 fn run_report(settings: &Settings, name: &str, script: &str, threads: usize) -> Result<Report, GuestError> {
-    let tables = |mode| format!("[cores]\n{}", cores(&Build::current(), threads, mode));
+    let tables = |mode| format!("[cores]\n{}", cores(threads, mode));
     let guest = guest(newest_kernel(settings), name)?
         // Gives each controller a block device of its own.
         .kernel_parameter("nvme_core.multipath=N")

@@ -61,7 +61,7 @@ fn node_faults(settings: &Settings, network: &Network, builds: &[Build; 2]) {
             });
             let figure = format!("pause when the {victim:?} is {fault:?} ÷ baseline").to_lowercase();
             let details = format!("{:.2} ÷ {:.2} s", current.median(), baseline.median());
-            ratio(&figure, &current.ratios_to(&baseline), Goal::AtMost(1.0), &details);
+            ratio(&figure, &current.ratios_to(&baseline), Goal::AtMost(1.1), &details);
         }
     }
 }

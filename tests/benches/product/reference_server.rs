@@ -17,30 +17,26 @@ use crate::report::{Goal, row, time_ratio};
 pub(crate) const CORES: usize = 48;
 const DEVICES: usize = 8;
 const DEVICE_IOPS: f64 = 730_000.0;
+/// CPU time, as a ratio to the baseline's.
+const CPU_TIME_GOAL: Goal = Goal::AtMost(1.05);
 
 /// Long enough that connecting thousands of queue entries is a small part of it.
 const ONE_VOLUME_PEAK: Load = Load { queues: 32, depth: 128, time_factor: 2 };
 const HUNDRED_VOLUMES_PEAK: Load = Load { queues: 1, depth: 128, time_factor: 4 };
 
-/// A saturating load, with its goals as ratios to the baseline.
+/// A saturating load.
 struct Peak {
     name: &'static str,
     volumes: Volumes,
     devices: usize,
-    busiest_thread_max: f64,
 }
 
 const PEAKS: [Peak; 5] = [
-    Peak { name: "local, 8 devices", volumes: Volumes::Local, devices: DEVICES, busiest_thread_max: 0.37 },
-    Peak {
-        name: "two nodes, 8 devices",
-        volumes: Volumes::TwoNodes,
-        devices: DEVICES,
-        busiest_thread_max: 0.5,
-    },
-    Peak { name: "local, 2 devices", volumes: Volumes::Local, devices: 2, busiest_thread_max: 0.37 },
-    Peak { name: "two nodes, 2 devices", volumes: Volumes::TwoNodes, devices: 2, busiest_thread_max: 0.5 },
-    Peak { name: "100 volumes", volumes: Volumes::Hundred, devices: DEVICES, busiest_thread_max: 1.05 },
+    Peak { name: "local, 8 devices", volumes: Volumes::Local, devices: DEVICES },
+    Peak { name: "two nodes, 8 devices", volumes: Volumes::TwoNodes, devices: DEVICES },
+    Peak { name: "local, 2 devices", volumes: Volumes::Local, devices: 2 },
+    Peak { name: "two nodes, 2 devices", volumes: Volumes::TwoNodes, devices: 2 },
+    Peak { name: "100 volumes", volumes: Volumes::Hundred, devices: DEVICES },
 ];
 
 /// The goals for one host queue.
@@ -49,27 +45,13 @@ struct OneQueue {
     volumes: Volumes,
     /// Per write at depth 1.
     sleeps_max: f64,
-    /// CPU time ÷ the baseline's, at depth 16.
-    cpu_time_max: f64,
     /// Per write at depth 128.
     device_writes_max: f64,
 }
 
 const ONE_QUEUE: [OneQueue; 2] = [
-    OneQueue {
-        name: "local",
-        volumes: Volumes::Local,
-        sleeps_max: 3.0,
-        cpu_time_max: 0.75,
-        device_writes_max: 2.8,
-    },
-    OneQueue {
-        name: "two nodes",
-        volumes: Volumes::TwoNodes,
-        sleeps_max: 6.0,
-        cpu_time_max: 1.0,
-        device_writes_max: 3.3,
-    },
+    OneQueue { name: "local", volumes: Volumes::Local, sleeps_max: 3.0, device_writes_max: 2.8 },
+    OneQueue { name: "two nodes", volumes: Volumes::TwoNodes, sleeps_max: 6.0, device_writes_max: 3.3 },
 ];
 
 /// Returns the rate that the busiest thread or the drives would allow.
@@ -85,14 +67,13 @@ fn measure_peak(settings: &Settings, name: &str, peak: &Peak) -> io::Result<()> 
     let shape =
         Shape { volumes: peak.volumes, cores: CORES, devices: peak.devices, threads: Threads::PerCore };
     let (load, all_threads_goal) = match peak.volumes {
-        Volumes::Local | Volumes::TwoNodes => (ONE_VOLUME_PEAK, Goal::AtMost(1.15)),
+        Volumes::Local | Volumes::TwoNodes => (ONE_VOLUME_PEAK, CPU_TIME_GOAL),
         Volumes::Hundred => (HUNDRED_VOLUMES_PEAK, Goal::None),
     };
     let costs = Comparison::start(settings, shape)?.measure(load);
 
     let [old, new] = costs.samples(|cost| cost.busiest_us);
-    let goal = Goal::AtMost(peak.busiest_thread_max);
-    time_ratio(&format!("{name}: CPU time of the busiest thread ÷ baseline"), &new, &old, goal);
+    time_ratio(&format!("{name}: CPU time of the busiest thread ÷ baseline"), &new, &old, CPU_TIME_GOAL);
     let [old, new] = costs.samples(|cost| cost.cpu_us);
     time_ratio(&format!("{name}: CPU time of all threads ÷ baseline"), &new, &old, all_threads_goal);
     let [old, new] = costs.samples(|cost| (estimated_iops(cost, peak) / 1e3).round());
@@ -106,8 +87,8 @@ fn measure_one_queue(settings: &Settings, name: &str, goals: &OneQueue) -> io::R
     let comparison = Comparison::start(settings, shape)?;
     for (depth, cpu_time_goal, sleeps_goal, device_writes_goal) in [
         (1, Goal::None, Goal::AtMost(goals.sleeps_max), Goal::None),
-        (16, Goal::AtMost(goals.cpu_time_max), Goal::None, Goal::None),
-        (128, Goal::AtMost(1.4), Goal::None, Goal::AtMost(goals.device_writes_max)),
+        (16, CPU_TIME_GOAL, Goal::None, Goal::None),
+        (128, CPU_TIME_GOAL, Goal::None, Goal::AtMost(goals.device_writes_max)),
     ] {
         let costs = comparison.measure(Load::one_queue(depth));
         let [old, new] = costs.samples(|cost| cost.cpu_us);

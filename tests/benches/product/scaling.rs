@@ -125,8 +125,7 @@ fn measure_pool(settings: &Settings, count: usize) -> io::Result<[Point; WORKLOA
     let throttle = Throttle::new()?;
     let devices = create_sized_devices(count, DEVICE_MIB)?;
     let build = Build::current();
-    let server =
-        Server::start_cluster(&build, &cores(&build, CORES, Threads::Varying), NO_GRAY_FAILURE_DETECTION);
+    let server = Server::start_cluster(&build, &cores(CORES, Threads::Varying), NO_GRAY_FAILURE_DETECTION);
     succeed(server.cli("device add --timeout 120s --pool all").args(&devices));
     let mut volumes = Vec::new();
     for index in 0..SMALL_VOLUMES {

@@ -19,8 +19,7 @@ pub(crate) fn list(pid: u32) -> Vec<Thread> {
     for entry in fs::read_dir(format!("/proc/{pid}/task")).expect("list threads").flatten() {
         let Ok(name) = fs::read_to_string(entry.path().join("comm")) else { continue };
         let id = entry.file_name().to_string_lossy().parse().expect("thread ID is a number");
-        // The second name is the baseline's.
-        threads.push(Thread { id, is_data_thread: name.starts_with("data-") || name.starts_with("core-") });
+        threads.push(Thread { id, is_data_thread: name.starts_with("data-") });
     }
     threads
 }

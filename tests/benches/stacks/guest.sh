@@ -16,7 +16,7 @@ create_devices() {
     done
 }
 
-# The daemon must run as many data threads as THREADS says. The second name is the baseline's.
+# The daemon must run as many data threads as THREADS says.
 check_threads() {
-    equal "data threads" "$(cat /proc/"$node"/task/*/comm | grep -cE '^(data|core)-')" "$THREADS"
+    equal "data threads" "$(cat /proc/"$node"/task/*/comm | grep -c '^data-')" "$THREADS"
 }
