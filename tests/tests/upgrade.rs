@@ -1,4 +1,5 @@
-//! Rolling upgrades, with a rollback and under verified I/O. The newer side is this version with
+//! Rolling upgrades, with a rollback and under verified I/O. The older side is the last release, whose CLI
+//! also drives the cluster and is its host, because clients are upgraded last. The newer side is this version with
 //! `tests/data/next-version.patch`.
 
 use std::fs;
@@ -8,16 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use ashlar_tests::built;
-use ashlar_tests::cluster::Cluster;
+use ashlar_tests::cluster::{Cluster, NAMES, configuration_with, device};
 use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::node::{Node, NodeError};
+use ashlar_tests::ports::free_ports;
 use serde_json::Value;
 
 const VOLUME: &str = "db";
 
 /// Forms a cluster of three nodes, and creates a volume with a replica on each.
-fn cluster() -> Cluster {
-    let cluster = Cluster::start(3);
+fn cluster(version: &Version) -> Cluster {
+    let cluster = Cluster::form(NAMES[..3].iter().map(|name| version.start_node(name)).collect());
     cluster.run(&["volume", "create", VOLUME, "--size", "64m", "--replicas", "3", "--allow-any-host"]);
     cluster.wait_until_healthy(VOLUME);
     cluster
@@ -92,16 +94,25 @@ struct Version {
 }
 
 impl Version {
-    fn current() -> Self {
-        let [daemon, cli] = ["ashlard", "ashlar"].map(|name| built::binary(name).expect("build binary"));
-        Self { daemon, cli }
+    /// Runs a script that builds a version, and prints its directory.
+    fn build(script: &str, options: &[&str]) -> Self {
+        let mut build = Command::new(repository().join("ops/scripts").join(script));
+        built::remove_package_variables(&mut build);
+        let directory = PathBuf::from(succeed(build.args(options)).trim_end());
+        Self { daemon: directory.join("ashlard"), cli: directory.join("ashlar") }
     }
 
-    fn next() -> Self {
-        let mut build = Command::new(repository().join("ops/scripts/build-next-version"));
-        built::remove_package_variables(&mut build);
-        let directory = PathBuf::from(succeed(&mut build).trim_end());
-        Self { daemon: directory.join("ashlard"), cli: directory.join("ashlar") }
+    /// Formats a device and starts a node. Its CLI stays that of this version when its daemon is replaced.
+    fn start_node(&self, name: &str) -> Node {
+        let ports = free_ports(2).expect("reserve ports");
+        let node = Node::start_binary(self.daemon.clone(), &ports[..1], |directory| {
+            let device = device(directory);
+            succeed(Command::new(&self.cli).args(["device", "format", "--create", "1g"]).arg(&device));
+            configuration_with(directory, name, ports[0], ports[1], &device.display().to_string())
+        });
+        let mut node = node.expect("start process");
+        node.set_cli(&self.cli);
+        node
     }
 
     /// Builds a command for a node from a line whose arguments contain no spaces.
@@ -126,15 +137,15 @@ fn patch_of_the_next_version_applies() {
 }
 
 #[test]
-#[ignore = "make test-long: builds another version, and restarts nodes under I/O"]
+#[ignore = "make test-long: builds two other versions, and restarts nodes under I/O"]
 fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
-    let old = Version::current();
-    let new = Version::next();
-    let mut cluster = cluster();
+    let old = Version::build("build-baseline", &["--quick"]);
+    let new = Version::build("build-next-version", &[]);
+    let mut cluster = cluster(&old);
     run(&cluster, "io verify --volume db --length 16m --yes");
     let before = cluster.read(VOLUME);
     cluster.snapshot("before", &[VOLUME]);
-    with_verified_io(&mut cluster, |cluster| {
+    with_verified_io(&mut cluster, &old, |cluster| {
         roll(cluster, &new.daemon, "first", |cluster| new_features_are_refused(cluster, &new));
         roll(cluster, &old.daemon, "back", |_| {});
         roll(cluster, &new.daemon, "again", |_| {});
@@ -199,8 +210,8 @@ fn old_version_is_refused(cluster: &mut Cluster, old: &Version, new: &Version) {
     assert_no_divergence(cluster);
 }
 
-/// Runs `steps` while a host writes and verifies the volume.
-fn with_verified_io(cluster: &mut Cluster, steps: impl FnOnce(&mut Cluster)) {
+/// Runs `steps` while a host with the CLI of `version` writes and verifies the volume.
+fn with_verified_io(cluster: &mut Cluster, version: &Version, steps: impl FnOnce(&mut Cluster)) {
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state").display().to_string();
     let verify = ["io", "verify", "--state", &state, "-o", "json", "--order", "random", "--size", "16k"];
@@ -209,7 +220,7 @@ fn with_verified_io(cluster: &mut Cluster, steps: impl FnOnce(&mut Cluster)) {
         response["addresses"].as_array().expect("value is an array").iter().filter_map(Value::as_str);
     let addresses = Vec::from_iter(addresses).join(",");
     let subsystem = response["subsystem_nqn"].as_str();
-    let mut host = ashlar_tests::command::ashlar();
+    let mut host = Command::new(&version.cli);
     host.args(verify).args(["--time", "10s", "--address", &addresses]);
     host.args(["--subsystem", subsystem.expect("field is set")]);
     let stop = AtomicBool::new(false);
