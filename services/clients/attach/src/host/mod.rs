@@ -1,6 +1,6 @@
 //! The interface to the host operating system: NVMe controllers, block devices and mounts.
 
-#[cfg(any(test, feature = "fake"))]
+// For tests, also of other crates. A feature for it would make Cargo build the CLI in two variants.
 pub mod fake;
 mod linux;
 mod mountinfo;
