@@ -38,12 +38,7 @@ pub fn binary(name: &str) -> Result<PathBuf, BuildError> {
         return Ok(PathBuf::from(directory).join(name));
     }
     let what = format!("binary {name}");
-    // Select the same targets as the caller's build (`run-tests` or `bench`). Otherwise Cargo resolves different
-    // features and recompiles the dependencies.
-    let arguments: &[&str] =
-        if cfg!(debug_assertions) { &["build", "--bins", "--tests"] } else { &["build", "--bins"] };
-    let filter = |artifact: &Artifact| artifact.target == name && !artifact.is_test;
-    let mut found = executables(arguments, &what, filter)?;
+    let mut found = executables(&["build", "--bin", name], &what, |artifact| artifact.target == name)?;
     found.pop().ok_or(BuildError::Missing { what })
 }
 
