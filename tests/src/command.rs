@@ -11,7 +11,9 @@ use crate::built;
 /// Timeout for polled conditions; generous, to tolerate a loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A poll often runs a command, so a wait polls less often the longer it has lasted.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
 /// Returns a command for the `ashlar` binary.
 ///
@@ -43,6 +45,6 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(started.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}");
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep((started.elapsed() / 2).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
