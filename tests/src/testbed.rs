@@ -50,16 +50,6 @@ impl Build {
         (directory, files)
     }
 
-    /// Returns whether the daemon accepts a configuration. An older build rejects settings that it does not know.
-    #[must_use]
-    pub fn accepts(&self, configuration: &str) -> bool {
-        let file = tempfile::NamedTempFile::new().expect("create file");
-        std::fs::write(file.path(), configuration).expect("write configuration");
-        let mut check = Command::new(self.0.join("ashlard"));
-        check.arg("--check").arg("--config").arg(file.path());
-        check.output().expect("run ashlard").status.success()
-    }
-
     fn cli(&self, arguments: &str) -> Command {
         let mut command = Command::new(self.0.join("ashlar"));
         command.args(arguments.split_whitespace());
