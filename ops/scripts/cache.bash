@@ -18,6 +18,8 @@ cache_entry() {
         flock 9
         [ ! -e "$cached" ] || exit 0
         echo "${0##*/}: fetching $cached"
+        # Left by a caller that was killed.
+        rm -rf "$cached".part.*
         work=$(mktemp -d "$cached.part.XXXXXX")
         trap 'rm -rf "$work"' EXIT
         "$2"
