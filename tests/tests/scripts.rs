@@ -360,6 +360,14 @@ echo \"the fourth line of the old script\"
     }
 
     #[test]
+    fn executable_without_a_known_interpreter_is_refused() {
+        let checkout = Checkout::new();
+        checkout.write("new", "\u{feff}#!/bin/bash\necho $1\n");
+        succeed(checkout.command("chmod").args(["+x", "new"]));
+        checkout.assert_fails_with(&["new: executable of an unknown language"]);
+    }
+
+    #[test]
     fn first_file_of_a_language_without_a_linter_names_the_tools_to_add() {
         for (path, text, tool) in [
             ("new.py", "", "ruff"),
