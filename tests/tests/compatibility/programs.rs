@@ -9,7 +9,7 @@ use ashlar_client::exit::Exit;
 use ashlar_tests::built;
 use ashlar_tests::command::succeed;
 
-/// Options that all subcommands inherit. They are listed only for the program.
+/// Options that all subcommands inherit. They are listed only for the program, and count as gone if one lacks them.
 const GLOBAL_OPTIONS: [&str; 3] = ["--help", "--output", "--project"];
 
 /// The documented aliases of verbs, which the help of a group omits.
@@ -60,6 +60,8 @@ fn entries(help: &str) -> Vec<Entry> {
 struct Listing<'a> {
     binary: PathBuf,
     lines: &'a mut BTreeSet<String>,
+    /// The global options that some subcommand lacks.
+    uninherited: BTreeSet<&'static str>,
 }
 
 impl Listing<'_> {
@@ -78,7 +80,10 @@ impl Listing<'_> {
     fn add_command(&mut self, command: &str) {
         self.lines.insert(command.to_owned());
         let mut position = 0;
-        for entry in entries(&succeed(&mut self.help(command))) {
+        let entries = entries(&succeed(&mut self.help(command)));
+        let has_option = |option: &str| entries.iter().any(|entry| entry.syntax.contains(option));
+        self.uninherited.extend(GLOBAL_OPTIONS.into_iter().filter(|option| !has_option(option)));
+        for entry in entries {
             if entry.is_command {
                 self.add_subcommand(command, &entry.syntax);
             } else if entry.syntax.starts_with('-') {
@@ -152,7 +157,11 @@ pub(super) fn command_lines() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for program in ["ashlar", "ashlard", "ashlar-csi"] {
         let binary = built::binary(program).expect("build binary");
-        Listing { binary, lines: &mut lines }.add_command(program);
+        let mut listing = Listing { binary, lines: &mut lines, uninherited: BTreeSet::new() };
+        listing.add_command(program);
+        for option in listing.uninherited {
+            lines.remove(&format!("{program} {option}"));
+        }
     }
     lines
 }
