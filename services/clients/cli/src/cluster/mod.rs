@@ -112,7 +112,8 @@ fn finalize_upgrade(node: &ApiArgs) -> Outcome {
         ClusterServiceClient::new(channel).finalize_upgrade(FinalizeUpgradeRequest {}).await
     })?;
     let level = response.get_ref().feature_level;
-    let summary = format!("upgrade finalized at feature level {level}; older versions can no longer join");
+    let summary =
+        format!("upgrade finalized at feature level {level}; versions without that level cannot join");
     output::print_updated(response.get_ref(), &summary)
 }
 
