@@ -9,7 +9,7 @@ use ashlar_client::exit::Exit;
 use ashlar_tests::built;
 use ashlar_tests::command::succeed;
 
-/// Options that all subcommands inherit. They are listed only for the program, and count as gone if one lacks them.
+/// Options that the CLI's subcommands inherit. They are listed only once, and count as gone if one lacks them.
 const GLOBAL_OPTIONS: [&str; 3] = ["--help", "--output", "--project"];
 
 /// The documented aliases of verbs, which the help of a group omits.
@@ -82,7 +82,9 @@ impl Listing<'_> {
         let mut position = 0;
         let entries = entries(&succeed(&mut self.help(command)));
         let has_option = |option: &str| entries.iter().any(|entry| entry.syntax.contains(option));
-        self.uninherited.extend(GLOBAL_OPTIONS.into_iter().filter(|option| !has_option(option)));
+        if command.starts_with("ashlar ") {
+            self.uninherited.extend(GLOBAL_OPTIONS.into_iter().filter(|option| !has_option(option)));
+        }
         for entry in entries {
             if entry.is_command {
                 self.add_subcommand(command, &entry.syntax);
