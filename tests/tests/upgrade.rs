@@ -1,6 +1,5 @@
 //! Rolling upgrades, with a rollback and under verified I/O. The older side is the last release, whose CLI
-//! also drives the cluster and is its host, because clients are upgraded last. The newer side is this version with
-//! `tests/data/next-version.patch`.
+//! also drives the cluster and is its host, because clients are upgraded last. The newer side is this version.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -94,11 +93,16 @@ struct Version {
 }
 
 impl Version {
-    /// Runs a script that builds a version, and prints its directory.
-    fn build(script: &str, options: &[&str]) -> Self {
-        let mut build = Command::new(repository().join("ops/scripts").join(script));
+    fn current() -> Self {
+        let program = |name| built::binary(name).expect("build program");
+        Self { daemon: program("ashlard"), cli: program("ashlar") }
+    }
+
+    /// Builds the last release.
+    fn baseline() -> Self {
+        let mut build = Command::new(repository().join("ops/scripts/build-baseline"));
         built::remove_package_variables(&mut build);
-        let directory = PathBuf::from(succeed(build.args(options)).trim_end());
+        let directory = PathBuf::from(succeed(build.arg("--quick")).trim_end());
         Self { daemon: directory.join("ashlard"), cli: directory.join("ashlar") }
     }
 
@@ -130,23 +134,16 @@ impl Version {
 }
 
 #[test]
-fn patch_of_the_next_version_applies() {
-    let mut check = Command::new("patch");
-    check.args(["--dry-run", "--strip", "1", "--input", "tests/data/next-version.patch"]);
-    succeed(check.current_dir(repository()));
-}
-
-#[test]
-#[ignore = "make test-long: builds two other versions, and restarts nodes under I/O"]
+#[ignore = "make test-long: builds the last release, and restarts nodes under I/O"]
 fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
-    let old = Version::build("build-baseline", &["--quick"]);
-    let new = Version::build("build-next-version", &[]);
+    let old = Version::baseline();
+    let new = Version::current();
     let mut cluster = cluster(&old);
     run(&cluster, "io verify --volume db --length 16m --yes");
     let before = cluster.read(VOLUME);
     cluster.snapshot("before", &[VOLUME]);
     with_verified_io(&mut cluster, &old, |cluster| {
-        roll(cluster, &new.daemon, "first", |cluster| new_features_are_refused(cluster, &new));
+        roll(cluster, &new.daemon, "first", |cluster| finalization_is_refused(cluster, &new));
         roll(cluster, &old.daemon, "back", |_| {});
         roll(cluster, &new.daemon, "again", |_| {});
         finalize(cluster, &new);
@@ -176,24 +173,15 @@ fn roll(cluster: &mut Cluster, program: &Path, name: &str, check: impl Fn(&Clust
 }
 
 /// The first node runs the new version, and the last one does not.
-fn new_features_are_refused(cluster: &Cluster, new: &Version) {
-    let upgraded = &cluster.nodes[0];
-    new.expect_refusal(upgraded, "volume set db --announcement 7", "finalize-upgrade");
-    new.expect_refusal(upgraded, "volume create other --size 16m --announcement 7", "finalize-upgrade");
-    new.expect_refusal(upgraded, "cluster finalize-upgrade", "upgrade it");
-    new.expect_refusal(&cluster.nodes[2], "volume set db --announcement 7", "cannot be changed");
+fn finalization_is_refused(cluster: &Cluster, new: &Version) {
+    new.expect_refusal(&cluster.nodes[0], "cluster finalize-upgrade", "upgrade it");
 }
 
-/// Finalizes the upgrade, and uses the new setting, which makes the primary send the new message.
 fn finalize(cluster: &Cluster, new: &Version) {
     let level = || status(cluster)["feature_level"].as_u64().expect("cluster has a level");
     let old_level = level();
-    new.expect_refusal(&cluster.nodes[0], "volume set db --announcement 7", "finalize-upgrade");
     succeed(&mut new.command(&cluster.nodes[0], "cluster finalize-upgrade"));
     assert_eq!(level(), old_level + 1);
-    succeed(&mut new.command(&cluster.nodes[0], "volume set db --announcement 7"));
-    let has_message = |node: &&Node| node.log().contains("received announcement value=7");
-    wait_until("both secondaries get the message", || cluster.nodes.iter().filter(has_message).count() == 2);
 }
 
 /// A rollback after the finalization names the remedy, and costs nothing.

@@ -13,7 +13,7 @@ use ashlar_control::recovery::Revision;
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{Outcome, Rejection, State, request_id};
-use ashlar_control::{Command, Entry};
+use ashlar_control::{Command, Entry, FeatureLevel};
 use ashlar_proto::control::v1::ProposeRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
@@ -240,6 +240,11 @@ impl ControlPlane {
         project: Option<&str>,
         command: Command,
     ) -> Result<Result<Outcome, Rejection>, Status> {
+        let needed = command.feature_level();
+        if needed > FeatureLevel::OLDEST && needed > self.read(|state| state.feature_level).await? {
+            let remedy = "this needs the upgrade to be finished; run `ashlar cluster finalize-upgrade`";
+            return Err(Reason::NotUpgraded.status(remedy));
+        }
         let request = (!command.is_idempotent()).then(|| request_id(project, Uuid::new_v4()));
         let entry = Entry { now_ms: now_ms(), request, command };
         let encoded = encode_proposal(&entry).map_err(|error| raft_error_status(error.into()))?;

@@ -87,6 +87,18 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns the lowest feature level at which every member can decode the command. It must not be proposed below
+    /// that level: a rejection by the state machine would come too late, because an older member halts when it
+    /// decodes the entry.
+    pub fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Batch { commands } => {
+                commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
+            }
+            _ => FeatureLevel::OLDEST,
+        }
+    }
+
     /// Returns whether a second application has no effect or is rejected, so the command needs no deduplication
     /// (CONTROL C9). All commands that nodes issue automatically are idempotent; otherwise a burst of failures could
     /// displace the results of operators' requests.

@@ -21,8 +21,11 @@ impl FeatureLevel {
     /// The lowest level that this version supports.
     pub const OLDEST: Self = Self(15);
 
+    /// The level that 0.7 adds.
+    pub const V0_7: Self = Self(16);
+
     /// The highest level that this version supports, and that of a new cluster.
-    pub const NEWEST: Self = Self(15);
+    pub const NEWEST: Self = Self::V0_7;
 
     /// Checks that this version supports the level.
     ///

@@ -71,6 +71,24 @@ fn golden_log_covers_all_commands_and_round_trips() {
     assert_eq!(missing, BTreeSet::new());
 }
 
+/// An entry that 0.6 cannot decode must say so, or it would be proposed before the upgrade is finalized.
+#[test]
+fn entries_need_no_later_level_than_that_of_their_log() {
+    for level in (FeatureLevel::OLDEST.0..=FeatureLevel::NEWEST.0).map(FeatureLevel) {
+        for line in read(&format!("level-{level}.log")).lines() {
+            let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
+            assert!(entry.command.feature_level() <= level, "{line}");
+        }
+    }
+    let old = log(FeatureLevel::OLDEST).concat();
+    for prefix in command_prefixes().into_iter().filter(|prefix| !old.contains(prefix)) {
+        for line in log(FeatureLevel::NEWEST).into_iter().filter(|line| line.contains(&prefix)) {
+            let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
+            assert!(entry.command.feature_level() > FeatureLevel::OLDEST, "{line}");
+        }
+    }
+}
+
 #[test]
 fn golden_log_produces_golden_state() {
     for level in FeatureLevel::OLDEST.0..=FeatureLevel::NEWEST.0 {
