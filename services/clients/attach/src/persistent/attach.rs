@@ -17,7 +17,7 @@ use super::{
     Attacher, Cluster, Endpoint, Lifetime, MountRecord, Record, resource_name, volume_id, with_hint,
 };
 use crate::filesystem::{self, FormatAction, FormatProgress, Recorded, UNKNOWN_CONTENT};
-use crate::host::{Disk, Host};
+use crate::host::{Disk, Host, MountPointKind};
 use crate::mounts::{self, find_mount};
 use crate::{SHORT_TIMEOUT, io_error, paths, run};
 
@@ -111,6 +111,39 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
     /// Attaches a volume, or completes an earlier attempt.
     pub async fn attach(&self, request: &AttachRequest) -> Result<Attached, Status> {
         let _commands = self.store.lock_commands()?;
+        // Programs may start although this command fails or is killed, and must not write to the root disk then.
+        self.protect_bare_directory(request).await;
+        let status = match Box::pin(self.try_attach(request)).await {
+            Ok(attached) => return Ok(attached),
+            Err(status) => status,
+        };
+        // The removal of an earlier attachment may have lifted the protection.
+        Err(match self.protect_bare_directory(request).await {
+            Some(directory) => {
+                let directory = directory.display();
+                with_hint(&status, &format!("{directory} stays write protected; `chattr -i` undoes that"))
+            }
+            None => status,
+        })
+    }
+
+    /// Creates and protects the mount point, unless it has files or a mount. Returns it if that has worked.
+    async fn protect_bare_directory(&self, request: &AttachRequest) -> Option<PathBuf> {
+        let directory = self.resolve_directory(request.mount.as_deref()?).ok()?;
+        if find_mount(&mounts::list(&self.host).ok()?, &directory).is_some() {
+            return None;
+        }
+        match fs::read_dir(&directory).map(|mut entries| entries.next()) {
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.host.create_mount_point(&directory, MountPointKind::Directory).ok()?;
+            }
+            Ok(Some(_)) | Err(_) => return None,
+        }
+        self.protect_mount_point(&directory).await.is_none().then_some(directory)
+    }
+
+    async fn try_attach(&self, request: &AttachRequest) -> Result<Attached, Status> {
         let directory = self.check_host(request).await?;
         self.check_not_refused(&request.volume).await?;
         let api = self.select_api(&request.endpoint, &request.volume, &request.host_nqn).await?;

@@ -257,6 +257,20 @@ async fn interrupted_commands_are_completed_by_repeating_them() {
 }
 
 #[tokio::test]
+async fn failed_attach_protects_only_a_directory_without_files() {
+    let fixture = Fixture::new();
+    let directory = fixture.root.path().join("data");
+    fixture.set_outage(Some(Code::PermissionDenied));
+    let status = fixture.attach().await.expect_err("the cluster refuses");
+    assert!(status.message().contains("stays write protected"), "{status}");
+    assert!(fixture.fake.state().mount_points.contains(&directory));
+
+    fs::create_dir_all(directory.join("files")).expect("create directory");
+    let status = fixture.attach().await.expect_err("the cluster refuses");
+    assert!(!status.message().contains("write protected"), "{status}");
+}
+
+#[tokio::test]
 async fn attachment_until_reboot_is_given_up_after_a_reboot_or_a_revocation() {
     let mut fixture = Fixture::new();
     fixture.request.lifetime = Lifetime::UntilReboot;
