@@ -149,6 +149,9 @@ pub trait Platform: Clone + 'static {
         false
     }
 
+    /// Has every write to a device made durable, as if it had been locked without a volatile cache (PROTOCOL S30).
+    fn bypass_cache(&self, device: &mut DeviceOf<Self>);
+
     /// Returns a value that never recurs once the device may have lost its volatile write cache, not even in another
     /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R3).
     fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;

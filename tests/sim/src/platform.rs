@@ -268,6 +268,10 @@ impl Platform for SimPlatform {
         Ok(self.node.drives.borrow()[locked.index].device.disk_state())
     }
 
+    fn bypass_cache(&self, locked: &mut LockedDrive) {
+        locked.lock.bypass_cache();
+    }
+
     async fn cache_id(&self, locked: &LockedDrive) -> Option<String> {
         let drive = &self.node.drives.borrow()[locked.index];
         drive

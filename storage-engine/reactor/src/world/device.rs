@@ -59,6 +59,7 @@ pub enum ClaimError {
 #[derive(Debug, Clone)]
 pub struct FileDevice {
     pub(super) state: Arc<DeviceState>,
+    bypasses_cache: bool,
 }
 
 #[derive(Debug)]
@@ -153,6 +154,7 @@ impl FileDevice {
             None
         };
         Ok(Self {
+            bypasses_cache: false,
             state: Arc::new(DeviceState {
                 path: path.to_owned(),
                 file: Arc::new(file),
@@ -194,7 +196,17 @@ impl FileDevice {
 
     /// Returns the device's capabilities at the claim, and its size including what [`Self::refresh`] has found added.
     pub fn geometry(&self) -> DiskGeometry {
-        DiskGeometry { blocks: self.blocks(), ..self.state.geometry }
+        let mut geometry = DiskGeometry { blocks: self.blocks(), ..self.state.geometry };
+        if self.bypasses_cache {
+            geometry.volatile_cache = false;
+            geometry.fua = false;
+        }
+        geometry
+    }
+
+    /// Makes the disks that are opened from now on behave as if the cache had been turned on after the claim.
+    pub fn bypass_cache(&mut self) {
+        self.bypasses_cache = true;
     }
 
     #[inline]

@@ -35,6 +35,15 @@ pub struct DeviceLock {
     pub(super) writes_through: bool,
 }
 
+impl DeviceLock {
+    /// Makes the disks that are opened from now on behave as if the cache had been turned on after the locking.
+    pub fn bypass_cache(&mut self) {
+        self.geometry.volatile_cache = false;
+        self.geometry.fua = false;
+        self.writes_through = true;
+    }
+}
+
 /// A shared handle to a simulated device.
 #[derive(Clone)]
 pub struct Device {

@@ -218,7 +218,7 @@ impl<P: Platform> Discovery<P> {
         rules: &ClaimRules,
         deadline: Instant,
     ) -> Result<Device<P>, DeviceError> {
-        let handle = lock(&self.platform, path, deadline).await?;
+        let mut handle = lock(&self.platform, path, deadline).await?;
         let device = handle.clone();
         let rules = rules.clone();
         let claimed = self.platform.run_on(CoreId::FIRST, move |core| async move {
@@ -227,14 +227,19 @@ impl<P: Platform> Discovery<P> {
             Ok::<_, DeviceError>((claimed, disk.geometry().volatile_cache))
         });
         let (Claimed { superblock, unwritable }, is_volatile) = claimed.await??;
+        // The control plane may have been told that this process leaves nothing in the device's cache (PROTOCOL S30).
+        let uses_cache = is_volatile && !self.devices.was_durable(superblock.device);
+        if is_volatile && !uses_cache {
+            self.platform.bypass_cache(&mut handle);
+        }
         let cache_id =
-            if is_volatile { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
+            if uses_cache { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
         let drive = self.platform.drive_info(&handle).await;
         let mut device = Device {
             superblock,
             path: path.to_owned(),
             is_volatile,
-            uses_cache: is_volatile,
+            uses_cache,
             is_unprotected: false,
             polls_without_cache: 0,
             cache_id,

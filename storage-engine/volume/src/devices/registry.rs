@@ -45,7 +45,8 @@ pub(crate) struct Device<P: Platform> {
     pub(crate) path: PathBuf,
     /// Whether the drive has a volatile write cache now.
     pub(crate) is_volatile: bool,
-    /// Whether it had one when it was opened. Only then do its lanes leave writes in the cache (PROTOCOL S30).
+    /// Whether it had one each time that this process opened it. Only then do its lanes leave writes in the cache
+    /// (PROTOCOL S30).
     pub(crate) uses_cache: bool,
     /// Whether the drive has reported that its power-loss protection has failed.
     pub(crate) is_unprotected: bool,
@@ -121,6 +122,8 @@ pub struct Devices<P: Platform> {
     faults: RefCell<BTreeMap<DeviceId, String>>,
     /// The pools in which this process has had a device that can lose writes.
     caching_pools: RefCell<BTreeSet<PoolId>>,
+    /// The devices that this process has had without a volatile cache.
+    durable: RefCell<BTreeSet<DeviceId>>,
     changed: Notify,
     /// The replicas that stay closed when their device returns, until the control plane knows of them.
     interrupted: RefCell<BTreeSet<InterruptedReplica>>,
@@ -132,6 +135,7 @@ impl<P: Platform> Devices<P> {
             attached: RefCell::default(),
             faults: RefCell::default(),
             caching_pools: RefCell::default(),
+            durable: RefCell::default(),
             changed: Notify::new(),
             interrupted: RefCell::default(),
         }
@@ -165,6 +169,11 @@ impl<P: Platform> Devices<P> {
     /// Returns whether this process may ever have left writes in a volatile cache of `pool`.
     pub fn has_used_cache(&self, pool: PoolId) -> bool {
         self.caching_pools.borrow().contains(&pool)
+    }
+
+    /// Returns whether this process has ever had a device attached that could lose no writes.
+    pub(crate) fn was_durable(&self, device: DeviceId) -> bool {
+        self.durable.borrow().contains(&device)
     }
 
     /// Returns whether the power-loss protection of an attached device has failed.
@@ -285,6 +294,8 @@ impl<P: Platform> Devices<P> {
     fn note_cache_use(&self, device: &Device<P>) {
         if device.can_lose_writes() {
             self.caching_pools.borrow_mut().insert(device.pool());
+        } else {
+            self.durable.borrow_mut().insert(device.id());
         }
     }
 

@@ -172,6 +172,12 @@ impl Platform for NodePlatform {
         matches!(device, AnyDevice::File(file) if file.is_starved())
     }
 
+    fn bypass_cache(&self, device: &mut AnyDevice) {
+        if let AnyDevice::File(file) = device {
+            file.bypass_cache();
+        }
+    }
+
     async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
         let AnyDevice::File(file) = device.clone() else { return None };
         let identify = move || {
