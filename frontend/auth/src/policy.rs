@@ -132,6 +132,11 @@ impl SecurityPolicy {
         self.holders.get(host).is_none_or(|holder| holder.as_ref().is_some_and(|holder| holder.boot.id == id))
     }
 
+    /// Returns false if `host` is an attachment that a running copy has had pinned to another address.
+    pub fn admits_source(&self, host: &Nqn, peer: IpAddr) -> bool {
+        self.holders.get(host).and_then(Option::as_ref).is_none_or(|holder| holder.admits(peer))
+    }
+
     /// Returns whether `host` must use TLS.
     pub fn requires_tls(&self, host: &Nqn) -> bool {
         self.tls == Requirement::Required || !self.tls_keys(host).is_empty()

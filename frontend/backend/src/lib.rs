@@ -90,13 +90,15 @@ pub struct BackendInfo {
     pub volatile_cache: bool,
 }
 
-/// The origin of a host's flush.
+/// The origin of a host's command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sender {
     /// Identifies the host, and is the same on all its connections to all nodes.
     pub host: u128,
     /// Numbers the connection's controller within this process, from 1. Later controllers have higher numbers.
     pub controller: u64,
+    /// Number of this controller's failed flushes that are known to have reached the host.
+    pub failures_received: u32,
 }
 
 /// Per-core handle to block storage.
@@ -152,6 +154,17 @@ pub trait Backend: 'static {
     /// and that host has not been told yet.
     fn flush_for(&self, _sender: Sender) -> impl Future<Output = Result<(), BackendError>> {
         self.flush()
+    }
+
+    /// Notes that a host has no state from before `sender` connected, so that no earlier loss of writes concerns it.
+    fn record_reboot(&self, _sender: Sender) -> impl Future<Output = Result<(), BackendError>> {
+        async { Ok(()) }
+    }
+
+    /// Returns whether [`Sender::host`] could be told of a loss of writes. Otherwise its writes must be durable.
+    #[inline]
+    fn may_cache_writes_of(&self, _host: u128) -> bool {
+        true
     }
 
     /// Clears a range of any length, yielding to other tasks periodically if it is long.

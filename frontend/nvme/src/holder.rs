@@ -31,6 +31,9 @@ pub struct Holder {
     /// The second halves of the identifiers of former holders, oldest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     fenced: VecDeque<u64>,
+    /// The only address from which the boot may connect, for as long as a copy with its RAM is running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<IpAddr>,
 }
 
 /// What a boot is to the holder of an attachment.
@@ -66,7 +69,11 @@ impl HostId {
 impl Holder {
     /// Returns the first holder of an attachment.
     pub fn new(boot: Boot) -> Self {
-        Self { boot, fenced: VecDeque::new() }
+        Self { boot, fenced: VecDeque::new(), pinned: None }
+    }
+
+    pub fn admits(&self, source: IpAddr) -> bool {
+        self.pinned.is_none_or(|pinned| pinned == source.to_canonical())
     }
 
     pub fn role_of(&self, id: HostId) -> BootRole {
@@ -89,6 +96,7 @@ impl Holder {
         }
         self.fenced.push_back(halves(self.boot.id).1);
         self.boot = successor;
+        self.pinned = None;
     }
 }
 

@@ -222,6 +222,11 @@ pub(crate) fn attachment_id(host: &Nqn) -> Option<HostId> {
     uuid::Uuid::try_parse(id).ok().map(HostId::from)
 }
 
+/// Returns whether Ashlar has generated a host NQN for one use of a volume by one machine.
+pub fn is_attachment(host: &Nqn) -> bool {
+    attachment_id(host).is_some()
+}
+
 fn is_uuid(text: &str) -> bool {
     text.len() == UUID_CHARS
         && text.bytes().enumerate().all(|(i, b)| match i {

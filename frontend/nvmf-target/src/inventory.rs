@@ -207,7 +207,9 @@ impl Inventory {
         peer: IpAddr,
         credentials: &Credentials,
     ) -> bool {
-        self.security(subsystem).is_some_and(|policy| policy.check(host, peer, credentials).is_ok())
+        self.security(subsystem).is_some_and(|policy| {
+            policy.check(host, peer, credentials).is_ok() && policy.admits_source(host, peer)
+        })
     }
 
     /// Returns the subsystems that were added, updated or removed (`None`) in `next`. Unchanged entries cost almost

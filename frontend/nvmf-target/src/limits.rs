@@ -87,6 +87,17 @@ pub(crate) const HOLDER_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Interval at which such a Connect is checked again.
 pub(crate) const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The peer timeout of an attachment's controller once another has asked for its portal. It equals the idle timeout
+/// that attachments choose, so it matters only for a client that sends no keep-alives.
+pub(crate) const CONTESTED_PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the I/O from a further address of an attachment waits for a copy to show itself. A copy tries every portal
+/// once per second, and the original's next keep-alive follows within another.
+pub(crate) const NEW_ADDRESS_DELAY: Duration = Duration::from_secs(3);
+
+/// Interval at which the acknowledgment of a failed Flush is checked.
+pub(crate) const RECEIPT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// Timeout for progress on a partially received PDU or on data requested by R2T.
 pub const RECEIVE_PROGRESS: Duration = Duration::from_secs(30);
 

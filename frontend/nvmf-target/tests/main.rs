@@ -14,3 +14,4 @@ mod transport_lifecycle;
 mod transport_limits;
 mod transport_r2t;
 mod transport_violations;
+mod transport_write_loss;

@@ -191,6 +191,8 @@ bugs! {
     ClaimFlushedAtClose = "R36",
     /// A Flush succeeds although the host has not been told of a possible loss.
     HideWriteLoss = "R37",
+    /// The writes of a host that could not be told of a loss are left in volatile caches.
+    CacheUnrecordedWrites = "R37",
     /// Restarted replicas with volatile write caches wait for all others indefinitely.
     WaitForAllReplicas = "R31",
     /// Restarted replicas that may have lost their write cache do not wait for absent ones.
@@ -559,6 +561,8 @@ bugs! {
     FencedBootReturns = "C89",
     /// The absence of an attachment's holder is counted while the cluster has no quorum.
     CountAbsenceInOutage = "C89",
+    /// An attachment with a running copy is not pinned to the address of the original.
+    SkipHolderPin = "C89",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// The dropouts of a node are not counted.

@@ -56,6 +56,8 @@ pub(crate) struct Host {
     pub(crate) nqn: String,
     /// Its Host Identifier, if it uses an exclusive attachment.
     pub(crate) boot: Option<HostId>,
+    /// Its source address, if that is not the usual one.
+    pub(crate) address: Option<IpAddr>,
     /// `None` for a separate machine that uses every volume.
     pub(crate) workload: Option<Workload>,
     pub(crate) state: Cell<HostState>,
@@ -77,6 +79,22 @@ impl Host {
         Self { nqn, boot: Some(boot), has_discovery: Cell::new(true), ..Self::default() }
     }
 
+    /// Returns a copy of a running host, which has another address.
+    pub(crate) fn copy_with_ram(&self, address: IpAddr) -> Self {
+        let nqn = self.nqn.clone();
+        Self {
+            nqn,
+            boot: self.boot,
+            address: Some(address),
+            has_discovery: Cell::new(true),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn source(&self) -> IpAddr {
+        self.address.unwrap_or_else(|| self.machine().map_or(SEPARATE_HOST_IP, portal_ip))
+    }
+
     /// Returns a host that connects to new paths, as the CSI plugin and `ashlar volume attach` make it do.
     pub(crate) fn for_workload(nqn: String, workload: Workload) -> Self {
         Self { nqn, workload: Some(workload), has_discovery: Cell::new(true), ..Self::default() }
@@ -87,12 +105,13 @@ impl Host {
         self.workload.as_ref().map(|workload| workload.machine)
     }
 
-    /// Returns the host's boot if an export admits only another one.
+    /// Returns the host's boot if an export admits only another one, or only another address.
     pub(crate) fn refused_boot(&self, export: &Export) -> Option<Boot> {
         let id = self.boot?;
         let holder = export.admission.holders.get(&self.nqn)?;
-        let is_holder = holder.as_ref().is_some_and(|holder| holder.boot.id == id);
-        (!is_holder).then_some(Boot { id, address: SEPARATE_HOST_IP })
+        let is_holder =
+            holder.as_ref().is_some_and(|holder| holder.boot.id == id && holder.admits(self.source()));
+        (!is_holder).then_some(Boot { id, address: self.source() })
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -160,11 +179,10 @@ impl Associations {
                 // A simulated volume allows either all hosts or none.
                 if export.admission.hosts.is_empty() {
                     self.open.remove(&(id, index));
-                } else if let Some(boot) = host.refused_boot(export) {
+                } else if let Some(refusal) = self.refusal(hosts, index, id, export) {
                     self.open.remove(&(id, index));
                     if host.reaches(id, self.machine) {
-                        self.refused
-                            .insert((id, index), RefusedBoot { volume: id, host: host.nqn.clone(), boot });
+                        self.refused.insert((id, index), refusal);
                         self.has_refused.notify_one();
                     }
                 } else if host.reaches(id, self.machine) {
@@ -183,9 +201,33 @@ impl Associations {
         for (id, index) in self.open.keys() {
             let host = &hosts[*index];
             let sources = connected.entry(*id).or_default().entry(host.nqn.clone()).or_default();
-            sources.insert(host.machine().map_or(SEPARATE_HOST_IP, portal_ip));
+            sources.insert(host.source());
         }
         connected.into()
+    }
+
+    /// Returns why the target refuses an attachment, if it does. A machine has one portal (CONTROL C89).
+    fn refusal(
+        &self,
+        hosts: &[Rc<Host>],
+        index: usize,
+        volume: VolumeId,
+        export: &Export,
+    ) -> Option<RefusedBoot> {
+        let host = &hosts[index];
+        let id = host.boot?;
+        let mut others = self.open.keys().filter(|(open, other)| *open == volume && *other != index);
+        let occupant =
+            others.find_map(|(_, other)| Some(&hosts[*other]).filter(|other| other.boot == host.boot));
+        let boot =
+            occupant.map(|_| Boot { id, address: host.source() }).or_else(|| host.refused_boot(export))?;
+        let running = occupant.filter(|occupant| occupant.reaches(volume, self.machine));
+        Some(RefusedBoot {
+            volume,
+            host: host.nqn.clone(),
+            boot,
+            original: running.map(|original| original.source()),
+        })
     }
 
     /// Ends the associations of a volume. Its hosts reconnect at the next poll.

@@ -40,11 +40,18 @@ pub(crate) struct WorkloadHost {
     pub(crate) identity: HostIdentity,
     /// Its current controller on each process.
     serial: ControllerSerial,
+    /// The number of failed Flushes that it has seen.
+    pub(crate) failures_received: u32,
 }
 
 impl WorkloadHost {
     pub(crate) fn attachment() -> Self {
-        Self { nqn: ATTACHMENT_NQN, identity: HostIdentity(Uuid::from_u128(1)), serial: ControllerSerial(1) }
+        Self {
+            nqn: ATTACHMENT_NQN,
+            identity: HostIdentity(Uuid::from_u128(1)),
+            serial: ControllerSerial(1),
+            failures_received: 0,
+        }
     }
 
     /// Makes it a host that connects with nvme-cli, and keeps its identity when it boots.

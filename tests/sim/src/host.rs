@@ -6,10 +6,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::FeatureLevel;
 use ashlar_control::hosts::is_attachment;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
-use ashlar_control::volumes::{Volume, WriteCache};
+use ashlar_control::volumes::WriteCache;
 use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::model::{Model, ReadId};
@@ -386,11 +387,10 @@ impl HostPath {
         Ok(())
     }
 
-    /// Returns whether the host could be told of a loss. The boot of an attachment is recorded soon after it connects.
+    /// Returns whether the host could be told of a loss. Until an upgrade from 0.6 is finalized, only attachments can.
     fn is_recognizable(&self) -> bool {
-        let host = self.cluster.workload_host.borrow();
-        let is_recorded = |volume: &Volume| volume.unflushed.boots.get(host.nqn) == Some(&host.identity);
-        !is_attachment(host.nqn) || self.cluster.state().volumes.get(&self.volume).is_some_and(is_recorded)
+        is_attachment(self.cluster.workload_host.borrow().nqn)
+            || self.cluster.state().feature_level >= FeatureLevel::V0_7
     }
 
     fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Model) -> T) -> Option<T> {
@@ -476,15 +476,16 @@ impl HostPath {
         let flush = self.cluster.history(self.volume).model.flush();
         let started = self.cluster.history(self.volume).flushes.tick();
         let gate = self.random_gate()?;
-        let sender = self.cluster.workload_host.borrow().controller();
+        let host = self.cluster.workload_host.borrow().clone();
         let cluster = Rc::clone(&self.cluster);
         let volume = self.volume;
         let request = async move {
-            let result = gate.flush_for(sender).await;
+            let result = gate.flush_for(host.controller(), host.failures_received).await;
             // A host receives the completions of a controller in order.
             if matches!(result, Err(IoError::WritesLost)) {
                 cluster.simulation.cover("flushes that report lost writes");
                 cluster.history(volume).flushes.forget();
+                cluster.workload_host.borrow_mut().failures_received += 1;
             }
             result
         };
@@ -498,12 +499,24 @@ impl HostPath {
         Ok(())
     }
 
-    /// Sends a Flush whose completion is lost with the connection.
+    /// Sends a Flush whose completion is lost with the connection, and another that crosses that completion.
     pub(crate) async fn flush_unanswered(&self) {
-        let Ok(gate) = self.random_gate() else { return };
-        let sender = self.cluster.workload_host.borrow().controller();
-        _ = self.on_node(async move { gate.flush_for(sender).await }).await;
+        for _ in 0..2 {
+            let Ok(gate) = self.random_gate() else { return };
+            let host = self.cluster.workload_host.borrow().clone();
+            _ = self
+                .on_node(async move { gate.flush_for(host.controller(), host.failures_received).await })
+                .await;
+            self.cluster.world.sleep(ROUND_TRIP).await;
+        }
         self.cluster.workload_host.borrow_mut().reconnect();
+    }
+
+    /// Does what the target does when the first I/O of a host is a partition scan.
+    pub(crate) async fn scan_partitions(&self) -> Result<(), IoError> {
+        let gate = self.random_gate()?;
+        let sender = self.cluster.workload_host.borrow().controller();
+        self.on_node(async move { gate.record_reboot(sender).await }).await
     }
 
     /// Returns the volume's gate on a random core.
@@ -525,7 +538,14 @@ impl HostPath {
         let controller = controller.on_queue(self.process.world.random() % QUEUES);
         let may_encrypt = self.cluster.keys.are_used();
         let world = self.process.world.clone();
+        let host = self.cluster.workload_host.borrow().identity;
         self.on_node(async move {
+            let mut request = request;
+            if let ShardRequest::Write(_, durability) | ShardRequest::Clear(durability) = &mut request
+                && !gate.may_cache_writes_of(host)
+            {
+                *durability = Durability::Durable;
+            }
             let request = match request {
                 ShardRequest::Write(data, durability) if may_encrypt => {
                     let buffer = world.spare_buffer(data.len() / BLOCK_BYTES);

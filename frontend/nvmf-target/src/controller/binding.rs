@@ -18,4 +18,7 @@ pub struct Binding {
 pub(crate) trait AdminConnection: fmt::Debug + Send + Sync {
     /// Returns whether neither side has closed the connection, even if its own core has not noticed that yet.
     fn is_established(&self) -> bool;
+
+    /// Makes the transport close the connection within seconds once the host no longer answers.
+    fn probe(&self);
 }

@@ -38,6 +38,7 @@
 //! | `abort` | Abort |
 //! | `changes`, `change_logs` | change notifications for inventory updates |
 //! | `keep_alive` | association timeouts |
+//! | `origin`, `failed_flushes` | whether the host has rebooted, and has been told of lost writes |
 
 mod abort;
 mod binding;
@@ -47,12 +48,14 @@ pub mod connect;
 pub mod discovery;
 mod events;
 mod execute;
+mod failed_flushes;
 mod feature_values;
 mod features;
 mod health;
 mod identify;
 mod keep_alive;
 mod logs;
+pub(crate) mod origin;
 mod paths;
 mod persistence;
 mod property;

@@ -145,7 +145,14 @@ impl HostPath {
         }
     }
 
-    fn is_closed(&self) -> bool {
+    /// Has the admin connection closed soon unless the host still answers.
+    pub(crate) fn probe(&self) {
+        if let Some(admin) = self.admin.get() {
+            admin.probe();
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
         self.admin.get().is_none_or(|admin| !admin.is_established())
     }
 }

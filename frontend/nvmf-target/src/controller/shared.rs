@@ -3,10 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use ashlar_backend::{CancelToken, Sender};
-use ashlar_nvme::ids::{Cntlid, HostId, Nqn};
+use ashlar_nvme::ids::{Cntlid, HostId, Nqn, is_attachment};
 use ashlar_nvme::reservation::Issuer;
 use ashlar_reactor::{CoreId, Instant};
 
+use super::failed_flushes::FailedFlushes;
+use super::origin::Origin;
 use super::paths::HostPath;
 use crate::WriteCache;
 use crate::inventory::Permission;
@@ -74,8 +76,7 @@ pub struct ControllerShared {
     pub host_id: HostId,
     /// The host NQN and identifier in the form that reservations use.
     pub issuer: Issuer,
-    /// The host and this controller in the form that the backend uses.
-    pub sender: Sender,
+    sender: Sender,
     /// The host's permission at Connect. The association ends if it changes.
     pub permission: Permission,
     /// Subsystem NQN given at Connect.
@@ -83,6 +84,8 @@ pub struct ControllerShared {
     /// The core that runs the admin queue and the controller state machine.
     pub owner: CoreId,
     pub(crate) path: HostPath,
+    pub(crate) origin: Origin,
+    pub(crate) failed_flushes: FailedFlushes,
     is_abandoned: AtomicBool,
     state: AtomicU8,
     cancel: CancelToken,
@@ -102,10 +105,12 @@ impl ControllerShared {
     ) -> Self {
         static NEXT_SERIAL: AtomicU64 = AtomicU64::new(1);
         let controller = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
+        // Only an attachment's identifier stands for a boot. Another host can change its own while it runs.
+        let boot = if is_attachment(&host.nqn) { host.id } else { HostId([0; 16]) };
         Self {
             cntlid,
             kind,
-            sender: Sender { host: host.id.qualified(&host.nqn).as_u128(), controller },
+            sender: Sender { host: boot.qualified(&host.nqn).as_u128(), controller, failures_received: 0 },
             issuer: Issuer::new(host.id, &host.nqn),
             host_nqn: host.nqn,
             host_id: host.id,
@@ -113,12 +118,25 @@ impl ControllerShared {
             subsystem,
             owner,
             path: HostPath::default(),
+            origin: Origin::default(),
+            failed_flushes: FailedFlushes::default(),
             is_abandoned: AtomicBool::new(false),
             state: AtomicU8::new(ControllerState::Disabled as u8),
             cancel: CancelToken::default(),
             write_cache: AtomicBool::new(true),
             traffic: (0..cores).map(|_| Traffic::default()).collect(),
         }
+    }
+
+    /// Returns the host and this controller in the form that the backend uses.
+    #[inline]
+    pub fn sender(&self) -> Sender {
+        Sender { failures_received: self.failed_flushes.received(), ..self.sender }
+    }
+
+    /// Returns whether the controller can run commands, and its host has not closed it.
+    pub(crate) fn is_open(&self) -> bool {
+        self.state() == ControllerState::Ready && !self.path.is_closed()
     }
 
     /// Returns the key that identifies the controller within the target.

@@ -79,6 +79,11 @@ pub(super) enum Action {
 }
 
 impl Request {
+    /// Returns the range if this is a Read.
+    pub(crate) fn read_range(&self) -> Option<ByteRange> {
+        (self.action == Action::Read).then_some(self.range)
+    }
+
     /// Returns the size and direction of the data transfer.
     pub fn transfer(&self) -> Transfer {
         // Transfers were validated against MDTS, so the length fits.

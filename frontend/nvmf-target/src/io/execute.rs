@@ -36,7 +36,9 @@ pub async fn execute<B: Backend + ReservationStore, P: DataPort>(
     let is_one_slice = range.len <= u64::from(SLICE_BYTES);
     let outcome = match request.action {
         Action::Read if is_one_slice && !request.force_unit_access => read(namespace, range, port).await,
-        Action::Write if is_one_slice => write(namespace, range, port, durability(request, cache)).await,
+        Action::Write if is_one_slice => {
+            write(namespace, range, port, durability(namespace, request, port, cache)).await
+        }
         Action::Flush => flush(namespace, port.sender()).await,
         // Boxed, so that the common commands' future stays small.
         _ => Box::pin(execute_slow_path(namespace, request, port, cache)).await,
@@ -56,7 +58,7 @@ async fn execute_slow_path<B: Backend + ReservationStore, P: DataPort>(
         // Data returned by a FUA read must be made durable first (NVM Command Set 1.0 §3.2.4).
         namespace.backend().flush().await.map_err(error_status)?;
     }
-    let durability = durability(request, cache);
+    let durability = durability(namespace, request, port, cache);
     match request.action {
         Action::Read => pipeline::read(namespace, range, port).await,
         Action::Write => pipeline::write(namespace, range, port, durability).await,
@@ -120,9 +122,18 @@ async fn write<B: Backend, P: DataPort>(
     written.map_err(error_status)
 }
 
-pub(super) fn durability(request: &Request, cache: WriteCache) -> Durability {
+#[inline]
+pub(super) fn durability<B: Backend>(
+    namespace: &NamespaceCore<B>,
+    request: &Request,
+    port: &impl DataPort,
+    cache: WriteCache,
+) -> Durability {
     // NVME N16
-    if request.force_unit_access || cache == WriteCache::Disabled {
+    if request.force_unit_access
+        || cache == WriteCache::Disabled
+        || !namespace.backend().may_cache_writes_of(port.sender().host)
+    {
         Durability::Durable
     } else {
         Durability::Cached

@@ -128,7 +128,7 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         Err(statuses) => return statuses,
     };
     let flush_first = request.compare.force_unit_access && namespace.volatile_cache();
-    let durability = durability(&request.write, cache);
+    let durability = durability(namespace, &request.write, write_port, cache);
     let id = namespace.gate_id();
     let home = namespace.home();
     let owned_namespace = namespace.clone();

@@ -42,3 +42,4 @@ pub use fence::Ticket;
 pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, FusedStatus, Pairing, check_fused, execute_fused};
 pub use namespace::{NamespaceCore, SharedNamespace};
 pub use port::DataPort;
+pub(crate) use status::error_status;

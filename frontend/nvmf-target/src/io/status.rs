@@ -4,7 +4,7 @@ use ashlar_backend::BackendError;
 use ashlar_nvme::Status;
 
 /// Returns the status that reports a backend's error to the host (NVME N12).
-pub(super) fn error_status(error: BackendError) -> Status {
+pub(crate) fn error_status(error: BackendError) -> Status {
     match error {
         BackendError::Unrecovered { .. } | BackendError::ReadFault(_) => Status::UNRECOVERED_READ,
         BackendError::WriteFault(_) => Status::UNRECOVERED_WRITE,

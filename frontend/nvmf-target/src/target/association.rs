@@ -93,7 +93,7 @@ impl<F: OpenBackend> Association<F> {
             subsystem: shared.subsystem.clone(),
             host: shared.host_nqn.clone(),
             source: self.admin.peer.ip(),
-            sender: shared.sender,
+            sender: shared.sender(),
         }
     }
 

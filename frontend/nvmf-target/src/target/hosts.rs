@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use ashlar_nvme::{HostId, Nqn};
 
 use crate::controller::{ControllerKind, ControllerShared};
 use crate::limits::{CONTROLLERS_PER_SUBSYSTEM, DISCOVERY_CONTROLLERS_PER_PEER, Limits};
+use crate::target::host_paths::HostPaths;
 
 /// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
 /// up the controllers of the real host (NVME N20).
@@ -34,16 +34,14 @@ impl HostSlot {
     }
 }
 
-/// The controllers that have had I/O queues, by host and subsystem.
-type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
-
 #[derive(Default)]
 pub(crate) struct HostTable {
     /// The Host Identifier of each controller, by subsystem. A controller counts until its commands have finished.
     controllers: RefCell<HashMap<HostSlot, HashMap<Nqn, Vec<HostId>>>>,
     /// Number of anonymous discovery controllers from all addresses.
     discovery_total: Cell<usize>,
-    paths: RefCell<HostPaths>,
+    /// The controllers that have had I/O queues, by host and subsystem.
+    paths: RefCell<HashMap<(Nqn, Nqn), HostPaths>>,
 }
 
 impl HostTable {
@@ -97,26 +95,25 @@ impl HostTable {
         }
     }
 
-    /// Ends the controllers whose writes a new one may be about to retry (PROTOCOL R9).
-    pub(crate) fn add_path(&self, controller: &Arc<ControllerShared>) {
-        let mut paths = self.paths.borrow_mut();
-        let siblings = paths.entry((controller.host_nqn.clone(), controller.subsystem.clone())).or_default();
-        if controller.path.join(siblings.first().map(|sibling| &sibling.path)) {
-            for sibling in siblings.iter().filter(|sibling| sibling.path.must_yield()) {
-                sibling.abandon();
-            }
-            siblings.push(Arc::clone(controller));
+    /// Calls `update` with the paths of a host to a subsystem.
+    pub(crate) fn with_paths<T>(
+        &self,
+        host: &Nqn,
+        subsystem: &Nqn,
+        update: impl FnOnce(&mut HostPaths) -> T,
+    ) -> T {
+        let key = (host.clone(), subsystem.clone());
+        let mut all = self.paths.borrow_mut();
+        let mut paths = all.remove(&key).unwrap_or_default();
+        let result = update(&mut paths);
+        if !paths.is_empty() {
+            all.insert(key, paths);
         }
+        result
     }
 
     pub(super) fn remove_path(&self, controller: &Arc<ControllerShared>) {
-        let key = (controller.host_nqn.clone(), controller.subsystem.clone());
-        if let Entry::Occupied(mut siblings) = self.paths.borrow_mut().entry(key) {
-            siblings.get_mut().retain(|sibling| !Arc::ptr_eq(sibling, controller));
-            if siblings.get().is_empty() {
-                siblings.remove();
-            }
-        }
+        self.with_paths(&controller.host_nqn, &controller.subsystem, |paths| paths.remove(controller));
     }
 }
 

@@ -8,7 +8,7 @@
 //! | `core_state` | queues and controllers of one core; calls to other cores | data core |
 //! | `core_context` | what the queues of one core share | data core |
 //! | `namespaces` | the namespaces that one core serves | data core |
-//! | `hosts` | the controllers of each host | accepting core |
+//! | `hosts`, `host_paths` | the controllers of each host | accepting core |
 //! | `shares` | the connections of each project and host | accepting core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
 //! | `remote_queues`, `health` | a controller's access to its queues and to counters | owner core |
@@ -28,6 +28,7 @@ pub(crate) mod core_context;
 pub(crate) mod core_state;
 mod handle;
 pub(crate) mod health;
+pub(crate) mod host_paths;
 pub(crate) mod hosts;
 pub(crate) mod metrics;
 pub(crate) mod namespaces;

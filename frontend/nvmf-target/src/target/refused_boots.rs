@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::task::Poll;
 
 use ashlar_nvme::Nqn;
@@ -19,6 +20,8 @@ pub struct RefusedBoot {
     pub subsystem: Nqn,
     pub host: Nqn,
     pub boot: Boot,
+    /// If two running systems have this boot, the address of the one that keeps its controllers.
+    pub original: Option<IpAddr>,
 }
 
 #[derive(Default)]

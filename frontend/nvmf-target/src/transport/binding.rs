@@ -2,9 +2,10 @@
 
 use ashlar_auth::Requirement;
 use ashlar_nvme::log::discovery::{TcpSecurity, TransportType};
-use ashlar_reactor::net::TcpWatch;
+use ashlar_reactor::net::{StreamOptions, TcpWatch};
 
 use crate::controller::{AdminConnection, Binding};
+use crate::limits::CONTESTED_PEER_TIMEOUT;
 
 /// What the controllers of NVMe/TCP connections report about their transport.
 pub const TCP_BINDING: Binding = Binding { trtype: TransportType::Tcp, address_subtype };
@@ -23,5 +24,10 @@ fn address_subtype(tls: Requirement) -> [u8; 256] {
 impl AdminConnection for TcpWatch {
     fn is_established(&self) -> bool {
         TcpWatch::is_established(self)
+    }
+
+    fn probe(&self) {
+        // If this fails, the ordinary timeouts remain.
+        let _ = self.set_options(StreamOptions { user_timeout: CONTESTED_PEER_TIMEOUT });
     }
 }

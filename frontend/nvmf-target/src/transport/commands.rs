@@ -13,11 +13,13 @@ use crate::backend::OpenBackend;
 use crate::io::{
     self, Arrival, Fence, FusedRequest, FusedStatus, NamespaceScope, Pairing, Request, Ticket, Transfer,
 };
+use crate::limits::RECEIPT_POLL_INTERVAL;
 use crate::target::metrics::{CommandTime, Operation};
 use crate::target::namespaces::{NamespaceGuard, ServedNamespace};
 use crate::transport::admission::Blocked;
 use crate::transport::capsule::{CapsuleBytes, CapsuleData, data_pointer};
 use crate::transport::error_reports::CommandLocation;
+use crate::transport::failed_flush::{self, WRITES_LOST};
 use crate::transport::host_data::{Completion, HostData};
 use crate::transport::queue::{FirstHalf, IncomingCommand, Queue, RunningCommand};
 use crate::transport::transfers::DigestCheck;
@@ -189,6 +191,9 @@ fn execute<F: OpenBackend>(
         if completion == Completion::ByData {
             return running.completed_by_data();
         }
+        if operation == Operation::Flush && status == WRITES_LOST {
+            return failed_flush::complete(running);
+        }
         running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await;
     }
 }
@@ -292,6 +297,9 @@ async fn execute_pair<F: OpenBackend>(
 async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
     let mut status = Status::SUCCESS;
     let queue = Rc::clone(&running.queue);
+    while queue.controller.failed_flushes.are_in_transit() && !queue.is_closed() {
+        ashlar_reactor::sleep(RECEIPT_POLL_INTERVAL).await;
+    }
     for served in queue.subsystem.all() {
         let arrived_at = ashlar_reactor::now();
         let namespace = NamespaceGuard::begin(served);
@@ -303,7 +311,7 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
             checked.and_then(|request| queue.check_reservation(namespace.core().fence(), &request));
         let flushed = match admitted {
             // The flush starts at once, so the reservations cannot have changed.
-            Ok(_ticket) => io::flush(namespace.core(), queue.controller.sender).await,
+            Ok(_ticket) => io::flush(namespace.core(), queue.controller.sender()).await,
             Err(status) => Err(status),
         };
         let outcome = flushed.err().unwrap_or(Status::SUCCESS);
@@ -312,6 +320,9 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
             status = outcome;
             break;
         }
+    }
+    if status == WRITES_LOST {
+        return failed_flush::complete(running);
     }
     running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await;
 }

@@ -274,7 +274,7 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
     }
 
     fn sender(&self) -> Sender {
-        self.queue.controller.sender
+        self.queue.controller.sender()
     }
 
     fn ticket(&self) -> Ticket {

@@ -22,6 +22,7 @@ mod cids;
 mod commands;
 mod dispatch;
 mod error_reports;
+mod failed_flush;
 pub(crate) mod gather_pool;
 mod generated_keys;
 pub(crate) mod handshake;

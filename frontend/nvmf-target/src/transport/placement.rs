@@ -20,6 +20,7 @@ use crate::controller::{
 use crate::target::association::{Association, IoQueueCores};
 use crate::target::core_state::{CoreState, Lifecycle};
 use crate::target::health::SubsystemHealth;
+use crate::target::host_paths::Endpoints;
 use crate::target::hosts::HostSlot;
 use crate::target::remote_queues::RemoteQueues;
 use crate::target::reservations::BackendPersistence;
@@ -100,7 +101,10 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         answered = Some(Answered { cntlid, commands: success.commands });
     }
     let is_admitted = match &admin {
-        Some(admission) => holders::admit(state, admission, pending.peer.ip()).await,
+        Some(admission) => {
+            let endpoints = Endpoints { portal: pending.local, source: pending.peer.ip().to_canonical() };
+            holders::admit(state, admission, endpoints).await
+        }
         None => true,
     };
     let charged = if is_admitted { charge(state, &pending, admin.as_ref()) } else { None };
@@ -322,7 +326,8 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
         Ok(admitted) => admitted,
         Err(rejection) => return Err(PlacementError::new(handoff.socket, rejection)),
     };
-    state.hosts.add_path(&controller);
+    let endpoints = Endpoints { portal: handoff.local, source: handoff.peer.ip().to_canonical() };
+    holders::add_path(state, &controller, endpoints, handoff.connect.cid);
     let counts = &state.shared.connection_counts;
     let weights =
         state.subsystem(&controller.subsystem).map(|subsystem| subsystem.core_weights()).unwrap_or_default();

@@ -242,6 +242,9 @@ impl<F: OpenBackend> Queue<F> {
         let subsystem = &self.controller.subsystem;
         let inventory = self.core.inventory();
         let Some(policy) = inventory.security(subsystem) else { return };
+        if !policy.admits_source(host, self.peer.ip()) {
+            return self.close(CloseReason::Withdrawn);
+        }
         if self.is_closed() || policy.check(host, self.peer.ip(), &self.credentials.borrow()).is_ok() {
             return;
         }

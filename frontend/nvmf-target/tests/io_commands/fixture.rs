@@ -81,7 +81,7 @@ impl DataPort for FakePort {
     }
 
     fn sender(&self) -> ashlar_backend::Sender {
-        ashlar_backend::Sender { host: 7, controller: 1 }
+        ashlar_backend::Sender { host: 7, controller: 1, failures_received: 0 }
     }
 
     fn ticket(&self) -> Ticket {

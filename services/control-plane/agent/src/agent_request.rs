@@ -1,5 +1,6 @@
 //! The requests that the agents of a cluster send to each other.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
@@ -58,6 +59,8 @@ pub(crate) enum Operation {
     ConfirmServing { volume: VolumeId, loss: Option<PrimaryEpoch> },
     /// Make a boot the holder of the attachment `host` if it may be, in a volume whose primary the recipient is.
     ConsiderBoot { volume: VolumeId, host: String, boot: Boot },
+    /// Keep a running copy of the holder of `host` out of a volume whose primary the recipient is.
+    ExcludeCopy { volume: VolumeId, host: String, copy: Boot, original: IpAddr },
     /// Succeed at once, which shows that the recipient is running and reachable.
     Ping,
 }
@@ -71,6 +74,7 @@ impl Operation {
             | Self::Cut { .. }
             | Self::ConfirmServing { .. }
             | Self::ConsiderBoot { .. }
+            | Self::ExcludeCopy { .. }
             | Self::Ping => SHORT_TIMEOUT,
             Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
@@ -114,6 +118,7 @@ mod tests {
             r#"{"find_damage":{"volume":ID}}"#,
             r#"{"confirm_serving":{"volume":ID,"loss":2}}"#,
             r#"{"consider_boot":{"volume":ID,"host":"a","boot":{"id":ID,"address":"10.0.0.1"}}}"#,
+            r#"{"exclude_copy":{"volume":ID,"host":"a","copy":{"id":ID,"address":"::1"},"original":"::2"}}"#,
             r#""ping""#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);

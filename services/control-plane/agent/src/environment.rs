@@ -94,6 +94,8 @@ pub struct RefusedBoot {
     /// The attachment's NQN.
     pub host: String,
     pub boot: Boot,
+    /// If two running systems have this boot, the address of the one that keeps its controllers.
+    pub original: Option<IpAddr>,
 }
 
 /// See the [module documentation](self). All methods are called on the control thread.

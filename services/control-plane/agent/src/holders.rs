@@ -5,6 +5,9 @@
 //!
 //! The delay only protects a holder from losing its volume to a copy during a short network failure. Safety does not
 //! depend on it: a target ends the controllers of a former holder, and admits the new one after they have drained.
+//!
+//! A copy that includes the RAM is the same boot. While targets report one, the primary keeps the holder pinned to the
+//! address of the original, so that no node admits the copy.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,11 +15,11 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
-use ashlar_control::hosts::{HostCommand, SetHolder, TAKEOVER_DELAY, is_connected};
+use ashlar_control::hosts::{HostCommand, PinHolder, SetHolder, TAKEOVER_DELAY, is_connected};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::snapshots::Proposer;
 use ashlar_control::state::State;
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, Instant, PrimaryEpoch};
 use ashlar_nvme::HostId;
@@ -63,6 +66,8 @@ pub(crate) struct Holders<E: Environment> {
     reporter: Rc<Reporter<E>>,
     absences: RefCell<BTreeMap<AttachmentKey, Absence>>,
     conflicts: RefCell<BTreeMap<VolumeId, Conflict>>,
+    /// When a copy of each pinned holder was last reported, or else when this node found the pin.
+    copies: RefCell<BTreeMap<AttachmentKey, Instant>>,
     /// Notified when there is a new conflict, or an absence to count again.
     wake: Notify,
 }
@@ -81,6 +86,7 @@ impl<E: Environment> Holders<E> {
             reporter: Rc::clone(reporter),
             absences: RefCell::default(),
             conflicts: RefCell::default(),
+            copies: RefCell::default(),
             wake: Notify::new(),
         }
     }
@@ -103,9 +109,7 @@ impl<E: Environment> Holders<E> {
                     }
                 }
                 (BootRole::Successor | BootRole::Fenced | BootRole::OtherMachine, _) => {
-                    let conflict = Conflict { address: boot.address, refused_at: self.node.platform().now() };
-                    self.conflicts.borrow_mut().insert(id, conflict);
-                    self.wake.notify_one();
+                    self.record_conflict(id, boot.address);
                     return Ok(());
                 }
             }
@@ -119,6 +123,77 @@ impl<E: Environment> Holders<E> {
                 previous,
             })))
             .await
+    }
+
+    /// Pins a holder that runs twice to an address from which it is connected to this node, preferably `original`.
+    pub(crate) async fn exclude_copy(
+        &self,
+        id: VolumeId,
+        host: String,
+        copy: Boot,
+        original: IpAddr,
+    ) -> Result<(), AgentError> {
+        let epoch = self.volumes.open_epoch(id).ok_or(AgentError::NotPrimary)?;
+        let state = self.dispatched.get().ok_or(ControlError::NotInCluster)?;
+        let holder = state.volumes.get(&id).and_then(|volume| volume.grants.get(&host)?.holder.as_ref());
+        let Some(holder) = holder.filter(|holder| holder.boot.id == copy.id) else { return Ok(()) };
+        self.record_conflict(id, copy.address);
+        self.copies.borrow_mut().insert((id, host.clone()), self.node.platform().now());
+        if holder.pinned.is_some()
+            || state.feature_level < FeatureLevel::V0_7
+            || self.node.bug(Bug::SkipHolderPin)
+        {
+            return Ok(());
+        }
+        // The reporter may be a standby that the copy has reached first.
+        let connected = self.node.env().connected_hosts().await;
+        let sources = connected.get(&id).and_then(|hosts| hosts.get(&host)).into_iter().flatten();
+        let Some(source) = sources.map(IpAddr::to_canonical).max_by_key(|source| *source == original) else {
+            return Ok(());
+        };
+        let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
+        let pin = PinHolder { proposer, host, boot: copy.id, address: Some(source) };
+        self.node.commit(Command::Host(HostCommand::PinHolder(pin))).await
+    }
+
+    /// Unpins the holders of which no copy has been reported for [`TAKEOVER_DELAY`].
+    async fn expire_pins(&self) {
+        let Some(state) = self.dispatched.get() else { return };
+        let now = self.node.platform().now();
+        let reported = self.copies.take();
+        let mut expired = Vec::new();
+        for id in self.volumes.ids() {
+            let Some(epoch) = self.volumes.open_epoch(id) else { continue };
+            for (host, grant) in state.volumes.get(&id).into_iter().flat_map(|volume| volume.grants.active())
+            {
+                let Some(holder) = grant.holder.as_ref().filter(|holder| holder.pinned.is_some()) else {
+                    continue;
+                };
+                let key = (id, host.clone());
+                let reported_at = reported.get(&key).copied().unwrap_or(now);
+                self.copies.borrow_mut().insert(key, reported_at);
+                if now.since(reported_at) >= TAKEOVER_DELAY {
+                    let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
+                    expired.push(PinHolder {
+                        proposer,
+                        host: host.clone(),
+                        boot: holder.boot.id,
+                        address: None,
+                    });
+                }
+            }
+        }
+        for pin in expired {
+            // The next tick tries again.
+            if self.node.commit(Command::Host(HostCommand::PinHolder(pin))).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn record_conflict(&self, id: VolumeId, address: IpAddr) {
+        self.conflicts.borrow_mut().insert(id, Conflict { address, refused_at: self.node.platform().now() });
+        self.wake.notify_one();
     }
 
     /// Returns whether an absence that has been counted in full still lasts, and otherwise starts the count again. The
@@ -135,7 +210,7 @@ impl<E: Environment> Holders<E> {
         is_absent
     }
 
-    /// Counts absences, and reports conflicts. Sets no timer while there are none.
+    /// Counts absences, expires pins and reports conflicts. Sets no timer while there are none.
     pub(crate) async fn run(self: Rc<Self>) {
         join(self.count_absences(), self.end_absences()).await;
     }
@@ -151,10 +226,11 @@ impl<E: Environment> Holders<E> {
 
     async fn count_absences(&self) {
         loop {
+            self.expire_pins().await;
             self.update_absences();
             self.report_conflicts();
             let is_counting = self.absences.borrow().values().any(|absence| absence.counted < TAKEOVER_DELAY);
-            if !is_counting && self.conflicts.borrow().is_empty() {
+            if !is_counting && self.conflicts.borrow().is_empty() && self.copies.borrow().is_empty() {
                 until(self.volumes.changed(), self.wake.notified()).await;
             }
             self.node.platform().sleep(TICK).await;

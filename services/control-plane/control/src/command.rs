@@ -95,6 +95,7 @@ impl Command {
             Self::Batch { commands } => {
                 commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
             }
+            Self::Host(HostCommand::PinHolder(_)) => FeatureLevel::V0_7,
             _ => FeatureLevel::OLDEST,
         }
     }

@@ -269,8 +269,18 @@ impl Backend for VolumeBackend {
     }
 
     async fn flush_for(&self, sender: Sender) -> Result<(), BackendError> {
-        let flushed = self.gate.flush_for(host_controller(sender)).await;
+        let flushed = self.gate.flush_for(host_controller(sender), sender.failures_received).await;
         flushed.map_err(|error| backend_error(error, 0, BackendError::WriteFault))
+    }
+
+    async fn record_reboot(&self, sender: Sender) -> Result<(), BackendError> {
+        let recorded = self.gate.record_reboot(host_controller(sender)).await;
+        recorded.map_err(|error| backend_error(error, 0, BackendError::ReadFault))
+    }
+
+    #[inline]
+    fn may_cache_writes_of(&self, host: u128) -> bool {
+        self.gate.may_cache_writes_of(HostIdentity(Uuid::from_u128(host)))
     }
 
     async fn clear(

@@ -37,6 +37,19 @@ impl Default for StreamOptions {
     }
 }
 
+impl StreamOptions {
+    pub(super) fn apply(self, socket: &SockRef<'_>) -> io::Result<()> {
+        // The kernel takes milliseconds as an int.
+        let timeout = self.user_timeout.min(Duration::from_millis(i32::MAX as u64));
+        socket.set_tcp_nodelay(true)?;
+        socket.set_tcp_user_timeout(Some(timeout))?;
+        // Send several probes per timeout so that one lost probe does not close the connection.
+        let idle = (timeout / 2).max(Duration::from_secs(1));
+        let interval = (timeout / 6).max(Duration::from_secs(1));
+        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
+    }
+}
+
 /// A TCP connection on one core. Clones share the socket.
 #[derive(Debug, Clone)]
 pub struct Stream {
@@ -77,15 +90,7 @@ impl Stream {
     /// The kernel sizes the socket's buffers. Setting `SO_RCVBUF` or `SO_SNDBUF` would disable that autotuning, and the
     /// value would be clamped to `net.core.rmem_max` or `wmem_max`, which are only 208 KiB on many systems.
     pub fn set_options(&self, options: StreamOptions) -> io::Result<()> {
-        // The kernel takes milliseconds as an int.
-        let timeout = options.user_timeout.min(Duration::from_millis(i32::MAX as u64));
-        let socket = self.socket();
-        socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_user_timeout(Some(timeout))?;
-        // Send several probes per timeout so that one lost probe does not close the connection.
-        let idle = (timeout / 2).max(Duration::from_secs(1));
-        let interval = (timeout / 6).max(Duration::from_secs(1));
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
+        options.apply(&self.socket())
     }
 
     /// Makes sends wait while the kernel has `bytes` that it has not transmitted yet. `None` restores the default.

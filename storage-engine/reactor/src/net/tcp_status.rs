@@ -4,6 +4,9 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
+use socket2::SockRef;
+
+use super::stream::StreamOptions;
 use crate::sys;
 
 // Offsets in `struct tcp_info` (linux/tcp.h), which the C libraries declare only in part.
@@ -16,6 +19,8 @@ const TCPI_LAST_ACK_RECV: usize = 56;
 const TCPI_BYTES_ACKED: usize = 120;
 const TCPI_BYTES_RECEIVED: usize = 128;
 const TCPI_NOTSENT_BYTES: usize = 144;
+const TCPI_BYTES_SENT: usize = 200;
+const TCPI_BYTES_RETRANS: usize = 208;
 const TCPI_SND_WND: usize = 228;
 const TCP_INFO_BYTES: usize = 232;
 
@@ -31,6 +36,11 @@ impl TcpWatch {
     pub fn is_established(&self) -> bool {
         is_established(self.0.as_fd())
     }
+
+    /// Changes the options of the connection.
+    pub fn set_options(&self, options: StreamOptions) -> io::Result<()> {
+        options.apply(&SockRef::from(&self.0))
+    }
 }
 
 pub(super) fn is_established(fd: BorrowedFd<'_>) -> bool {
@@ -45,6 +55,8 @@ pub struct TcpStatus {
     pub bytes_received: u64,
     /// Time since data last arrived, with the resolution of the kernel's tick (at most 10 ms).
     pub since_last_data: Duration,
+    /// Bytes that the kernel has accepted for sending.
+    pub bytes_written: u64,
     /// Bytes that the peer has acknowledged.
     pub bytes_acked: u64,
     /// Bytes that can be read now.
@@ -84,13 +96,16 @@ impl TcpStatus {
     pub fn read(fd: BorrowedFd<'_>) -> io::Result<Self> {
         let info = sys::socket_option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
         let word = |offset| u32::from_ne_bytes(field(&info, offset));
+        let count = |offset| u64::from_ne_bytes(field(&info, offset));
+        let bytes_sent_once = count(TCPI_BYTES_SENT).saturating_sub(count(TCPI_BYTES_RETRANS));
         // The first entry is SK_MEMINFO_RMEM_ALLOC.
         let receive_memory_bytes =
             u32::from_ne_bytes(sys::socket_option(fd, libc::SOL_SOCKET, libc::SO_MEMINFO)?);
         Ok(Self {
-            bytes_received: u64::from_ne_bytes(field(&info, TCPI_BYTES_RECEIVED)),
+            bytes_received: count(TCPI_BYTES_RECEIVED),
             since_last_data: Duration::from_millis(word(TCPI_LAST_DATA_RECV).into()),
-            bytes_acked: u64::from_ne_bytes(field(&info, TCPI_BYTES_ACKED)),
+            bytes_written: bytes_sent_once + u64::from(word(TCPI_NOTSENT_BYTES)),
+            bytes_acked: count(TCPI_BYTES_ACKED),
             readable_bytes: if receive_memory_bytes == 0 { 0 } else { rustix::io::ioctl_fionread(fd)? },
             receive_memory_bytes,
             peer_window_bytes: word(TCPI_SND_WND),
@@ -120,6 +135,7 @@ mod tests {
         assert_eq!(status.bytes_received, 100);
         assert_eq!(status.readable_bytes, 100);
         assert_eq!(status.bytes_acked, 0);
+        assert_eq!(TcpStatus::read(client.as_fd()).expect("read status").bytes_written, 100);
         assert!(status.segment_bytes >= 1_200 && status.unacked_segments == 0, "{status:?}");
         assert!(status.peer_window_bytes > 0 && status.retransmits == 0 && !status.is_sending, "{status:?}");
     }

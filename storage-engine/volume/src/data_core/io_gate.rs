@@ -6,13 +6,16 @@
 //! have dirty shards (PROTOCOL R20).
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, PrimaryEpoch, SegmentIndex, VolumeId, World};
+use ashlar_io::{
+    BLOCK_BYTES, Buffer, Bug, CoreId, HostIdentity, Instant, PrimaryEpoch, SegmentIndex, VolumeId, World,
+};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
@@ -135,6 +138,8 @@ pub struct IoGate<C: GateCalls> {
     limiter: RefCell<Option<RateLimiter>>,
     write_through: Cell<WriteThrough>,
     losses: RefCell<LossReports>,
+    /// The hosts that would be told of a loss of writes, in order. Almost always one.
+    recorded_hosts: RefCell<Vec<HostIdentity>>,
     /// Number of writes to this core's shards that have waited for a flush.
     pub(super) flushed_writes: Cell<u64>,
     /// `None` unless the volume is encrypted.
@@ -167,6 +172,7 @@ impl<C: GateCalls> IoGate<C> {
             limiter: RefCell::default(),
             write_through: Cell::new(WriteThrough::Off),
             losses: RefCell::default(),
+            recorded_hosts: RefCell::default(),
             flushed_writes: Cell::new(0),
             cipher: (protection == Protection::Encrypted).then(GateCipher::default),
         }
@@ -231,6 +237,35 @@ impl<C: GateCalls> IoGate<C> {
     /// Sets the latest possible loss of writes. A takeover calls this on all cores before it admits I/O on any.
     pub fn set_loss_notice(&self, notice: Option<LossNotice>) {
         self.losses.borrow_mut().set_notice(notice);
+    }
+
+    /// Sets the hosts for which [`Self::may_cache_writes_of`] holds.
+    pub fn set_recorded_hosts(&self, hosts: &BTreeSet<HostIdentity>) {
+        self.recorded_hosts.replace(hosts.iter().copied().collect());
+    }
+
+    /// Returns whether a host would be told of a loss. Until then, its writes must be durable (PROTOCOL R37).
+    #[inline]
+    pub fn may_cache_writes_of(&self, host: HostIdentity) -> bool {
+        let hosts = self.recorded_hosts.borrow();
+        hosts.first() == Some(&host)
+            || hosts.binary_search(&host).is_ok()
+            || self.world.bug(Bug::CacheUnrecordedWrites)
+    }
+
+    /// Notes that a host has no state from before `sender` connected (PROTOCOL R37).
+    ///
+    /// # Errors
+    /// Fails unless the volume is open, because only then is its latest loss known.
+    pub async fn record_reboot(&self, sender: HostController) -> Result<(), IoError> {
+        self.open_volume().await?;
+        if self.losses.borrow().pending_loss(sender).is_none() {
+            return Ok(());
+        }
+        let record = move |gate: Option<Rc<Self>>| async move {
+            gate.map(|gate| gate.losses.borrow_mut().record_reboot(sender))
+        };
+        self.platform.call_gate(CoreId::FIRST, self.id, record).await.flatten().ok_or(IoError::NotPrimary)
     }
 
     pub(crate) fn configure_qos(&self, scope: Scope, limiter: Option<RateLimiter>) {
@@ -553,21 +588,23 @@ impl<C: GateCalls> IoGate<C> {
         }
     }
 
-    /// Executes a host's Flush command.
+    /// Executes a host's Flush command. `failures_received` of the controller's earlier ones have failed and are known
+    /// to have reached the host.
     ///
     /// # Errors
     /// Fails with [`IoError::WritesLost`] if the host has yet to learn of a possible loss (PROTOCOL R37).
-    pub async fn flush_for(&self, sender: HostController) -> Result<(), IoError> {
-        let started = self.world.now();
+    pub async fn flush_for(&self, sender: HostController, failures_received: u32) -> Result<(), IoError> {
         let epoch = self.open_volume().await?.membership.epoch;
         match self.flush().await {
-            Err(IoError::Failed(_)) => Err(Box::pin(self.report_failed_flush(epoch, sender, started)).await),
+            Err(IoError::Failed(_)) => {
+                Err(Box::pin(self.report_failed_flush(epoch, sender, failures_received)).await)
+            }
             Err(error) => Err(error),
             Ok(()) => {
                 let pending = self.losses.borrow().pending_loss(sender);
                 match pending {
                     Some(_) if self.world.bug(Bug::HideWriteLoss) => Ok(()),
-                    Some(loss) => Box::pin(self.report_loss(loss, sender, started)).await,
+                    Some(loss) => Box::pin(self.report_loss(loss, sender, failures_received)).await,
                     None => Ok(()),
                 }
             }
@@ -579,10 +616,10 @@ impl<C: GateCalls> IoGate<C> {
         &self,
         epoch: PrimaryEpoch,
         sender: HostController,
-        started: Instant,
+        failures_received: u32,
     ) -> Result<(), IoError> {
         let decide = move |gate: Option<Rc<Self>>| async move {
-            gate.map(|gate| gate.losses.borrow_mut().decide(epoch, sender, started, gate.world.now()))
+            gate.map(|gate| gate.losses.borrow_mut().decide(epoch, sender, failures_received))
         };
         let awareness = self.platform.call_gate(CoreId::FIRST, self.id, decide).await.flatten();
         match awareness.ok_or(IoError::NotPrimary)? {
@@ -600,7 +637,7 @@ impl<C: GateCalls> IoGate<C> {
         &self,
         epoch: PrimaryEpoch,
         sender: HostController,
-        started: Instant,
+        failures_received: u32,
     ) -> IoError {
         let generation = self.generation.get();
         let stop_caching = move |gate: Option<Rc<Self>>| async move {
@@ -615,7 +652,7 @@ impl<C: GateCalls> IoGate<C> {
         for core in CoreId::all(self.platform.core_count()) {
             self.platform.call_gate(core, self.id, stop_caching).await;
         }
-        match self.report_loss(epoch, sender, started).await {
+        match self.report_loss(epoch, sender, failures_received).await {
             Ok(()) => self.wait_for_open(generation).await.err().unwrap_or(IoError::NotReady),
             Err(error) => error,
         }

@@ -1,7 +1,8 @@
 //! Which Flushes fail after a volume may have lost writes (PROTOCOL R37).
 //!
 //! The completion of a failed Flush can be lost with its connection, and the host then repeats the Flush on another
-//! controller. A failure therefore counts as delivered only when the same controller sends its next Flush:
+//! controller. A host therefore counts as informed only when it has received a failure, and the same controller sends
+//! another Flush:
 //!
 //! ```text
 //! controller   Flush   result    because
@@ -15,8 +16,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{ControllerSerial, HostIdentity, Instant, PrimaryEpoch};
+use ashlar_io::{ControllerSerial, HostIdentity, PrimaryEpoch};
 use tokio::sync::mpsc;
+
+/// On how many controllers the Flushes of a host fail for one loss. A host that reconnects after each error would
+/// otherwise never flush again.
+const FAILED_CONTROLLERS_MAX: usize = 8;
 
 /// A controller through which a host sends commands to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +39,7 @@ pub struct LossNotice {
     pub hosts: BTreeSet<HostIdentity>,
     /// The newest controller that existed before the loss. Those up to it are concerned, whatever their host.
     pub last_survivor: ControllerSerial,
-    /// The hosts that have seen their Flush fail.
+    /// The hosts that have seen their Flush fail, or have rebooted.
     pub informed: BTreeSet<HostIdentity>,
     /// Receives each host that becomes informed.
     pub on_informed: mpsc::UnboundedSender<HostIdentity>,
@@ -51,8 +56,9 @@ pub(super) enum Awareness {
 #[derive(Debug, Default)]
 pub(super) struct LossReports {
     notice: Option<LossNotice>,
-    /// When a Flush of each controller first failed for the writes of an epoch.
-    failures: BTreeMap<(PrimaryEpoch, HostController), Instant>,
+    /// The controllers on which a Flush has failed for the writes of an epoch, with the number of failures that each
+    /// had received before.
+    failures: BTreeMap<(PrimaryEpoch, HostController), u32>,
 }
 
 impl LossReports {
@@ -77,29 +83,42 @@ impl LossReports {
         (is_concerned && !notice.informed.contains(&sender.host)).then_some(notice.epoch)
     }
 
-    /// Decides on a Flush that started at `started` and covers lost writes of `epoch`. Unless the sender is informed,
-    /// the Flush must fail.
+    /// Decides on a Flush that covers lost writes of `epoch`, and that started when `failures_received` failures of its
+    /// controller had reached the host. Unless the sender is informed, the Flush must fail.
     pub(super) fn decide(
         &mut self,
         epoch: PrimaryEpoch,
         sender: HostController,
-        started: Instant,
-        now: Instant,
+        failures_received: u32,
     ) -> Awareness {
         if self.notice_of(epoch).is_some_and(|notice| notice.informed.contains(&sender.host)) {
             return Awareness::Informed;
         }
-        let failed_at = *self.failures.entry((epoch, sender)).or_insert(now.max(started));
-        // The host sent an overlapping Flush before it saw the failure.
-        if started <= failed_at {
+        let received_before = *self.failures.entry((epoch, sender)).or_insert(failures_received);
+        let controllers =
+            self.failures.keys().filter(|(failed, other)| *failed == epoch && other.host == sender.host);
+        if failures_received <= received_before && controllers.count() <= FAILED_CONTROLLERS_MAX {
             return Awareness::Unaware;
         }
-        if let Some(notice) = self.notice_of(epoch) {
-            notice.informed.insert(sender.host);
-            // If nobody receives this, the next primary fails one more Flush.
-            let _ = notice.on_informed.send(sender.host);
-        }
+        self.inform(epoch, sender.host);
         Awareness::Informed
+    }
+
+    /// Spares a host that seems to have rebooted the latest loss, unless its controller is older than that.
+    pub(super) fn record_reboot(&mut self, sender: HostController) {
+        if let Some(epoch) = self.pending_loss(sender)
+            && self.notice.as_ref().is_some_and(|notice| sender.serial > notice.last_survivor)
+        {
+            self.inform(epoch, sender.host);
+        }
+    }
+
+    fn inform(&mut self, epoch: PrimaryEpoch, host: HostIdentity) {
+        if let Some(notice) = self.notice_of(epoch) {
+            notice.informed.insert(host);
+            // If nobody receives this, the next primary fails one more Flush.
+            let _ = notice.on_informed.send(host);
+        }
     }
 
     /// Copies a decision of the first core.
@@ -116,8 +135,6 @@ impl LossReports {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use uuid::Uuid;
 
     use super::*;
@@ -139,32 +156,50 @@ mod tests {
         })
     }
 
-    /// Returns whether a Flush that starts at a time in milliseconds, and takes 10, succeeds.
-    fn flush(reports: &mut LossReports, sender: HostController, started_ms: u64) -> bool {
-        let started = Instant::default() + Duration::from_millis(started_ms);
-        let now = started + Duration::from_millis(10);
+    /// Returns whether a Flush succeeds.
+    fn flush(reports: &mut LossReports, sender: HostController, failures_received: u32) -> bool {
         let Some(epoch) = reports.pending_loss(sender) else { return true };
-        reports.decide(epoch, sender, started, now) == Awareness::Informed
+        reports.decide(epoch, sender, failures_received) == Awareness::Informed
+    }
+
+    fn reports() -> LossReports {
+        let mut reports = LossReports::default();
+        reports.set_notice(notice(EPOCH));
+        reports
     }
 
     #[test]
-    fn flushes_fail_until_one_follows_a_failure_on_its_controller() {
-        let mut reports = LossReports::default();
-        reports.set_notice(notice(EPOCH));
-        let flushes = [(5, 100), (5, 105), (6, 200), (6, 300), (7, 400)];
-        let results = flushes.map(|(serial, at_ms)| flush(&mut reports, controller(serial, 1), at_ms));
+    fn flushes_fail_until_one_follows_a_received_failure_on_its_controller() {
+        let mut reports = reports();
+        let flushes = [(5, 0), (5, 0), (6, 0), (6, 1), (7, 0)];
+        let results = flushes.map(|(serial, received)| flush(&mut reports, controller(serial, 1), received));
         assert_eq!(results, [false, false, false, true, true]);
         reports.set_notice(notice(EPOCH));
-        assert!(flush(&mut reports, controller(8, 1), 500), "a takeover repeats no failure");
+        assert!(flush(&mut reports, controller(8, 1), 0), "a takeover repeats no failure");
         reports.set_notice(notice(EPOCH.next()));
-        assert!(!flush(&mut reports, controller(6, 1), 600), "each loss is reported");
+        assert!(!flush(&mut reports, controller(6, 1), 1), "each loss is reported");
+    }
+
+    #[test]
+    fn host_that_reconnects_after_each_failure_can_flush_eventually() {
+        let mut reports = reports();
+        let failures = (10..100).take_while(|serial| !flush(&mut reports, controller(*serial, 1), 0));
+        assert_eq!(failures.count(), FAILED_CONTROLLERS_MAX);
     }
 
     #[test]
     fn other_hosts_are_told_only_on_controllers_that_survived() {
-        let mut reports = LossReports::default();
-        reports.set_notice(notice(EPOCH));
-        assert!(flush(&mut reports, controller(3, 9), 100));
-        assert!(!flush(&mut reports, controller(2, 9), 200));
+        let mut reports = reports();
+        assert!(flush(&mut reports, controller(3, 9), 0));
+        assert!(!flush(&mut reports, controller(2, 9), 0));
+    }
+
+    #[test]
+    fn only_a_controller_that_is_newer_than_the_loss_can_show_a_reboot() {
+        let mut reports = reports();
+        reports.record_reboot(controller(2, 1));
+        assert!(!flush(&mut reports, controller(3, 1), 0));
+        reports.record_reboot(controller(4, 1));
+        assert!(flush(&mut reports, controller(5, 1), 0));
     }
 }

@@ -1,8 +1,10 @@
 //! Boots that compete for an exclusive attachment (CONTROL C89).
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::rc::Rc;
 
+use ashlar_agent::Environment as _;
 use ashlar_control::Command;
 use ashlar_control::health::Kind;
 use ashlar_control::hosts::{self, ANY_HOST, HostCommand, TAKEOVER_DELAY};
@@ -27,6 +29,19 @@ fn start(h: &Harness, machine: &str, boot: &str) -> Rc<Host> {
     let host = Rc::new(Host::with_boot(NQN.to_owned(), HostId::for_boot(NQN, machine, boot)));
     h.cluster.hosts.borrow_mut().push(Rc::clone(&host));
     host
+}
+
+fn start_copy(h: &Harness, original: &Host, address: IpAddr) -> Rc<Host> {
+    let copy = Rc::new(original.copy_with_ram(address));
+    h.cluster.hosts.borrow_mut().push(Rc::clone(&copy));
+    copy
+}
+
+/// Returns the addresses from which the attachment is connected to a node.
+async fn sources_on(h: &Harness, node: usize) -> Vec<IpAddr> {
+    let process = h.cluster.machine(node).process().expect("the node is running");
+    let connected = process.environment.connected_hosts().await;
+    connected.get(&h.volume_id()).and_then(|hosts| hosts.get(NQN)).into_iter().flatten().copied().collect()
 }
 
 fn holds(h: &Harness, host: &Host) -> bool {
@@ -131,6 +146,35 @@ pub(super) async fn holder_that_returns_without_a_quorum_stays(h: &Harness) {
     h.cluster.network.heal();
     h.wait("a conflict", || has_conflict(h) || !holds(h, &first)).await;
     h.ensure(holds(h, &first), "a connected holder was replaced (C89)").await;
+    detach(h).await;
+}
+
+/// A copy with the RAM reaches a standby first, which then becomes the primary. Once the copy is gone, the host can
+/// change its address.
+pub(super) async fn running_copy_stays_out_after_a_failover(h: &Harness) {
+    let original = attach(h).await;
+    let [primary, standby] = h.roles().await;
+    original.blocked.borrow_mut().insert(standby);
+    h.sleep_ms(5_000).await;
+    let copy = start_copy(h, &original, [10, 2, 0, 2].into());
+    h.wait("a conflict", || has_conflict(h)).await;
+    original.blocked.take();
+    h.sleep_ms(2 * DELAY_MS).await;
+    h.kill(primary);
+    h.wait("a failover", || h.serving() == Some(standby)).await;
+    h.sleep_ms(2 * DELAY_MS).await;
+    let sources = sources_on(h, standby).await;
+    h.ensure(sources == [original.source()], &format!("the new primary serves {sources:?} (C89)")).await;
+
+    copy.state.set(HostState::Dead);
+    h.wait("the conflict to end", || !has_conflict(h)).await;
+    h.sleep_ms(5_000).await;
+    original.state.set(HostState::Dead);
+    let moved = start_copy(h, &original, [10, 2, 0, 3].into());
+    h.sleep_ms(5_000).await;
+    let sources = sources_on(h, standby).await;
+    h.ensure(sources == [moved.source()], &format!("a lone host is refused for {sources:?} (C89)")).await;
+    h.ensure(!has_conflict(h), "a change of address counts as a conflict (C89)").await;
     detach(h).await;
 }
 

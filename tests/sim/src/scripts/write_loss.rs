@@ -52,6 +52,11 @@ fn reboot_host(h: &Harness) {
     h.cluster.history(h.volume_id()).flushes.forget();
 }
 
+async fn scan_partitions(h: &Harness) {
+    let result = h.path(h.primary().await).scan_partitions().await;
+    h.ensure(result.is_ok(), "the partition scan has failed").await;
+}
+
 /// Reads what [`write_all`] wrote, and checks how many Flushes fail from now on, and how many events there have been.
 async fn expect(h: &Harness, failures: usize, events: usize) {
     let primary = h.primary().await;
@@ -77,6 +82,8 @@ pub(super) async fn only_drive_is_reset(h: &Harness) {
     connect_manually(h).await;
     for losses in 1..=2 {
         reset_last(h, write_all(h).await).await;
+        // A controller that is older than the loss may read the first block for any reason.
+        scan_partitions(h).await;
         expect(h, 1, losses).await;
     }
     write_all(h).await;
@@ -185,9 +192,69 @@ pub(super) async fn host_reboots_with_the_nodes(h: &Harness) {
         cut_all_power(h);
         reboot_host(h);
         h.settle().await;
+        if losses == 2 {
+            scan_partitions(h).await;
+        }
         expect(h, 0, losses).await;
         connect_manually(h).await;
     }
+    let [_, other] = h.roles().await;
+    h.switch_over(other).await;
+    expect(h, 0, 2).await;
+}
+
+/// A host that uses nvme-cli keeps running while all nodes lose power. Its controllers are all newer than the loss.
+pub(super) async fn manual_host_outlives_the_nodes(h: &Harness) {
+    connect_manually(h).await;
+    write_all(h).await;
+    cut_all_power(h);
+    h.cluster.workload_host.borrow_mut().reconnect();
+    h.settle().await;
+    expect(h, 1, 1).await;
+}
+
+/// A host boots and writes while there is no quorum to record it, and then the node loses power.
+pub(super) async fn unrecorded_host_loses_nothing(h: &Harness) {
+    h.sleep_ms(IDLE_MS).await;
+    let primary = h.primary().await;
+    h.cluster.control_blocked.borrow_mut().insert(primary);
+    reboot_host(h);
+    write_all(h).await;
+    cut_all_power(h);
+    h.cluster.workload_host.borrow_mut().reconnect();
+    h.cluster.control_blocked.take();
+    h.settle().await;
+    expect(h, 0, 1).await;
+}
+
+/// A drive without a cache is reset, and returns with one. Its writes must not depend on a report of that.
+pub(super) async fn drive_returns_with_a_cache(h: &Harness) {
+    h.sleep_ms(IDLE_MS).await;
+    let node = write_all(h).await;
+    h.drive(node, 0).device.set_cache(true);
+    reset_last(h, node).await;
+    write_all(h).await;
+    cut_all_power(h);
+    h.settle().await;
+    expect(h, 0, 0).await;
+}
+
+/// The node returns from a power cut with its cache turned off, and starts more often than its pool's record covers.
+pub(super) async fn cache_history_is_forgotten(h: &Harness) {
+    h.sleep_ms(IDLE_MS).await;
+    let node = write_all(h).await;
+    let drive = h.drive(node, 0);
+    cut_all_power(h);
+    drive.device.set_cache(false);
+    drive.device.fail();
+    for _ in 0..10 {
+        h.start(node);
+        h.sleep_ms(4 * IDLE_MS).await;
+        h.kill(node);
+    }
+    drive.device.recover();
+    h.settle().await;
+    expect(h, 1, 1).await;
 }
 
 /// The operator gives up the last in-sync replica. The host has kept its controller on the new primary.

@@ -84,6 +84,9 @@ impl<E: Environment> AgentCalls<E> {
                 if is_serving { Ok(()) } else { Err(AgentError::NotPrimary) }
             }
             Operation::ConsiderBoot { volume, host, boot } => self.holders.consider(volume, host, boot).await,
+            Operation::ExcludeCopy { volume, host, copy, original } => {
+                self.holders.exclude_copy(volume, host, copy, original).await
+            }
             Operation::Ping => Ok(()),
         }
     }

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use ashlar_control::FeatureLevel;
 use futures_util::{StreamExt as _, stream};
 
 use crate::agent_request::Operation;
@@ -19,16 +20,19 @@ pub(crate) async fn forward_refused_boots<E: Environment>(
     dispatched: Rc<DispatchedState>,
     calls: Rc<AgentCalls<E>>,
 ) {
-    let forward = async |RefusedBoot { volume, host, boot }| {
+    let forward = async |RefusedBoot { volume, host, boot, original }| {
         let Some(state) = dispatched.get() else { return };
         let Some(primary) = state.volumes.get(&volume).and_then(|record| record.primary) else { return };
         if state.is_down(primary.node) {
             return;
         }
+        let operation = match original {
+            None => Operation::ConsiderBoot { volume, host, boot },
+            Some(_) if state.feature_level < FeatureLevel::V0_7 && primary.node != node.id() => return,
+            Some(original) => Operation::ExcludeCopy { volume, host, copy: boot, original },
+        };
         // The host's next attempt repeats a call that has failed.
-        if let Err(error) =
-            calls.call(&state, primary.node, Operation::ConsiderBoot { volume, host, boot }).await
-        {
+        if let Err(error) = calls.call(&state, primary.node, operation).await {
             tracing::debug!(%volume, %error, "failed to pass a refused boot to the primary");
         }
     };

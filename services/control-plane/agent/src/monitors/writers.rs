@@ -1,20 +1,21 @@
 //! Records, ahead of any loss of writes, which hosts would have to be told of it (PROTOCOL R37).
 //!
-//! The primary records the boots of attachments in the control plane. For any other host, a node that is not the
-//! primary has to know which of its own controllers have existed while the volume was served, and asks the primary.
+//! The primary records the hosts in the control plane, and makes the writes of any other durable. A host that is not an
+//! attachment may seem to have rebooted later. So a node that is not the primary also has to know which of its own
+//! controllers have existed while the volume was served, and asks the primary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::Command;
+use ashlar_control::FeatureLevel;
 use ashlar_control::hosts::is_attachment;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::replicas::{LOSS_HOSTS_MAX, ReplicaCommand, UnflushedChange};
+use ashlar_control::replicas::{LOSS_HOSTS_MAX, UnflushedChange};
 use ashlar_control::snapshots::Proposer;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Volume, WriteCache};
-use ashlar_io::HostIdentity;
+use ashlar_io::{HostIdentity, PrimaryEpoch};
 use ashlar_volume::data_core::HostController;
 use futures_util::{StreamExt as _, stream};
 
@@ -24,8 +25,9 @@ use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::monitors::host_paths::HostPaths;
 use crate::node::local_node::LocalNode;
+use crate::primary::write_loss;
 use crate::state::dispatched::DispatchedState;
-use crate::state::volume_table::VolumeTable;
+use crate::state::volume_table::{VolumeSlot, VolumeTable};
 
 /// Maximum number of volumes with a call or a proposal in flight.
 const CONCURRENT_VOLUMES_MAX: usize = 32;
@@ -35,13 +37,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type Controllers = BTreeMap<HostController, String>;
 
-/// Returns the boots to record for a volume. An attachment that is not connected may still have unflushed writes.
-fn current_boots(volume: &Volume, controllers: &Controllers) -> BTreeMap<String, HostIdentity> {
+/// A primary of 0.6 would keep trying to remove a host that is not an attachment from the record.
+fn can_record(state: &State, nqn: &str) -> bool {
+    is_attachment(nqn) || state.feature_level >= FeatureLevel::V0_7
+}
+
+/// Returns the boots to record for a volume. A host that is not connected may still have unflushed writes.
+fn current_boots(
+    state: &State,
+    volume: &Volume,
+    controllers: &Controllers,
+) -> BTreeMap<String, HostIdentity> {
     // Newest first, because the controller of an earlier boot lasts until its keep-alive timeout.
     let connected = controllers.iter().rev().map(|(controller, nqn)| (nqn, &controller.host));
     let mut boots = BTreeMap::new();
     for (nqn, host) in connected.chain(&volume.unflushed.boots) {
-        if is_attachment(nqn) && volume.grants.allows(nqn) && boots.len() < LOSS_HOSTS_MAX {
+        if can_record(state, nqn) && volume.grants.allows(nqn) && boots.len() < LOSS_HOSTS_MAX {
             boots.entry(nqn.clone()).or_insert(*host);
         }
     }
@@ -97,16 +108,21 @@ impl<E: Environment> WriterMonitor<E> {
         if volume.spec.write_cache == WriteCache::WriteThrough || state.is_down(primary.node) {
             return Ok(());
         }
+        let Some(slot) = self.volumes.get(id) else { return Ok(()) };
         if let Some(epoch) = self.volumes.open_epoch(id) {
-            let boots = current_boots(volume, controllers);
-            if boots == volume.unflushed.boots {
+            let boots = current_boots(state, volume, controllers);
+            let unrecordable = controllers.iter().filter(|(_, nqn)| !can_record(state, nqn));
+            let hosts =
+                boots.values().copied().chain(unrecordable.map(|(controller, _)| controller.host)).collect();
+            if boots != volume.unflushed.boots {
+                self.flush_displaced(id, &slot, volume, &hosts).await?;
+                self.commit_boots(id, epoch, boots).await?;
+            }
+            if slot.has_recorded_hosts(&hosts) {
                 return Ok(());
             }
-            let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
-            let change = UnflushedChange::SetBoots { proposer, boots };
-            return self.node.commit(Command::Replica(ReplicaCommand::ChangeUnflushed { change })).await;
+            return write_loss::post_recorded_hosts(&self.node, id, &slot, hosts).await;
         }
-        let Some(slot) = self.volumes.get(id) else { return Ok(()) };
         let Some((newest, _)) = controllers.iter().rfind(|(_, nqn)| !is_attachment(nqn)) else {
             return Ok(());
         };
@@ -116,5 +132,34 @@ impl<E: Environment> WriterMonitor<E> {
             slot.record_survivors(loss, newest.serial);
         }
         Ok(())
+    }
+
+    async fn commit_boots(
+        &self,
+        id: VolumeId,
+        epoch: PrimaryEpoch,
+        boots: BTreeMap<String, HostIdentity>,
+    ) -> Result<(), AgentError> {
+        let proposer = Proposer { volume: id, primary: self.node.as_primary(), epoch };
+        write_loss::commit(&self.node, UnflushedChange::SetBoots { proposer, boots }).await
+    }
+
+    /// Makes the writes of the hosts durable that still have access, but are about to leave the record for `next`.
+    async fn flush_displaced(
+        &self,
+        id: VolumeId,
+        slot: &VolumeSlot,
+        volume: &Volume,
+        next: &BTreeSet<HostIdentity>,
+    ) -> Result<(), AgentError> {
+        let recorded = &volume.unflushed.boots;
+        if recorded.iter().all(|(nqn, host)| next.contains(host) || !volume.grants.allows(nqn)) {
+            return Ok(());
+        }
+        let remaining = recorded.values().copied().filter(|host| next.contains(host)).collect();
+        write_loss::post_recorded_hosts(&self.node, id, slot, remaining).await?;
+        let flushed =
+            self.node.engine().on_all_cores(move |core| async move { core.gate(id)?.flush().await.ok() });
+        flushed.await?.into_iter().collect::<Option<()>>().ok_or(AgentError::NotPrimary)
     }
 }

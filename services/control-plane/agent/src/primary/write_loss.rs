@@ -1,5 +1,6 @@
 //! A primary's steps in finding and reporting a loss of unflushed writes (PROTOCOL R36, R37).
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::replicas::{self, ReachedReplicas, ReplicaCommand, Retained, UnflushedChange, WriteLoss};
 use ashlar_control::snapshots::Proposer;
 use ashlar_control::volumes::Volume;
-use ashlar_io::ControllerSerial;
+use ashlar_io::{ControllerSerial, HostIdentity};
+use ashlar_volume::Platform as _;
 use ashlar_volume::data_core::LossNotice;
 use tokio::sync::mpsc;
 
@@ -21,7 +23,10 @@ use crate::state::volume_table::VolumeSlot;
 /// How long a takeover waits for a restarted node's cache report, which follows its registration within milliseconds.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn commit<E: Environment>(
+/// Delay before an informed host is proposed again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) async fn commit<E: Environment>(
     node: &LocalNode<E>,
     change: UnflushedChange,
 ) -> Result<(), AgentError> {
@@ -66,8 +71,11 @@ pub(super) async fn post_notice<E: Environment>(
         let committer = Rc::clone(node);
         node.spawn(async move {
             while let Some(host) = hosts.recv().await {
-                // If this fails, a primary on another node fails one more Flush of the host.
-                let _ = commit(&committer, UnflushedChange::Inform { volume: id, loss: epoch, host }).await;
+                // Until this succeeds, a primary on another node would fail one more Flush of the host.
+                let inform = UnflushedChange::Inform { volume: id, loss: epoch, host };
+                while commit(&committer, inform.clone()).await.is_err() && !hosts.is_closed() {
+                    committer.platform().sleep(RETRY_DELAY).await;
+                }
             }
         });
         LossNotice {
@@ -81,6 +89,23 @@ pub(super) async fn post_notice<E: Environment>(
     let posted = node.engine().on_all_cores(move |core| async move {
         if let Some(gate) = core.gate(id) {
             gate.set_loss_notice(notice);
+        }
+    });
+    posted.await?;
+    post_recorded_hosts(node, id, slot, volume.unflushed.boots.values().copied().collect()).await
+}
+
+/// Tells the gates of a volume whose writes they may leave in caches.
+pub(crate) async fn post_recorded_hosts<E: Environment>(
+    node: &LocalNode<E>,
+    id: VolumeId,
+    slot: &VolumeSlot,
+    hosts: BTreeSet<HostIdentity>,
+) -> Result<(), AgentError> {
+    slot.set_recorded_hosts(hosts.clone());
+    let posted = node.engine().on_all_cores(move |core| async move {
+        if let Some(gate) = core.gate(id) {
+            gate.set_recorded_hosts(&hosts);
         }
     });
     posted.await?;

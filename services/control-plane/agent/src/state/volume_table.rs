@@ -4,13 +4,13 @@
 //! teardown. All other parts only read the table and wake tasks.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::volumes::Volume;
 use ashlar_io::sync::Notify;
-use ashlar_io::{ControllerSerial, PrimaryEpoch};
+use ashlar_io::{ControllerSerial, HostIdentity, PrimaryEpoch};
 
 use crate::state::open_history::OpenHistory;
 use crate::state::survivors::Survivors;
@@ -48,6 +48,8 @@ pub(crate) struct VolumeSlot {
     phase: Cell<Phase>,
     history: RefCell<Option<Rc<OpenHistory>>>,
     survivors: Cell<Survivors>,
+    /// The hosts whose writes the gates leave in caches.
+    recorded_hosts: RefCell<BTreeSet<HostIdentity>>,
 }
 
 impl VolumeSlot {
@@ -86,6 +88,14 @@ impl VolumeSlot {
 
     pub(crate) fn survivors(&self) -> Survivors {
         self.survivors.get()
+    }
+
+    pub(crate) fn has_recorded_hosts(&self, hosts: &BTreeSet<HostIdentity>) -> bool {
+        *self.recorded_hosts.borrow() == *hosts
+    }
+
+    pub(crate) fn set_recorded_hosts(&self, hosts: BTreeSet<HostIdentity>) {
+        self.recorded_hosts.replace(hosts);
     }
 
     /// See [`Survivors::with`].

@@ -177,6 +177,7 @@ impl Exports {
                     volume: *id,
                     host: refusal.host.to_string(),
                     boot: refusal.boot,
+                    original: refusal.original,
                 });
             }
         }

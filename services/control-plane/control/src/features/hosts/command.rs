@@ -1,5 +1,7 @@
 //! The commands that change hosts, their keys and their access to volumes.
 
+use std::net::IpAddr;
+
 use ashlar_nvme::HostId;
 use ashlar_nvme::holder::Boot;
 use serde::{Deserialize, Serialize};
@@ -27,6 +29,8 @@ pub enum HostCommand {
     },
     /// Makes a boot the only one that may use an exclusive attachment, and fences the previous one (CONTROL C89).
     SetHolder(SetHolder),
+    /// Limits the holder of an exclusive attachment to one address, or lifts the limit (CONTROL C89).
+    PinHolder(PinHolder),
     /// Adds or renews a host's registration, and removes those that have expired.
     Register {
         /// The host's CSI node ID, qualified with its project.
@@ -60,6 +64,7 @@ impl HostCommand {
             | Self::Attach { .. }
             | Self::Bind { .. }
             | Self::SetHolder { .. }
+            | Self::PinHolder { .. }
             | Self::Register { .. }
             | Self::Revoke { .. }
             | Self::CompleteRevocation { .. } => true,
@@ -95,6 +100,19 @@ pub struct SetHolder {
     pub boot: Boot,
     /// The holder that the primary has found absent, if there was any. Of two racing boots, only one replaces it.
     pub previous: Option<HostId>,
+}
+
+/// A primary's choice between running copies of the holder of an exclusive attachment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PinHolder {
+    pub proposer: Proposer,
+    /// The attachment's NQN.
+    pub host: String,
+    /// The boot that has been copied.
+    pub boot: HostId,
+    /// `None` once the copy is gone.
+    pub address: Option<IpAddr>,
 }
 
 /// Gives a host access to a volume. Repeating it has no effect.

@@ -51,6 +51,10 @@ fn check_holder(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mu
     let Some((nqn, holder)) = held.next() else { return };
     let name = volume.bare_name();
     let (host, remedy) = match HostAttachment::parse(nqn) {
+        // Such a copy counts as the holder, so a detach on it would take the volume from the original too.
+        Some(HostAttachment { name: host, .. }) if holder.pinned.is_some() => {
+            (host, "power off the refused system, which is a copy that includes the RAM".to_owned())
+        }
         Some(HostAttachment { name: host, .. }) => {
             let remedy = format!(
                 "if the refused system is a copy, run `ashlar volume detach {name}` on it; if it replaces the holder, \
@@ -65,7 +69,7 @@ fn check_holder(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mu
     let cause = format!(
         "a second system at {refused} has a copy of the attachment of host {host}, and is refused; the holder has \
          connected from {}",
-        holder.boot.address
+        holder.pinned.unwrap_or(holder.boot.address)
     );
     found.push(Kind::AttachmentConflict.on(Object::Volume(id), cause, remedy));
 }

@@ -3,7 +3,7 @@
 use ashlar_io::Bug;
 use ashlar_nvme::holder::{BootRole, Holder};
 
-use crate::hosts::{SetHolder, Sharing, is_connected};
+use crate::hosts::{PinHolder, SetHolder, Sharing, is_connected};
 use crate::state::{Rejection, State, VolumeChange};
 use crate::{snapshots, volumes};
 
@@ -37,6 +37,20 @@ pub(super) fn set_holder(state: &mut State, request: &SetHolder) -> Result<(), R
     holder.replace(boot);
     volumes::find_mut(state, id)?.grants.add(host).holder = Some(holder);
     state.record_volume_event(id, VolumeChange::HolderReplaced);
+    Ok(())
+}
+
+/// A pin is never moved, because the other system would then write with its stale caches.
+pub(super) fn pin_holder(state: &mut State, request: &PinHolder) -> Result<(), Rejection> {
+    let PinHolder { proposer, ref host, boot, address } = *request;
+    let id = proposer.volume;
+    let holder =
+        snapshots::served_by(state, proposer)?.grants.get(host).and_then(|grant| grant.holder.clone());
+    let Some(mut holder) = holder.filter(|holder| holder.boot.id == boot) else {
+        return Err(Rejection::NotFound(format!("holder of the attachment of volume {id}")));
+    };
+    holder.pinned = address.map(|address| holder.pinned.unwrap_or(address));
+    volumes::find_mut(state, id)?.grants.add(host).holder = Some(holder);
     Ok(())
 }
 

@@ -20,6 +20,7 @@ pub(crate) fn apply(state: &mut State, command: &HostCommand) -> Result<(), Reje
             atomically(state, |next| bindings::bind(next, *volume, host, binding, keys))
         }
         HostCommand::SetHolder(request) => holders::set_holder(state, request),
+        HostCommand::PinHolder(request) => holders::pin_holder(state, request),
         HostCommand::Register { name } => registry::register(state, name),
         HostCommand::Change { nqn, change } => keys::change(state, nqn, change),
         HostCommand::Revoke { volume, host } => grants::revoke(state, *volume, host),

@@ -22,13 +22,13 @@ pub enum UnflushedChange {
     Lose { proposer: Proposer },
     /// A takeover has made the replicas identical, and is about to admit host I/O.
     Resume { proposer: Proposer },
-    /// Replaces the boots of the volume's attachments, and forgets the omitted ones that have no access.
+    /// Replaces the boots of the volume's hosts, and forgets the omitted ones that have no access.
     SetBoots {
         proposer: Proposer,
-        /// The identity of each attachment, by NQN.
+        /// The identity of each host, by NQN.
         boots: BTreeMap<String, HostIdentity>,
     },
-    /// A host has seen a Flush fail.
+    /// A host has seen a Flush fail, or has rebooted.
     Inform {
         volume: VolumeId,
         /// Identifies the loss.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::FeatureLevel;
 use crate::ids::{Instance, NodeId, SegmentId};
 use crate::replicas::{CacheUse, WaitStage};
 use crate::state::State;
@@ -142,7 +143,9 @@ pub(crate) fn standing_under(
 pub(crate) fn retained_under(state: &State, replica: &Replica, instance: Instance) -> Option<Retained> {
     let member = replica.in_sync?;
     let pool = state.pools.get(&replica.pool)?;
-    if member == instance || !pool.can_lose_writes_of(member) {
+    // The present cache mode of a drive says nothing about an instance that the record does not cover.
+    let is_unknown = state.feature_level >= FeatureLevel::V0_7 && cache_use_of(state, replica).is_none();
+    if member == instance || !(is_unknown || pool.can_lose_writes_of(member)) {
         return Some(Retained::All);
     }
     Some(match pool.cache.as_ref().filter(|cache| cache.report.instance == instance) {

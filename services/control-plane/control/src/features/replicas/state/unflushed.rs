@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::is_default;
 use crate::volumes::{Volume, WriteCache};
 
-/// Maximum number of a volume's attachments whose boots are recorded, and of the hosts recorded as informed of a loss.
+/// Maximum number of a volume's hosts that are recorded, and of those recorded as informed of a loss.
 /// It bounds what hosts can add to the volume's record.
 pub const LOSS_HOSTS_MAX: usize = 128;
 
@@ -34,9 +34,9 @@ pub enum LeftInCache {
 pub struct WriteLoss {
     /// The writes are from this primary epoch or an earlier one. It is higher for each later loss.
     pub epoch: PrimaryEpoch,
-    /// The boots of the attachments at that time.
+    /// The recorded hosts at that time.
     pub boots: BTreeSet<HostIdentity>,
-    /// The hosts that have seen a Flush fail since.
+    /// The hosts that have seen a Flush fail since, or have rebooted.
     pub informed: BTreeSet<HostIdentity>,
 }
 
@@ -49,8 +49,8 @@ pub struct Unflushed {
     /// Whether writes may have been lost since a primary last began to serve the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_be_lost: bool,
-    /// The identity with which each attachment, by NQN, was last connected to a serving primary. It changes when the
-    /// host boots.
+    /// The identity with which each host, by NQN, was last connected to a serving primary. That of an attachment
+    /// changes when its host boots.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub boots: BTreeMap<String, HostIdentity>,
     /// The latest loss. A host that has missed an earlier one still needs only one failed Flush.
