@@ -3,6 +3,7 @@
 //!
 //! This is a separate crate because RocksDB takes minutes to compile and only the daemon needs it.
 
+mod holes;
 mod key_value;
 mod storage;
 

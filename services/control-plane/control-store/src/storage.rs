@@ -12,6 +12,8 @@ use rocksdb::{
     WriteOptions,
 };
 
+use crate::holes;
+
 /// Member storage backed by RocksDB. RocksDB's lock file keeps other processes from opening it.
 pub struct RocksStorage {
     directory: PathBuf,
@@ -60,6 +62,14 @@ pub(crate) fn options() -> Options {
     options
 }
 
+/// The state is written without a sync, so any part of its latest updates can be missing. It returns to the last one
+/// before the damage. The member applies the rest again from its log, or finds that the log no longer has them.
+fn state_options() -> Options {
+    let mut options = options();
+    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    options
+}
+
 pub(crate) fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);
@@ -74,13 +84,22 @@ impl RocksStorage {
     pub fn open(directory: &Path) -> Result<Self, StorageFailure> {
         let io_error = |error: io::Error| failure(format!("create directory {}", directory.display()), error);
         fs::create_dir_all(directory).map_err(io_error)?;
-        let open = |name: &str| {
+        let open = |name: &str, options: Options| {
             let path = directory.join(name);
             let operation = || format!("open database {}", path.display());
             check_complete(&path).map_err(|error| missing_file(operation(), error))?;
-            DB::open(&options(), &path).map_err(|error| database_failure(operation(), error))
+            DB::open(&options, &path).map_err(|error| database_failure(operation(), error))
         };
-        let disk = Self { directory: directory.to_owned(), log: open("log")?, state: open("state")? };
+        // First, because its lock keeps other processes away from the files of the state too.
+        let log = open("log", options())?;
+        holes::cut_logs(&directory.join("state")).map_err(|error| {
+            let is_damage = DAMAGE_MESSAGES.iter().any(|message| error.to_string().contains(message));
+            StorageFailure {
+                is_damage,
+                ..failure(format!("check the state in {}", directory.display()), error)
+            }
+        })?;
+        let disk = Self { directory: directory.to_owned(), log, state: open("state", state_options())? };
         sync_with_parent(directory).map_err(io_error)?;
         Ok(disk)
     }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use ashlar_control::raft::storage::LogWrite;
 use ashlar_control::raft::{Member, Storage as _, StorageFailure};
+use ashlar_control::state::{Changes, Row};
 use ashlar_control_store::RocksStorage;
 
 /// A unique temporary directory path that is removed on drop.
@@ -88,4 +89,31 @@ fn write_to_a_deleted_directory_fails() {
     let mut storage = directory.open().expect("open storage");
     fs::remove_dir_all(&directory.0).expect("remove directory");
     assert!(storage.write_log(&LogWrite::default()).is_err_and(|failure| failure.is_damage));
+}
+
+/// Each update takes 512 bytes of the log, so that holes start both between records and within them.
+#[test]
+fn hole_in_the_unsynced_state_leaves_the_updates_before_it() {
+    let rows = Vec::from_iter((0..200_u8).map(|key| Row { key: vec![key], value: vec![key; 488] }));
+    for hole in [0..4096, 8192..12_288, 8300..12_288, 32_768..65_536] {
+        let directory = Directory::new();
+        let mut storage = directory.open().expect("open storage");
+        for row in &rows {
+            storage
+                .write_state(&Changes { put: vec![row.clone()], ..Changes::default() })
+                .expect("write state");
+        }
+        drop(storage);
+        let mut files = fs::read_dir(directory.0.join("state")).expect("list directory").flatten();
+        let log =
+            files.find(|file| file.path().extension() == Some("log".as_ref())).expect("log exists").path();
+        let mut bytes = fs::read(&log).expect("read log");
+        assert_eq!(bytes.len(), 512 * rows.len());
+        bytes[hole.clone()].fill(0);
+        fs::write(&log, bytes).expect("write log");
+        for _ in 0..2 {
+            let stored = directory.open().and_then(|mut storage| storage.load()).expect("load state");
+            assert!(stored.rows == rows[..hole.start / 512], "{hole:?}: {} rows", stored.rows.len());
+        }
+    }
 }
