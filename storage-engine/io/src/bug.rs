@@ -87,6 +87,10 @@ bugs! {
     SkipUnwrittenRepair = "S23",
     /// A lane is served although its journal ends before the position that its node has recorded.
     IgnoreJournalPosition = "S25",
+    /// A node serves its replicas without asking the others how far it had come.
+    IgnorePeerMarks = "R40",
+    /// A replica is resynced before its node has been asked whether the source was restored from an image.
+    SkipCrossCheck = "R40",
     /// A checkpoint writes only the first copy of its metadata.
     WriteOneMetadataCopy = "S32",
     /// Recovery uses the intact copy of a root or table page, and leaves the other one bad.

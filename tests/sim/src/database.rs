@@ -124,6 +124,18 @@ impl RaftDatabase {
         self.0.borrow_mut().extra_sync_time = time;
     }
 
+    /// Returns an independent copy of what has been written.
+    pub(crate) fn copy(&self) -> Self {
+        let RaftContents { header, log, rows, unsynced, .. } = &*self.0.borrow();
+        Self(Rc::new(RefCell::new(RaftContents {
+            header: header.clone(),
+            log: log.clone(),
+            rows: rows.clone(),
+            unsynced: unsynced.clone(),
+            ..RaftContents::default()
+        })))
+    }
+
     /// Loses the log, the vote and the state.
     pub(crate) fn wipe(&self) {
         self.0.take();

@@ -17,7 +17,7 @@ use ashlar_volume::{DataRange, Engine, OnOtherPool, OpenedReplicas, Platform};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::agent_request::AgentRequest;
+use crate::agent_request::{AgentRequest, Mark};
 use crate::calls::agent_calls::AgentCalls;
 use crate::calls::history_store::HistoryStore;
 use crate::devices::device_drain::DeviceAdmin;
@@ -53,6 +53,7 @@ use crate::replicas::garbage_collection::GarbageCollector;
 use crate::replicas::local::LocalReplicas;
 use crate::replicas::locator::ReplicaLocator;
 use crate::reservations::ReservationExecutor;
+use crate::rollback::detector::RollbackDetector;
 use crate::session::Session;
 use crate::shutdown::Shutdown;
 use crate::state::dispatched::DispatchedState;
@@ -91,15 +92,16 @@ impl<E: Environment> Agent<E> {
         let failures = Rc::new(FailureLog::default());
         let dispatched = Rc::new(DispatchedState::default());
         let volumes = Rc::new(VolumeTable::default());
-        let replicas = Rc::new(LocalReplicas::new(&node, &volumes));
-        let locator = Rc::new(ReplicaLocator::new(&node, &replicas));
+        let rollback = Rc::new(RollbackDetector::new(&node));
+        let replicas = Rc::new(LocalReplicas::new(&node, &volumes, &rollback));
+        let locator = Rc::new(ReplicaLocator::new(&node, &replicas, &rollback));
         let registration = Rc::new(Registration::new(&node));
         let host_paths = Rc::new(HostPaths::new(&node, &dispatched, &volumes));
         let isolation = Rc::new(IsolationMonitor::new(&node, &volumes));
         let blocked_links = Rc::new(BlockedLinks::new(&node, &dispatched));
         let histories = Rc::new(HistoryStore::new(&node, &volumes));
         let holders = Rc::new(Holders::new(&node, &dispatched, &volumes, &reporter));
-        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories, &holders));
+        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories, &holders, &rollback));
         let keys = Rc::new(MasterKeys::new(&node, &dispatched, &volumes, &reporter));
         let reservations = Rc::new(ReservationExecutor::new(&node, &volumes));
         let reconcilers = Rc::new(ReconcilerParts {
@@ -122,6 +124,7 @@ impl<E: Environment> Agent<E> {
         node.spawn(SymptomMonitor::new(&node, &dispatched, &volumes, &reporter, &isolation).run());
         node.spawn(Rc::clone(&host_paths).run(Rc::clone(&failures)));
         node.spawn(WriterMonitor::new(&node, &dispatched, &volumes, &calls).run(Rc::clone(&host_paths)));
+        node.spawn(rollback.run(Rc::clone(&failures)));
         node.spawn(holders.run());
         node.spawn(forward_refused_boots(Rc::clone(&node), Rc::clone(&dispatched), Rc::clone(&calls)));
         node.spawn(isolation.run());
@@ -272,11 +275,12 @@ impl<E: Environment> Agent<E> {
         self.replicas.open(id, scope).await
     }
 
-    /// Executes a request that another agent has passed to [`Environment::call_agent`].
+    /// Executes a request that another agent has passed to [`Environment::call_agent`]. Only the exchange of marks has
+    /// a result.
     ///
     /// # Errors
     /// Fails if the request is for another node, or if the operation fails or times out.
-    pub async fn serve_agent(&self, request: AgentRequest) -> Result<(), AgentError> {
+    pub async fn serve_agent(&self, request: AgentRequest) -> Result<Option<Mark>, AgentError> {
         self.calls.serve(request).await
     }
 

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
-use ashlar_control::revision::HistoryRevision;
+use ashlar_control::ids::{DiskId, Instance, NodeId, SnapshotId, VolumeId};
+use ashlar_control::revision::{HistoryRevision, StateRevision};
 use ashlar_control::snapshots::AbortCause;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_nvme::holder::Boot;
@@ -32,6 +32,19 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for verifying an extent, which is throttled and reads every delta, and for querying all shards.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How far a node has come, which other nodes remember to notice that it was restored from an image (PROTOCOL R40).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// Numbers the node's processes. After a rollback, a number is used again by another instance.
+    pub(crate) run: u64,
+    pub(crate) instance: Instance,
+    /// Grows whenever the process has changed a replica.
+    pub(crate) writes: u64,
+    /// The node's Raft storage, and the revision that it has applied.
+    pub(crate) disk: DiskId,
+    pub(crate) revision: StateRevision,
+}
 
 /// A request from one agent to another. The [`Environment`] transports it without interpreting it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +74,10 @@ pub(crate) enum Operation {
     ConsiderBoot { volume: VolumeId, host: String, boot: Boot },
     /// Keep a running copy of the holder of `host` out of a volume whose primary the recipient is.
     ExcludeCopy { volume: VolumeId, host: String, copy: Boot, original: IpAddr },
+    /// Store `new` as the mark of `node` if that is still `old`, and return the mark that the recipient then holds.
+    SwapMark { node: NodeId, old: Option<Mark>, new: Option<Mark> },
+    /// Succeed unless the recipient was rolled back, given that `witness` holds this mark of it.
+    CompareMark { witness: NodeId, mark: Option<Mark> },
     /// Succeed at once, which shows that the recipient is running and reachable.
     Ping,
 }
@@ -75,6 +92,8 @@ impl Operation {
             | Self::ConfirmServing { .. }
             | Self::ConsiderBoot { .. }
             | Self::ExcludeCopy { .. }
+            | Self::SwapMark { .. }
+            | Self::CompareMark { .. }
             | Self::Ping => SHORT_TIMEOUT,
             Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
@@ -119,6 +138,8 @@ mod tests {
             r#"{"confirm_serving":{"volume":ID,"loss":2}}"#,
             r#"{"consider_boot":{"volume":ID,"host":"a","boot":{"id":ID,"address":"10.0.0.1"}}}"#,
             r#"{"exclude_copy":{"volume":ID,"host":"a","copy":{"id":ID,"address":"::1"},"original":"::2"}}"#,
+            r#"{"swap_mark":{"node":ID,"old":null,"new":{"run":1,"instance":ID,"writes":2,"disk":ID,"revision":3}}}"#,
+            r#"{"compare_mark":{"witness":ID,"mark":null}}"#,
             r#""ping""#,
         ] {
             let text = format!(r#"{{"node":ID,"operation":{operation}}}"#).replace("ID", id);

@@ -1,6 +1,7 @@
 //! The agent's interfaces to the control plane, to other nodes and to the NVMe-oF target.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::rc::Rc;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use ashlar_cipher::Entropy;
 use ashlar_control::Command;
 use ashlar_control::hosts::Admission;
-use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
+use ashlar_control::ids::{DiskId, Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::recovery::Revision;
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
@@ -21,7 +22,7 @@ use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::data_core::HostController;
 use ashlar_volume::{OpenedReplicas, Platform};
 
-use crate::agent_request::{AgentRequest, CallError};
+use crate::agent_request::{AgentRequest, CallError, Mark};
 
 /// A control plane request failed. A failed proposal may still be committed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -140,8 +141,21 @@ pub trait Environment: 'static {
     ) -> impl Future<Output = Option<RemoteReplicas>>;
 
     /// Calls `Agent::serve_agent` on the node at `address`. The agent applies the timeout.
-    fn call_agent(&self, address: &str, request: AgentRequest)
-    -> impl Future<Output = Result<(), CallError>>;
+    fn call_agent(
+        &self,
+        address: &str,
+        request: AgentRequest,
+    ) -> impl Future<Output = Result<Option<Mark>, CallError>>;
+
+    /// Returns what [`Self::save_progress`] has last stored, or fails with [`io::ErrorKind::NotFound`].
+    fn load_progress(&self) -> impl Future<Output = io::Result<Vec<u8>>>;
+
+    /// Atomically and durably replaces the progress marks in the state directory (PROTOCOL R40).
+    fn save_progress(&self, bytes: Vec<u8>) -> impl Future<Output = io::Result<()>>;
+
+    /// Stops the local member if its storage is `disk`, which has lost entries. It stays stopped, across restarts too,
+    /// until it has been repaired from the other members (CONTROL C84).
+    fn discard_member(&self, disk: DiskId) -> impl Future<Output = io::Result<()>>;
 
     /// Returns the source of nonces.
     fn entropy(&self) -> &dyn Entropy;

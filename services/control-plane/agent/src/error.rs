@@ -131,6 +131,14 @@ pub enum AgentError {
         /// The name under which the node stays registered, if any.
         kept: Option<String>,
     },
+    /// This node was restored from an image, and the control plane has not recorded that yet (PROTOCOL R40).
+    #[error(
+        "the node was restored from an image; its replicas are withheld until the control plane has recorded that"
+    )]
+    RolledBack,
+    /// The record of this node's progress could not be written.
+    #[error("failed to write to the state directory: {0}")]
+    Progress(#[source] std::io::Error),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,

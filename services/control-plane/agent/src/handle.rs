@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use crate::agent::Agent;
-use crate::agent_request::AgentRequest;
+use crate::agent_request::{AgentRequest, Mark};
 use crate::devices::import_plan::ImportOptions;
 use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
@@ -37,7 +37,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 #[derive(Debug)]
 enum Request {
     OpenReplicas(VolumeId, OpenScope, Reply<OpenedReplicas>),
-    ServeAgent(AgentRequest, Reply<()>),
+    ServeAgent(AgentRequest, Reply<Option<Mark>>),
     ViewUsage(VolumeId, Reply<BTreeMap<Layer, ViewSpace>>),
     ChangedRanges(VolumeId, ChangeQuery, Reply<ChangedRanges>),
     Transfer(VolumeId, DataRequest, Reply<Vec<DataRange>>),
@@ -152,7 +152,7 @@ impl AgentHandle {
     }
 
     /// See [`Agent::serve_agent`].
-    pub async fn serve_agent(&self, request: AgentRequest) -> Result<(), AgentError> {
+    pub async fn serve_agent(&self, request: AgentRequest) -> Result<Option<Mark>, AgentError> {
         self.call(|reply| Request::ServeAgent(request, reply)).await
     }
 

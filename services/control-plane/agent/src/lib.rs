@@ -27,6 +27,7 @@
 //! | `monitors` | connected hosts, symptoms, isolation, gray failures and corruption |
 //! | `devices` | registration; adding, draining and importing devices; shard moves |
 //! | `replicas` | opening and locating replicas; garbage collection |
+//! | `rollback` | recognizing that this node was restored from an image |
 //! | `state` | the dispatched cluster state, and the table of volumes with their phases |
 //! | `node` | access to the engine and the control plane; local records; the node's report; failures |
 //! | `conversions`, `error`, `environment`, `agent_request` | types without state |
@@ -50,6 +51,7 @@ mod primary;
 mod replicas;
 mod reservation_client;
 mod reservations;
+mod rollback;
 mod session;
 mod shutdown;
 mod state;
@@ -57,7 +59,7 @@ mod volume_reconciler;
 mod volume_statuses;
 
 pub use agent::Agent;
-pub use agent_request::{AgentRequest, CallError};
+pub use agent_request::{AgentRequest, CallError, Mark};
 pub use ashlar_replication::ReplicaId;
 pub use devices::import_plan::ImportOptions;
 pub use devices::registration::NodeInfo;

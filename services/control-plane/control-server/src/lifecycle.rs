@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ashlar_control::cluster::ControlMember;
+use ashlar_control::ids::DiskId;
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{FatalError, Identity, Member, bootstrap};
 use uuid::Uuid;
@@ -94,6 +95,26 @@ impl ControlPlane {
                 "leadership transfer timed out; a two-node cluster has no quorum until this node returns"
             );
         }
+    }
+
+    /// Stops the member if its storage is `disk`, which is known to be rolled back, and repairs it (CONTROL C84).
+    ///
+    /// # Errors
+    /// Fails if the rollback cannot be recorded. The member then keeps running.
+    pub async fn discard_member(self: &Arc<Self>, disk: DiskId) -> std::io::Result<()> {
+        let _guard = self.membership_lock.lock().await;
+        if self.identity().is_none_or(|identity| identity.disk != disk) {
+            return Ok(());
+        }
+        let directory = self.settings.directory.clone();
+        let mark = move || mark_rolled_back(&directory);
+        // Again once the member has stopped, because its own update of the marker can overwrite the first.
+        tokio::task::spawn_blocking(mark.clone()).await??;
+        let error = ControlPlaneError::from(rollback_error());
+        self.stop_member(Lifecycle::Failed(error.to_string().into())).await;
+        let marked = tokio::task::spawn_blocking(mark).await;
+        self.fail(&error);
+        marked?
     }
 
     /// Starts the member described by `record`, along with its background tasks.

@@ -96,6 +96,7 @@ impl Command {
                 commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
             }
             Self::Host(HostCommand::PinHolder(_)) => FeatureLevel::V0_7,
+            Self::Integrity(IntegrityCommand::ReportRestoredNode { .. }) => FeatureLevel::V0_7,
             _ => FeatureLevel::OLDEST,
         }
     }

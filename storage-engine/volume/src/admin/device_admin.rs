@@ -5,6 +5,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use ashlar_io::{DeviceId, PoolId};
+use futures_util::future::try_join_all;
 
 use crate::devices::{BUSY_TIMEOUT, Devices, Discovery, Pools, lock};
 use crate::error::{DeviceError, EngineError};
@@ -48,6 +49,17 @@ impl<P: Platform> DeviceAdmin<P> {
         attacher: Rc<Attacher<P>>,
     ) -> Self {
         Self { platform, metadata, pools, devices, discovery, placement, attacher }
+    }
+
+    /// Detaches all devices, which ends every access to their replicas. The next poll attaches them again.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn reopen_all(&self, reason: &str) -> Result<(), EngineError> {
+        let attached = Vec::from_iter(self.devices.attached().keys().copied());
+        try_join_all(attached.into_iter().map(|id| self.attacher.detach_device(id, reason.to_owned())))
+            .await?;
+        Ok(())
     }
 
     /// Fails if the device at `path` belongs to a pool of this node other than `requested`.

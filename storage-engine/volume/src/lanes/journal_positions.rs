@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::DeviceId;
+use ashlar_io::sync::Notify;
 use ashlar_store::lane::JournalPosition;
 
 use crate::error::EngineError;
@@ -17,14 +18,14 @@ use crate::ids::{LaneId, LaneIndex};
 use crate::platform::{CoreStopped, Platform};
 use crate::state::MetadataStore;
 
-/// Interval between saves. The loss of changes that are younger than this can go unnoticed.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between saves. With the writes that follow, no change that is older than a second can be lost unnoticed.
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The stored form of a position: device, lane, incarnation and sequence number.
 type Row = (DeviceId, LaneIndex, u32, u64);
 
 /// The newest known position of each lane.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct JournalPositions(BTreeMap<LaneId, JournalPosition>);
 
 impl JournalPositions {
@@ -54,6 +55,15 @@ impl JournalPositions {
         })
     }
 
+    /// Takes over the positions of `newer`, and returns whether any lane has changed a shard in between.
+    pub fn merge(&mut self, newer: &Self) -> bool {
+        let mut has_changed = false;
+        for (lane, position) in &newer.0 {
+            has_changed |= self.0.insert(*lane, *position) != Some(*position) && position.sequence > 0;
+        }
+        has_changed
+    }
+
     /// Returns the position of a lane of a device, which is the lowest one if it is unknown.
     pub fn get(&self, device: DeviceId, lane: u32) -> JournalPosition {
         self.0.get(&LaneId::new(device, lane)).copied().unwrap_or_default()
@@ -65,12 +75,13 @@ pub(crate) struct PositionRecorder<P: Platform> {
     platform: P,
     metadata: MetadataStore,
     known: RefCell<JournalPositions>,
+    polled: Notify,
 }
 
 impl<P: Platform> PositionRecorder<P> {
     pub(crate) async fn load(platform: P, metadata: MetadataStore) -> Self {
         let known = RefCell::new(JournalPositions::load(&platform).await);
-        Self { platform, metadata, known }
+        Self { platform, metadata, known, polled: Notify::new() }
     }
 
     /// Returns the position that a lane is known to have reached.
@@ -89,6 +100,12 @@ impl<P: Platform> PositionRecorder<P> {
         Ok(())
     }
 
+    /// Waits for the next poll, and returns the newest position of each lane.
+    pub(super) async fn next(&self) -> JournalPositions {
+        self.polled.notified().await;
+        self.known.borrow().clone()
+    }
+
     /// Returns the current positions on the devices that still belong to this node.
     async fn current_rows(&self) -> Result<Vec<Row>, EngineError> {
         self.update().await?;
@@ -105,6 +122,7 @@ impl<P: Platform> PositionRecorder<P> {
         let mut saved = Vec::new();
         let mut is_failing = false;
         while let Ok(rows) = self.current_rows().await {
+            self.polled.notify_one();
             if rows != saved
                 && let Ok(bytes) = serde_json::to_vec(&rows)
             {

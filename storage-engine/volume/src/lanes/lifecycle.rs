@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use super::broadcast::stop_lanes;
 use super::budgets;
 use super::cache_failures::CacheFailures;
-use super::journal_positions::PositionRecorder;
+use super::journal_positions::{JournalPositions, PositionRecorder};
 use crate::core_allocator::NewDevice;
 use crate::data_core::CorePlatform as _;
 use crate::devices::{Device, ReadOnly};
@@ -64,6 +64,12 @@ impl<P: Platform> Lanes<P> {
     /// Returns the memory that the snapshot indexes of all lanes may use together, in bytes.
     pub fn index_limit_bytes(&self) -> u64 {
         self.index_bytes.unwrap_or(self.platform.cache_bytes() / 2)
+    }
+
+    /// Returns the journal position of each lane after the next poll, which happens twice a second. Another poll would
+    /// wake every core. Only one task may wait at a time.
+    pub async fn next_journal_positions(&self) -> JournalPositions {
+        self.positions.next().await
     }
 
     /// Finds out whether a device that is about to be opened takes no writes (PROTOCOL S35).

@@ -145,6 +145,11 @@ impl Cluster {
                 world.sleep(RETRY_DELAY).await;
                 continue;
             }
+            if machine.discarded_disk.get() == Some(identity.disk) {
+                world.sleep(RETRY_DELAY).await;
+                self.repair_member(machine, identity).await;
+                continue;
+            }
             let database = machine.raft.borrow().clone();
             database.mount(&machine.state_disk);
             let mut settings = self.settings.raft.clone();

@@ -2,17 +2,19 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_agent::{
     AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
-    ExportError, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
+    ExportError, Mark, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::Entropy;
-use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::ids::{DiskId, NodeId, VolumeId};
 use ashlar_control::raft::{Completion, Identity};
 use ashlar_control::recovery::Revision;
 use ashlar_control::replicas::ReplicaCommand;
@@ -26,13 +28,16 @@ use ashlar_volume::task::until;
 
 use super::{CALL_TIMEOUT, Cluster, Process, RETRY_DELAY};
 use crate::associations::Associations;
-use crate::database::StateDisk;
+use crate::database::{SLOW_SYNC, StateDisk};
 use crate::keys::SimEntropy;
 use crate::platform::SimPlatform;
 use crate::raft::RaftDriver;
 use crate::reservations::Fences;
 use crate::routes::RouteTable;
 use crate::rpc::{now_ms, timeout, wait_until};
+
+/// The time that a healthy state directory takes to store the progress marks.
+const PROGRESS_SYNC: Duration = Duration::from_millis(2);
 
 /// Returns whether every item of a batch took effect.
 fn is_applied(verdict: &Result<Outcome, Rejection>) -> bool {
@@ -181,7 +186,7 @@ impl Environment for SimEnvironment {
         response
     }
 
-    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), CallError> {
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<Option<Mark>, CallError> {
         let handler = async move |process: Rc<Process>| {
             let result = process.agent.get()?.serve_agent(request).await;
             Some(result.map_err(|error| CallError { cause: error.abort_cause(), message: error.to_string() }))
@@ -191,6 +196,29 @@ impl Environment for SimEnvironment {
             self.cluster().call(self.machine, to, handler).await
         };
         call.await.unwrap_or_else(|| Err(CallError::unreachable("connection failed")))
+    }
+
+    async fn load_progress(&self) -> io::Result<Vec<u8>> {
+        self.cluster().machine(self.machine).progress.borrow().clone().ok_or(io::ErrorKind::NotFound.into())
+    }
+
+    async fn save_progress(&self, bytes: Vec<u8>) -> io::Result<()> {
+        let machine = self.cluster().machine(self.machine);
+        let is_slow = machine.state_disk.get() == StateDisk::Slow;
+        self.world.sleep(if is_slow { SLOW_SYNC } else { PROGRESS_SYNC }).await;
+        wait_until(&self.world, || machine.state_disk.get() != StateDisk::Stalled).await;
+        if machine.state_disk.get() >= StateDisk::Full {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        machine.progress.replace(Some(bytes));
+        Ok(())
+    }
+
+    async fn discard_member(&self, disk: DiskId) -> io::Result<()> {
+        if self.identity().is_some_and(|identity| identity.disk == disk) {
+            self.cluster().machine(self.machine).discard_member();
+        }
+        Ok(())
     }
 
     fn entropy(&self) -> &dyn Entropy {

@@ -2,6 +2,7 @@
 
 mod daemon;
 mod environment;
+mod image;
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,7 @@ use crate::trace::describe;
 use crate::wait_checker::WaitChecker;
 
 pub(crate) use self::environment::SimEnvironment;
+pub(crate) use self::image::MachineImage;
 
 /// How long a call waits for a leader or for a partition to heal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -74,6 +76,9 @@ pub(crate) struct Machine {
     pools: RefCell<BTreeMap<String, PoolSettings>>,
     pub(crate) metadata: Rc<RefCell<Rows>>,
     pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
+    progress: RefCell<Option<Vec<u8>>>,
+    /// The Raft storage that is known to be rolled back, until it has been repaired.
+    discarded_disk: Cell<Option<DiskId>>,
     raft: RefCell<RaftDatabase>,
     disk: Cell<DiskId>,
     instances: RefCell<BTreeMap<Instance, Rc<OpenedCaches>>>,
@@ -317,6 +322,8 @@ impl Cluster {
             is_starved: Cell::new(false),
             metadata: Rc::default(),
             journal_positions: Rc::default(),
+            progress: RefCell::default(),
+            discarded_disk: Cell::new(None),
             raft: RefCell::default(),
             disk: Cell::new(DiskId(new_id(&self.world))),
             instances: RefCell::default(),
@@ -392,6 +399,7 @@ impl Cluster {
         machine.raft.take();
         machine.metadata.take();
         machine.journal_positions.take();
+        machine.progress.take();
     }
 
     /// Kills a machine's process.

@@ -32,6 +32,7 @@ mod recovery;
 mod refused_writes;
 mod remedies;
 mod reservations;
+mod restored_node;
 mod resync;
 mod reverts;
 mod rollback;
@@ -124,6 +125,12 @@ scripts! {
     overwrites::hot_blocks_survive_on_one_replica: PAIR,
     overwrites::first_replica_restarts_twice: PAIR,
     overwrites::crash_counts_no_corruption: PAIR,
+    restored_node::restored_node_waits_for_the_other_replica: PAIR,
+    restored_node::restored_node_is_resynced: Setup { nodes: &[ONE_DRIVE; 4], ..PAIR },
+    restored_node::restored_node_frees_deleted_volumes: PAIR,
+    restored_node::restored_quorum_does_not_overwrite_the_newer_replica: DURABLE_PAIR,
+    restored_node::restored_only_replica_stops_the_volume: Setup { replicas: 1, ..PAIR },
+    restored_node::restored_voter_is_repaired: PAIR,
     rollback::older_drive_heals_when_replica_returns: PAIR,
     rollback::older_drive_heals_snapshots_and_clones: Setup { cache: Cache::Durable, ..FAMILY },
     rollback::damaged_replica_degrades_the_volume: Setup { replicas: 1, ..PAIR },

@@ -12,7 +12,7 @@ use ashlar_store::ExtentIndex;
 use ashlar_volume::task::until;
 use futures_util::future::join_all;
 
-use crate::agent_request::{AgentRequest, CallError, CutStep, Operation};
+use crate::agent_request::{AgentRequest, CallError, CutStep, Mark, Operation};
 use crate::calls::history_store::HistoryStore;
 use crate::calls::peer_timeout::peer_timeout;
 use crate::conversions::store_layer;
@@ -21,6 +21,7 @@ use crate::error::AgentError;
 use crate::holders::Holders;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::{enter_cluster, require_complete_backup, save_records};
+use crate::rollback::detector::RollbackDetector;
 use crate::session::Session;
 use crate::state::volume_table::VolumeTable;
 
@@ -29,6 +30,7 @@ pub(crate) struct AgentCalls<E: Environment> {
     volumes: Rc<VolumeTable>,
     histories: Rc<HistoryStore<E>>,
     holders: Rc<Holders<E>>,
+    rollback: Rc<RollbackDetector<E>>,
 }
 
 impl<E: Environment> AgentCalls<E> {
@@ -37,12 +39,14 @@ impl<E: Environment> AgentCalls<E> {
         volumes: &Rc<VolumeTable>,
         histories: &Rc<HistoryStore<E>>,
         holders: &Rc<Holders<E>>,
+        rollback: &Rc<RollbackDetector<E>>,
     ) -> Self {
         Self {
             node: Rc::clone(node),
             volumes: Rc::clone(volumes),
             histories: Rc::clone(histories),
             holders: Rc::clone(holders),
+            rollback: Rc::clone(rollback),
         }
     }
 
@@ -50,7 +54,7 @@ impl<E: Environment> AgentCalls<E> {
     pub(crate) async fn serve(
         &self,
         AgentRequest { node, operation }: AgentRequest,
-    ) -> Result<(), AgentError> {
+    ) -> Result<Option<Mark>, AgentError> {
         if node != self.node.id() {
             return Err(AgentError::WrongRecipient(node));
         }
@@ -60,7 +64,7 @@ impl<E: Environment> AgentCalls<E> {
                 self.node.timeout(limit, self.wait_for_history(volume, incarnation, revision)).await;
             current.ok_or(AgentError::TimedOut(limit))?
         };
-        match operation {
+        let done = match operation {
             Operation::PersistHistory { volume, incarnation, revision } => {
                 self.histories.persist(&history(volume, incarnation, revision).await?, volume).await
             }
@@ -87,8 +91,11 @@ impl<E: Environment> AgentCalls<E> {
             Operation::ExcludeCopy { volume, host, copy, original } => {
                 self.holders.exclude_copy(volume, host, copy, original).await
             }
+            Operation::SwapMark { node, old, new } => return self.rollback.swap(node, old, new).await,
+            Operation::CompareMark { witness, mark } => self.rollback.confirm(witness, mark).await,
             Operation::Ping => Ok(()),
-        }
+        };
+        done.map(|()| None)
     }
 
     /// Waits until the local cluster state has a revision of a volume's history.
@@ -142,7 +149,7 @@ impl<E: Environment> AgentCalls<E> {
         let needs_state_disk = operation.needs_state_disk();
         let request = AgentRequest { node, operation };
         if node == self.node.id() {
-            return self.serve(request).await;
+            return self.serve(request).await.map(drop);
         }
         let failed = |cause| AgentError::Remote { node: state.node_name(node), cause };
         let address =
@@ -153,7 +160,8 @@ impl<E: Environment> AgentCalls<E> {
         } else {
             self.node.timeout(limit, call).await
         };
-        response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit)))).map_err(failed)
+        let response = response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit))));
+        response.map(drop).map_err(failed)
     }
 
     /// Has this node and `nodes` persist the history of `volume`. Returns the errors of those that failed.

@@ -31,7 +31,7 @@ pub(crate) async fn peer_timeout<E: Environment>(
         loop {
             let ping =
                 node.env().call_agent(address, AgentRequest { node: peer, operation: Operation::Ping });
-            if node.timeout(PING_INTERVAL, ping).await != Some(Ok(())) {
+            if !matches!(node.timeout(PING_INTERVAL, ping).await, Some(Ok(_))) {
                 return;
             }
             node.platform().sleep(PING_INTERVAL).await;

@@ -27,6 +27,7 @@ const REPORT_AFTER: u32 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Task {
     Registration,
+    RollbackCheck,
     VolumeRecords,
     HostPaths,
     Volume(VolumeId),
@@ -50,6 +51,7 @@ impl Task {
     fn action(self) -> &'static str {
         match self {
             Task::Registration => "register node",
+            Task::RollbackCheck => "check for a restore from an image",
             Task::VolumeRecords => "synchronize volume records",
             Task::HostPaths => "report host paths",
             Task::Volume(_) => VOLUME_TASK,

@@ -105,6 +105,11 @@ pub(crate) async fn start_resyncs<E: Environment>(
     let pools = idle.iter().map(|replica| replica.pool).collect();
     let scope = OpenScope::Segments(idle.iter().map(|replica| replica.segment).collect());
     let mut locations = locator.locate_in_pools(id, &pools, &scope).await?;
+    let segments =
+        idle.iter().filter_map(|replica| primary.record().segments.get(replica.segment.position()));
+    let members = segments.flat_map(|segment| segment.replicas.values());
+    let sources = members.filter_map(|member| state.node_of(member.pool).zip(member.in_sync));
+    locator.check_sources(sources, &locations).await?;
     unwritten.complete_written(id, primary.record(), &mut locations).await?;
     let mut route = primary.route().clone();
     if node.bug(Bug::ReassignOwnersInEpoch) {

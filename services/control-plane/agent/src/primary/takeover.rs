@@ -155,6 +155,8 @@ impl<E: Environment> Takeover<E> {
         let cores = self.node.platform().core_count();
         let (mut unwritten, locations) =
             UnwrittenSegments::find(&self.node, &self.locator, id, volume).await?;
+        let responders = locations.nodes.iter().map(|(node, responder)| (*node, responder.instance));
+        self.locator.check_sources(responders, &locations).await?;
         let plans = assign_shards(id, layout, unwritten.others(volume), &locations, cores);
         let mut route = initial_route(layout, &plans);
         if layout.segments() > 1 {

@@ -18,6 +18,7 @@ use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::enter_cluster;
+use crate::rollback::detector::RollbackDetector;
 use crate::state::volume_table::VolumeTable;
 
 /// How long to wait for a new volume to appear in the local cluster state, which can lag behind the primary's.
@@ -75,13 +76,23 @@ pub(crate) fn excluded_devices<E: Environment>(
 pub(crate) struct LocalReplicas<E: Environment> {
     node: Rc<LocalNode<E>>,
     volumes: Rc<VolumeTable>,
+    rollback: Rc<RollbackDetector<E>>,
     /// Read-locked while replicas are being opened. Taking the write lock waits for those opens.
     open_barrier: RwLock<()>,
 }
 
 impl<E: Environment> LocalReplicas<E> {
-    pub(crate) fn new(node: &Rc<LocalNode<E>>, volumes: &Rc<VolumeTable>) -> Self {
-        Self { node: Rc::clone(node), volumes: Rc::clone(volumes), open_barrier: RwLock::default() }
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        volumes: &Rc<VolumeTable>,
+        rollback: &Rc<RollbackDetector<E>>,
+    ) -> Self {
+        Self {
+            node: Rc::clone(node),
+            volumes: Rc::clone(volumes),
+            rollback: Rc::clone(rollback),
+            open_barrier: RwLock::default(),
+        }
     }
 
     /// Waits for the opens that are in progress, which may have read an older cluster state than the caller.
@@ -91,6 +102,7 @@ impl<E: Environment> LocalReplicas<E> {
 
     /// Implements [`crate::Agent::open_replicas`].
     pub(crate) async fn open(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
+        self.rollback.wait_for_admission().await?;
         let replicas = match scope {
             OpenScope::Assigned => return self.open_assigned(id, None).await,
             OpenScope::Segments(selection) => return self.open_assigned(id, Some(selection)).await,

@@ -23,6 +23,7 @@ use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::replicas::local::LocalReplicas;
+use crate::rollback::detector::RollbackDetector;
 
 /// Timeout of a call to open the replicas of another node, if that node is silent.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,16 +79,22 @@ impl Locations {
 pub(crate) struct ReplicaLocator<E: Environment> {
     node: Rc<LocalNode<E>>,
     replicas: Rc<LocalReplicas<E>>,
+    rollback: Rc<RollbackDetector<E>>,
     /// Nodes that are marked down and also failed to respond to this node.
     unreachable: RefCell<BTreeSet<NodeId>>,
     resync_starts: Semaphore,
 }
 
 impl<E: Environment> ReplicaLocator<E> {
-    pub(crate) fn new(node: &Rc<LocalNode<E>>, replicas: &Rc<LocalReplicas<E>>) -> Self {
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        replicas: &Rc<LocalReplicas<E>>,
+        rollback: &Rc<RollbackDetector<E>>,
+    ) -> Self {
         Self {
             node: Rc::clone(node),
             replicas: Rc::clone(replicas),
+            rollback: Rc::clone(rollback),
             unreachable: RefCell::default(),
             resync_starts: Semaphore::new(RESYNC_STARTS_MAX),
         }
@@ -131,6 +138,16 @@ impl<E: Environment> ReplicaLocator<E> {
             self.unreachable.borrow_mut().insert(node);
         }
         response
+    }
+
+    /// Fails if a node in `locations` can prove that one of the `sources` was restored from an image (PROTOCOL R40).
+    pub(crate) async fn check_sources(
+        &self,
+        sources: impl IntoIterator<Item = (NodeId, Instance)>,
+        locations: &Locations,
+    ) -> Result<(), AgentError> {
+        let state = self.node.env().read_local().await?.state;
+        self.rollback.cross_check(&state, sources, &locations.nodes.keys().copied().collect()).await
     }
 
     /// Opens a volume's replicas on all nodes.

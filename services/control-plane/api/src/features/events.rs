@@ -358,6 +358,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
                 NodeChange::MaintenanceStarted => EventType::NodeMaintenanceStarted,
                 NodeChange::MaintenanceEnded => EventType::NodeMaintenanceEnded,
                 NodeChange::Removed => EventType::NodeRemoved,
+                NodeChange::RolledBack => EventType::NodeRolledBack,
             }
         }
     }

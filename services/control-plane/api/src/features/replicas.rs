@@ -88,8 +88,10 @@ impl ReplicaService for Api {
         self.check_caller(request.metadata()).await?;
         let request = serde_json::from_slice(&request.get_ref().request)
             .map_err(|error| Reason::InvalidField.status(format!("invalid request: {error}")))?;
-        self.agent.serve_agent(request).await.map_err(|error| call_status(&error))?;
-        Ok(Response::new(CallAgentResponse {}))
+        let result = self.agent.serve_agent(request).await.map_err(|error| call_status(&error))?;
+        let result = result.as_ref().map(serde_json::to_vec).transpose();
+        let result = result.map_err(|error| Status::internal(error.to_string()))?.unwrap_or_default();
+        Ok(Response::new(CallAgentResponse { result }))
     }
 
     async fn describe(

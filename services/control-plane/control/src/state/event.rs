@@ -357,6 +357,8 @@ pub enum NodeChange {
     MaintenanceEnded,
     /// The node was removed from the cluster.
     Removed,
+    /// The node was restored from an image, so its replicas are outdated.
+    RolledBack,
 }
 
 impl From<SchedulingState> for NodeChange {
@@ -400,6 +402,7 @@ impl NodeChange {
             Self::Draining => "is being drained",
             Self::MaintenanceStarted => "entered maintenance",
             Self::MaintenanceEnded => "left maintenance",
+            Self::RolledBack => "was restored from an image, so its replicas are outdated",
             Self::Removed => "was removed",
         }
     }

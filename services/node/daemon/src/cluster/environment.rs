@@ -1,6 +1,7 @@
 //! The production [`Environment`] of the agent: the local control plane member, gRPC and the NVMe-oF target.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -10,11 +11,11 @@ use std::time::Duration;
 
 use ashlar_agent::{
     AgentRequest, CallError, ConnectedControllers, ConnectedHosts, ControlError, Environment, Export,
-    ExportError, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
+    ExportError, Mark, OpenScope, RefusedBoot, RemoteReplicas, VersionedState,
 };
 use ashlar_cipher::{Entropy, SystemEntropy};
 use ashlar_control::Command;
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{DiskId, Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::recovery::Revision;
 use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
@@ -30,12 +31,16 @@ use ashlar_replication::ReplicaId;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::OpenedReplicas;
 use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::exports::Exports;
 use super::security::DiscoveryKeys;
 use crate::ballast;
-use crate::platform::NodePlatform;
+use crate::platform::{NodePlatform, replace_file};
+
+/// The file in the state directory that holds the progress marks.
+const PROGRESS_FILE: &str = "progress.json";
 
 /// Size limit of an `OpenReplicas` response: 2 KiB for each segment of four replicas of the largest volume.
 const LOCATIONS_BYTES_MAX: usize = 128 << 20;
@@ -153,14 +158,32 @@ impl Environment for NodeEnvironment {
         })
     }
 
-    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<(), CallError> {
+    async fn call_agent(&self, address: &str, request: AgentRequest) -> Result<Option<Mark>, CallError> {
         let channel = self.plane.channel(address);
         let channel =
             channel.ok_or_else(|| CallError::unreachable(format!("failed to connect to {address}")))?;
         let request = serde_json::to_vec(&request).map_err(CallError::unreachable)?;
         let request = self.plane.peer_request(CallAgentRequest { request });
         let response = ReplicaServiceClient::new(channel).call_agent(request).await;
-        response.map(drop).map_err(|status| ashlar_api::call_error(&status))
+        let result = response.map_err(|status| ashlar_api::call_error(&status))?.into_inner().result;
+        if result.is_empty() {
+            return Ok(None);
+        }
+        serde_json::from_slice(&result).map_err(CallError::unreachable)
+    }
+
+    async fn load_progress(&self) -> io::Result<Vec<u8>> {
+        let path = self.state_directory.join(PROGRESS_FILE);
+        spawn_blocking(move || std::fs::read(path)).await?
+    }
+
+    async fn save_progress(&self, bytes: Vec<u8>) -> io::Result<()> {
+        let directory = self.state_directory.clone();
+        spawn_blocking(move || replace_file(&directory, PROGRESS_FILE, &bytes)).await?
+    }
+
+    async fn discard_member(&self, disk: DiskId) -> io::Result<()> {
+        self.plane.discard_member(disk).await
     }
 
     fn entropy(&self) -> &dyn Entropy {
@@ -173,7 +196,7 @@ impl Environment for NodeEnvironment {
 
     async fn check_state_disk(&self) -> Option<String> {
         let directory = self.state_directory.clone();
-        let result = tokio::task::spawn_blocking(move || ballast::maintain(&directory)).await;
+        let result = spawn_blocking(move || ballast::maintain(&directory)).await;
         result.ok()?.err().map(|error| error.to_string())
     }
 

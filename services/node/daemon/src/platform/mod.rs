@@ -35,6 +35,17 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The file in the state directory that holds the journal positions.
 const POSITIONS_FILE: &str = "journal-positions.json";
 
+/// Atomically and durably replaces a file in `directory`.
+pub(crate) fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+    let path = directory.join(name);
+    let new = path.with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(bytes)?;
+    file.sync_data()?;
+    fs::rename(new, path)?;
+    File::open(directory)?.sync_all()
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct NodePlatform {
     cores: CoresHandle,
@@ -202,16 +213,7 @@ impl Platform for NodePlatform {
 
     async fn save_journal_positions(&self, bytes: Vec<u8>) -> io::Result<()> {
         let directory = Arc::clone(&self.state_directory);
-        let replace = move || {
-            let path = directory.join(POSITIONS_FILE);
-            let new = path.with_extension("new");
-            let mut file = File::create(&new)?;
-            file.write_all(&bytes)?;
-            file.sync_data()?;
-            fs::rename(new, path)?;
-            File::open(directory)?.sync_all()
-        };
-        spawn_blocking(replace).await?
+        spawn_blocking(move || replace_file(&directory, POSITIONS_FILE, &bytes)).await?
     }
 
     fn cache_bytes(&self) -> u64 {

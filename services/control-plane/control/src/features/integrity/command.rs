@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::{LostRange, ScrubCounts};
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 use crate::revision::StateRevision;
 use crate::snapshots::Proposer;
 
@@ -46,6 +46,14 @@ pub enum IntegrityCommand {
         proposer: Proposer,
         /// The pools of the replicas that have the missing writes.
         newer_pools: BTreeSet<PoolId>,
+    },
+    /// Stops relying on the replicas of a node that has turned out to be restored from an image (PROTOCOL R40).
+    ReportRestoredNode {
+        node: NodeId,
+        /// Whether its replicas have been in use since the restore.
+        has_served: bool,
+        /// Its replicas of volumes that were deleted after the image was taken.
+        deleted: Vec<(VolumeId, PoolId, ReplicaId)>,
     },
     /// Starts a scrub of each record that holds data of a volume, unless it has a running one.
     StartScrub { volume: VolumeId },

@@ -179,6 +179,11 @@ impl Volume {
 }
 
 impl Integrity {
+    /// Returns whether the volume waits for an operator to choose its data after a rollback (PROTOCOL R33, R40).
+    pub fn is_stopped(&self) -> bool {
+        !self.newer_pools.is_empty() || !self.restored_segments.is_empty()
+    }
+
     /// Returns whether a replica may have the writes that the in-sync ones have lost.
     pub(crate) fn is_newer(&self, replica: &Replica) -> bool {
         replica.in_sync.is_none() && !replica.is_blank && self.newer_pools.contains(&replica.pool)

@@ -34,6 +34,9 @@ pub struct Integrity {
     /// primary until an operator chooses a side (PROTOCOL R33).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub newer_pools: BTreeSet<PoolId>,
+    /// The segments whose in-sync replicas were restored from an image. They stop the volume too (PROTOCOL R40).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub restored_segments: BTreeSet<u32>,
     /// The last time that a remedy may have changed the contents of the volume, or of a snapshot that it inherits from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alteration: Option<Alteration>,

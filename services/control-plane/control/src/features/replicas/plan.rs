@@ -49,7 +49,7 @@ pub(crate) fn assess_recovery(
         !segment.replicas.values().any(|replica| volume.integrity.is_newer(replica))
             && select_recovery(state, volume, segment, is_usable) != Recovery::Unneeded
     }));
-    if affected.is_empty() && volume.integrity.newer_pools.is_empty() {
+    if affected.is_empty() && !volume.integrity.is_stopped() {
         return Assessment::Unneeded;
     }
     let replicas = affected.iter().flat_map(|segment| segment.replicas.values());

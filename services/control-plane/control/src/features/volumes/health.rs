@@ -218,7 +218,10 @@ impl<'a> VolumeCheck<'a> {
     fn availability(&self) -> Result<&'a VolumeSymptoms, Condition> {
         let Self { view, id, volume, .. } = *self;
         let Some(primary) = volume.primary else {
-            return Err(self.rollback().unwrap_or_else(|| self.unavailable(NO_CANDIDATE)));
+            return Err(self
+                .rollback()
+                .or_else(|| self.restored_image())
+                .unwrap_or_else(|| self.unavailable(NO_CANDIDATE)));
         };
         if !view.is_live(primary.node) {
             return Err(self.primary_unavailable(primary.node, "is unreachable"));
@@ -271,6 +274,29 @@ impl<'a> VolumeCheck<'a> {
         faults.extend(newer.iter().map(|pool| (Object::Pool(*pool), "has the missing writes".to_owned())));
         let summary =
             "stopped because the in-sync replicas were rolled back, so hosts may have read outdated data";
+        Some(self.condition(Kind::VolumeUnavailable, summary, faults, &remedy))
+    }
+
+    /// Describes the choice after the only current replica was restored from an image (PROTOCOL R40).
+    fn restored_image(&self) -> Option<Condition> {
+        let segment = self.volume.segments.get(*self.volume.integrity.restored_segments.first()? as usize)?;
+        let restored = BTreeSet::from_iter(in_sync_pools(segment));
+        let mut remedy = format!(
+            "stop the hosts, continue with the data of the image with {}, and delete the snapshots that are newer than \
+             the image",
+            self.recovery_command(restored.first())
+        );
+        let mut faults = Faults::new();
+        faults.extend(restored.iter().map(|pool| (Object::Pool(*pool), "has older contents".to_owned())));
+        let mut others = segment.replicas.values();
+        if let Some(other) = others.find(|replica| replica.in_sync.is_none() && !replica.is_blank) {
+            faults.insert(Object::Pool(other.pool), "may have newer data".to_owned());
+            let command = self.recovery_command(Some(&other.pool));
+            remedy = format!(
+                "if the other replica was in sync after the image was taken, use {command}; else {remedy}"
+            );
+        }
+        let summary = "stopped because the node with its latest data was restored from an image";
         Some(self.condition(Kind::VolumeUnavailable, summary, faults, &remedy))
     }
 

@@ -129,7 +129,7 @@ impl Failover {
         let mut plan = Plan::default();
         let mut switchovers = 0;
         // A volume that was rolled back waits for an operator (PROTOCOL R33).
-        let is_eligible = |volume: &Volume| is_selected(volume) && volume.integrity.newer_pools.is_empty();
+        let is_eligible = |volume: &Volume| is_selected(volume) && !volume.integrity.is_stopped();
         for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_eligible(volume)) {
             let candidates = Candidates::new(&classifier, id, volume);
             let (cause, mut nodes) = match volume.primary {

@@ -1,6 +1,7 @@
 //! Records lost blocks, and the requests to accept them and to scrub a volume (CONTROL C43).
 
 pub(super) mod alterations;
+mod restored_node;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -35,6 +36,9 @@ pub(crate) fn apply(state: &mut State, change: &IntegrityCommand) -> Result<(), 
         IntegrityCommand::ReportRollback { proposer, newer_pools } => {
             served_by(state, *proposer)?;
             stop_rolled_back(state, proposer.volume, newer_pools)?;
+        }
+        IntegrityCommand::ReportRestoredNode { node, has_served, deleted } => {
+            restored_node::report(state, *node, *has_served, deleted)?;
         }
         IntegrityCommand::StartScrub { volume } => start_scrubs(state, *volume)?,
         IntegrityCommand::CancelScrub { volume } => {

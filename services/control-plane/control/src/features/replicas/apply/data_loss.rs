@@ -9,7 +9,8 @@
 //!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37). A replica that has only a part
 //!   of a finished import, restore or revert is refused, because the volume has never had its contents.
 //!
-//! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen.
+//! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen. So it
+//! does to a segment that was restored from an image (R40), if the chosen node has a replica of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,7 +154,9 @@ pub(crate) fn accept_data_loss(
         let segment_id = SegmentId { volume: id, index: index as u32 };
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
-        let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
+        let is_restored = segment.replicas.values().any(|replica| state.node_of(replica.pool) == Some(from))
+            && volume.integrity.restored_segments.remove(&segment_id.index);
+        let recovery = if is_restored || is_rolled_back(state, segment, &volume.integrity, from) {
             Recovery::UseStaleReplica
         } else {
             select_recovery(state, &before, segment, is_usable)
@@ -182,7 +185,8 @@ pub(crate) fn accept_data_loss(
         segment.membership_epoch.advance();
     }
     let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
-    if losses.evicted.is_empty() && losses.discarded.is_empty() && newer_pools.is_empty() {
+    let ends_rollback = volume.integrity != before.integrity;
+    if losses.evicted.is_empty() && losses.discarded.is_empty() && !ends_rollback {
         return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
     }
     // The next resync would stop the volume again.
@@ -200,10 +204,10 @@ pub(crate) fn accept_data_loss(
     // Nothing tells which snapshots the rollback has damaged, and a standby can fetch its backup again. The snapshots
     // of a volume that is being restored in place are its user's.
     let is_derived = volume.contents.restore().is_some_and(|restore| restore.previous.is_none());
-    if !newer_pools.is_empty() && is_derived {
+    if ends_rollback && is_derived {
         losses.missed.insert(Layer::default());
     }
-    let is_altered = !losses.discarded.is_empty() || !newer_pools.is_empty();
+    let is_altered = !losses.discarded.is_empty() || ends_rollback;
     let first_missed = losses.missed.first().copied();
     volume.primary = None;
     volume.primary_epoch.advance();

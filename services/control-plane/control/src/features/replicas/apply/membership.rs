@@ -40,7 +40,7 @@ fn segment_at_epoch(
 
 /// Checks that a volume is not waiting for an operator to choose between its replicas (PROTOCOL R33).
 fn check_no_rollback(id: VolumeId, volume: &Volume) -> Result<(), Rejection> {
-    if volume.integrity.newer_pools.is_empty() {
+    if !volume.integrity.is_stopped() {
         return Ok(());
     }
     let name = volume.display_name(id);

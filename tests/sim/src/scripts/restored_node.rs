@@ -1,0 +1,176 @@
+//! Nodes that are restored from an image of their drives and their state directory (PROTOCOL R40).
+
+use std::time::Duration;
+
+use ashlar_control::health::{Kind, Object};
+use ashlar_control::operator::Request;
+use ashlar_control::state::{EventKind, NodeChange};
+use ashlar_store::EXTENT_BLOCKS;
+
+use crate::cluster::MachineImage;
+use crate::harness::Harness;
+use crate::health;
+
+/// One block in each shard.
+const BLOCKS: [u64; 2] = [0, EXTENT_BLOCKS as u64];
+
+/// Writes and flushes, and lets one second pass.
+async fn write_durably(h: &Harness) {
+    let primary = h.primary().await;
+    for block in BLOCKS {
+        h.write(primary, block).await;
+    }
+    h.ensure(h.path(primary).flush().await.is_ok(), "the flush failed").await;
+    h.sleep_ms(1_000).await;
+}
+
+async fn read_back(h: &Harness) {
+    h.settle().await;
+    for block in BLOCKS {
+        h.read(h.primary().await, block).await;
+    }
+}
+
+/// Takes images of machines that are running, after which the volume is written again.
+async fn take_images(h: &Harness, nodes: &[usize]) -> Vec<(usize, MachineImage)> {
+    h.cluster.settings.replica_wait.set(Some(Duration::from_secs(2)));
+    write_durably(h).await;
+    let images = nodes.iter().map(|node| (*node, h.cluster.machine(*node).image())).collect();
+    write_durably(h).await;
+    images
+}
+
+/// Crashes all machines, and restores some.
+fn restore(h: &Harness, images: Vec<(usize, MachineImage)>) {
+    for machine in h.cluster.machines() {
+        h.crash(machine.index);
+    }
+    for (node, image) in images {
+        h.cluster.restore_image(&h.cluster.machine(node), image);
+    }
+}
+
+fn rollbacks(h: &Harness) -> usize {
+    let state = h.cluster.state();
+    let events = state.events.values();
+    events
+        .filter(|event| matches!(event.kind, EventKind::Node { change: NodeChange::RolledBack, .. }))
+        .count()
+}
+
+/// Returns the node that the remedy of the stopped volume names first.
+fn offered_node(h: &Harness) -> Option<usize> {
+    let mut found = health::conditions(&*h.cluster.leader()?)?.into_iter();
+    let volume = Object::Volume(h.volume_id());
+    let remedy = found.find(|found| found.kind == Kind::VolumeUnavailable && found.object == volume)?.remedy;
+    remedy.split("--from n").nth(1)?.split(' ').next()?.parse().ok()
+}
+
+/// Recovers the stopped volume from `node`, which health must offer. That gives up the writes of the other side.
+async fn follow_remedy(h: &Harness, node: usize) {
+    h.wait("the remedy", || offered_node(h) == Some(node)).await;
+    h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(node) }).await;
+    h.cluster.history(h.volume_id()).writes.clear();
+    write_durably(h).await;
+    read_back(h).await;
+}
+
+/// Only the node without a replica knows of the rollback. The volume waits for the other replica.
+pub(super) async fn restored_node_waits_for_the_other_replica(h: &Harness) {
+    let [primary, secondary, witness] = h.roles().await;
+    let older = *h.random().pick(&[primary, secondary]);
+    restore(h, take_images(h, &[older]).await);
+    h.start(older);
+    h.sleep_ms(h.random().below(3_000)).await;
+    h.start(witness);
+    for _ in 0..2 {
+        h.ensure_unavailable("a node that was restored from an image serves its old data (R40)").await;
+    }
+    read_back(h).await;
+    h.ensure(rollbacks(h) == 1, "the rollback was not reported once").await;
+}
+
+/// Any node is restored, from an image that was taken while it ran or was stopped, and all start in any order.
+pub(super) async fn restored_node_is_resynced(h: &Harness) {
+    let mut nodes = Vec::from_iter(h.cluster.machines().iter().map(|machine| machine.index));
+    let older = *h.random().pick(&nodes);
+    write_durably(h).await;
+    if h.random().coin() {
+        h.crash(older);
+    }
+    let image = h.cluster.machine(older).image();
+    h.settle().await;
+    write_durably(h).await;
+    if h.random().coin() {
+        restore(h, vec![(older, image)]);
+    } else {
+        h.cluster.restore_image(&h.cluster.machine(older), image);
+    }
+    while !nodes.is_empty() {
+        h.start(nodes.swap_remove(h.random().index(nodes.len())));
+        h.sleep_ms(h.random().below(2_000)).await;
+    }
+    h.sleep_ms(2_000).await;
+    read_back(h).await;
+    if h.is_in_sync(older) {
+        h.switch_over(older).await;
+        read_back(h).await;
+    }
+}
+
+/// A volume is created and another deleted after the image was taken. The final audit looks for leftovers.
+pub(super) async fn restored_node_frees_deleted_volumes(h: &Harness) {
+    let older = h.primary().await;
+    let images = take_images(h, &[older]).await;
+    h.delete_volume().await;
+    h.create_volume(super::setup::VOLATILE_TRIPLE).await;
+    h.settle().await;
+    write_durably(h).await;
+    restore(h, images);
+    read_back(h).await;
+}
+
+/// A quorum is restored, so the old data is served, and hosts make more writes than were lost. The primary restarts
+/// before the newer replica returns.
+pub(super) async fn restored_quorum_does_not_overwrite_the_newer_replica(h: &Harness) {
+    let [older, newer, witness] = h.roles().await;
+    h.sleep_ms(10_000).await;
+    restore(h, take_images(h, &[older, witness]).await);
+    h.start(older);
+    h.start(witness);
+    h.wait("a takeover without the newer replica", || h.serving().is_some() && !h.is_in_sync(newer)).await;
+    for _ in 0..3 {
+        write_durably(h).await;
+    }
+    h.kill(older);
+    h.start(older);
+    h.wait("a primary", || h.serving().is_some()).await;
+    h.start(newer);
+    h.wait("the rollback or a resync", || h.volume().integrity.is_stopped() || h.is_in_sync(newer)).await;
+    h.ensure(!h.is_in_sync(newer), "the newer replica was overwritten (R40)").await;
+    h.ensure_unavailable("a volume is served despite a known rollback (R40)").await;
+    follow_remedy(h, newer).await;
+}
+
+/// No other replica exists, so the old data is served only once an operator has accepted the loss.
+pub(super) async fn restored_only_replica_stops_the_volume(h: &Harness) {
+    let older = h.primary().await;
+    restore(h, take_images(h, &[older]).await);
+    h.heal();
+    h.ensure_unavailable("a node that was restored from an image serves its old data (R40)").await;
+    follow_remedy(h, older).await;
+}
+
+/// A member that has forgotten entries does not vote until the others have repaired it (CONTROL C84).
+pub(super) async fn restored_voter_is_repaired(h: &Harness) {
+    let [_, absent, older] = h.roles().await;
+    let images = take_images(h, &[older]).await;
+    h.grow().await;
+    h.sleep_ms(1_000).await;
+    restore(h, images);
+    for machine in h.cluster.machines().iter().filter(|machine| machine.index != absent) {
+        h.start(machine.index);
+    }
+    h.wait("the member to stop", || h.cluster.machine(older).is_member_discarded()).await;
+    read_back(h).await;
+}
