@@ -15,6 +15,7 @@ use ashlar_control::ids::{NodeId, SeriesId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{Segment, Volume};
 use ashlar_io::World;
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest, VolumeSpec};
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
@@ -118,11 +119,32 @@ impl Operator {
         cluster.simulation.cover("promotions without force");
         let reached = cluster.backups.model.borrow().reached[&volume];
         let is_missed = |backup: &&BackupName| {
-            backup.series.id == series.0 && backup.number > reached && before.contains(backup)
+            backup.series.id == series.0
+                && backup.number > reached
+                && before.contains(backup)
+                && self.has_record_of(backup)
         };
         if let Some(missed) = self.existing_backups().iter().find(is_missed) {
             cluster.simulation.fail(format!("standby {volume} was promoted without backup {missed} (B9)"));
         }
+    }
+
+    /// Returns false if a recovered control plane has forgotten a backup, and the target has lost its manifest too.
+    fn has_record_of(&self, backup: &BackupName) -> bool {
+        let state = self.cluster.state();
+        let manifest = format!("{}/manifests/{:010}.", backup.series.id, backup.number);
+        state.backups.of(SeriesId(backup.series.id)).any(|(number, _)| number == backup.number)
+            || self.cluster.backups.store.objects.borrow().keys().any(|object| object.contains(&manifest))
+    }
+
+    /// Asks once for the promotion of a standby, and returns the reason for which it is refused.
+    pub(crate) async fn request_promotion(&self, volume: VolumeId, force: bool) -> Option<Option<Reason>> {
+        self.on_node(async move |client| {
+            let result =
+                workflows::backups::promote_standby(client, &format!("volumes/{volume}"), force).await;
+            Ok(result.err().and_then(|status| Reason::from_status(&status)))
+        })
+        .await
     }
 
     /// Recovers a volume whose latest data is on node `last` from the stale replicas on node `from`.

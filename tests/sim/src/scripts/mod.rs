@@ -373,6 +373,7 @@ scripts! {
     remedies::backup_outlasts_its_restore: FAMILY,
     remedies::stopped_backups_are_reported: Setup { slabs: FAMILY.slabs, ..MIRROR },
     locality::host_dies_with_its_primary: BUSY_PAIR,
+    remedies::standby_is_promoted_without_its_target: FAMILY,
     locality::primary_follows_once_the_old_host_is_gone: PAIR,
     locality::host_keeps_moving: Setup { replicas: 1, ..PAIR },
     locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), is_long: true, ..PAIR },

@@ -8,6 +8,7 @@ use ashlar_control::backups::BackupCommand;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::snapshots::Access;
+use ashlar_proto::reason::Reason;
 
 use super::integrity::scrub;
 use super::recovery::reinstall_and_recover;
@@ -78,6 +79,40 @@ pub(super) async fn standby_is_rewritten_after_recovery(h: &Harness) {
     h.wait("the first backup", is_idle).await;
     let [last, stale] = h.roles().await.map(|node| h.cluster.machine(node));
     ensure_ok(h, h.force_recoveries(&stale, &last).await).await;
+    finish(h).await;
+}
+
+/// A standby that is applying a backup is recovered from the drives, which store no target. Its promotion says so
+/// instead of waiting.
+pub(super) async fn standby_is_promoted_without_its_target(h: &Harness) {
+    start(h).await;
+    h.overwrite().await;
+    let source = h.volume_id();
+    let backup = back_up(h, source).await;
+    h.select(h.retry("create a standby", async || h.operator.restore(&backup, 1).await).await);
+    let has_goal = || h.volume().contents.restore().is_some_and(|standby| standby.goal.is_some());
+    h.wait("the first backup", || !has_goal()).await;
+    h.delay(|command| {
+        matches!(command, Command::Backup(change)
+            if matches!(&**change, BackupCommand::UpdateRestore { old, .. } if old.goal.is_some()))
+    });
+    back_up(h, source).await;
+    h.wait("the second backup", has_goal).await;
+    // Nodes store their records in the background.
+    h.sleep_ms(2_000).await;
+    reinstall_and_recover(h, 0).await;
+    h.wait("the adoption", || h.cluster.state().volumes.contains_key(&h.volume_id())).await;
+    h.primary().await;
+    let refusal = h
+        .retry("ask for the promotion", async || h.operator.request_promotion(h.volume_id(), false).await)
+        .await;
+    h.ensure(
+        refusal == Some(Reason::NoSuchResource),
+        &format!("the promotion has ended with {refusal:?} (B9)"),
+    )
+    .await;
+    h.retry("force the promotion", async || h.operator.request_promotion(h.volume_id(), true).await).await;
+    h.wait("the promotion", || h.volume().contents.is_complete()).await;
     finish(h).await;
 }
 

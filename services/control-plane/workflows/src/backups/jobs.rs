@@ -199,8 +199,9 @@ fn due_jobs(state: &State, node: NodeId) -> BTreeSet<Job> {
             due.insert(Job::Upload { series: own(), number: first.number });
         }
     }
-    // Without a target, no volume is being restored.
-    if state.backups.targets.is_empty() {
+    // Without a target, no volume is being restored, unless a recovery has brought it back without its target. Its job
+    // must then run to record that failure, or a promotion would wait for it forever.
+    if state.backups.targets.is_empty() && state.node_reports.is_none() {
         return due;
     }
     for (id, volume) in &state.volumes {
