@@ -233,6 +233,8 @@ bugs! {
     IgnoreRestoreDuringChange = "R10",
     /// A node drops its record of a deleted volume while another node still has a replica.
     ForgetDeletedVolumeEarly = "R10",
+    /// A recovered control plane ignores the deletions that its nodes report.
+    IgnoreLedger = "C13",
     /// A read does not wait for an overlapping write in flight.
     ReadInFlight = "R11",
     /// A joining replica serves reads after the last in-sync replica has failed.

@@ -374,10 +374,12 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     assert!(String::from_utf8_lossy(&checked.stderr).contains("all users can read"));
     site.run("cluster backup cluster.backup");
     site.run("key set --encrypt-by-default true");
-    assert!(
-        site.run("cluster restore cluster.backup --leave-current --force-new-cluster")
-            .contains("encrypted by default;")
-    );
+    site.run("cluster restore cluster.backup --leave-current --force-new-cluster");
+    wait_until("encryption by default is on again", || {
+        let keys: serde_json::Value =
+            serde_json::from_str(&site.run("key list -o json")).expect("parse JSON");
+        keys["encrypt_by_default"] == true
+    });
 }
 
 #[test]

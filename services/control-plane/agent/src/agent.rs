@@ -101,7 +101,7 @@ impl<E: Environment> Agent<E> {
         let blocked_links = Rc::new(BlockedLinks::new(&node, &dispatched));
         let histories = Rc::new(HistoryStore::new(&node, &volumes));
         let holders = Rc::new(Holders::new(&node, &dispatched, &volumes, &reporter));
-        let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories, &holders, &rollback));
+        let calls = Rc::new(AgentCalls::new(&node, &dispatched, &volumes, &histories, &holders, &rollback));
         let keys = Rc::new(MasterKeys::new(&node, &dispatched, &volumes, &reporter));
         let reservations = Rc::new(ReservationExecutor::new(&node, &volumes));
         let reconcilers = Rc::new(ReconcilerParts {
@@ -356,6 +356,15 @@ impl<E: Environment> Agent<E> {
     /// Fails without a quorum, or if the node state cannot be written.
     pub async fn back_up_record(&self, id: VolumeId) -> Result<(), AgentError> {
         back_up_record(&self.node, id).await
+    }
+
+    /// Waits until the nodes that are up have stored, on their devices too, what was committed before the call. No
+    /// recovery undoes a deletion after that (CONTROL C13). A node that does not answer in time is not waited for.
+    ///
+    /// # Errors
+    /// Fails without a quorum.
+    pub async fn store_committed(&self) -> Result<(), AgentError> {
+        self.calls.store_committed().await
     }
 
     /// Returns the clusters of which this node has a roster or replicas, by ID.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ashlar_control::ids::{DiskId, Instance, NodeId, SnapshotId, VolumeId};
+use ashlar_control::recovery::Revision;
 use ashlar_control::revision::{HistoryRevision, StateRevision};
 use ashlar_control::snapshots::AbortCause;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
@@ -62,6 +63,8 @@ pub(crate) enum Operation {
     PersistHistory { volume: VolumeId, incarnation: u64, revision: HistoryRevision },
     /// Persist the record of a new encrypted volume on the devices.
     StoreKey { volume: VolumeId, incarnation: u64 },
+    /// Wait until the devices have the volume records and the roster of this revision.
+    StoreRevision { revision: Revision },
     /// Perform a step of the cut on these volumes, whose primary the recipient is.
     Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
     /// Verify and repair an extent of a volume whose primary the recipient is.
@@ -88,6 +91,7 @@ impl Operation {
             Self::Cut { step: CutStep::Prepare, .. } => PREPARE_TIMEOUT,
             Self::PersistHistory { .. }
             | Self::StoreKey { .. }
+            | Self::StoreRevision { .. }
             | Self::Cut { .. }
             | Self::ConfirmServing { .. }
             | Self::ConsiderBoot { .. }
@@ -132,6 +136,7 @@ mod tests {
         for operation in [
             r#"{"persist_history":{"volume":ID,"incarnation":2,"revision":3}}"#,
             r#"{"store_key":{"volume":ID,"incarnation":2}}"#,
+            r#"{"store_revision":{"revision":{"incarnation":2,"revision":3}}}"#,
             r#"{"cut":{"snapshot":ID,"volumes":[ID],"step":"hold"}}"#,
             r#"{"verify":{"volume":ID,"segment":2,"extent":3}}"#,
             r#"{"find_damage":{"volume":ID}}"#,

@@ -237,6 +237,7 @@ impl<E: Environment> Dispatcher<E> {
         self.volumes.finish_dispatch();
         save_roster(&self.node, versioned.revision.incarnation, &state, previous.as_deref()).await?;
         saved?;
+        self.dispatched.mark_stored(versioned.revision);
         self.baseline = Some(Baseline { state, pools });
         Ok(())
     }

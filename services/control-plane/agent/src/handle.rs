@@ -43,6 +43,7 @@ enum Request {
     Transfer(VolumeId, DataRequest, Reply<Vec<DataRange>>),
     OpenEpoch(VolumeId, Reply<Option<PrimaryEpoch>>),
     BackUpRecord(VolumeId, Reply<()>),
+    StoreCommitted(Reply<()>),
     ReportHostPaths(Reply<()>),
     VolumeStatuses(VolumeSelection, Reply<Vec<VolumeStatus>>),
     ReplicaUsage(Vec<VolumeId>, Reply<BTreeMap<ReplicaId, u64>>),
@@ -79,6 +80,7 @@ impl Queues {
             | Request::Transfer(..)
             | Request::OpenEpoch(..)
             | Request::BackUpRecord(..)
+            | Request::StoreCommitted(..)
             | Request::Timings(..)
             | Request::AddDevice(..)
             | Request::ImportDevices(..)
@@ -184,6 +186,11 @@ impl AgentHandle {
         self.call(|reply| Request::OpenEpoch(volume, reply)).await.ok()?
     }
 
+    /// See [`Agent::store_committed`].
+    pub async fn store_committed(&self) -> Result<(), AgentError> {
+        self.call(Request::StoreCommitted).await
+    }
+
     /// See [`Agent::back_up_record`].
     pub async fn back_up_record(&self, volume: VolumeId) -> Result<(), AgentError> {
         self.call(|reply| Request::BackUpRecord(volume, reply)).await
@@ -272,6 +279,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
             respond(reply, Box::pin(agent.transfer(volume, request)).await)
         }
         Request::OpenEpoch(volume, reply) => respond(reply, Ok(agent.open_epoch(volume))),
+        Request::StoreCommitted(reply) => respond(reply, agent.store_committed().await),
         Request::BackUpRecord(volume, reply) => respond(reply, agent.back_up_record(volume).await),
         Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
         Request::VolumeStatuses(selection, reply) => respond(reply, agent.volume_statuses(selection).await),

@@ -97,6 +97,7 @@ impl Command {
             }
             Self::Host(HostCommand::PinHolder(_)) => FeatureLevel::V0_7,
             Self::Integrity(IntegrityCommand::ReportRestoredNode { .. }) => FeatureLevel::V0_7,
+            Self::Recovery(RecoveryCommand::ReportLedger { .. }) => FeatureLevel::V0_7,
             _ => FeatureLevel::OLDEST,
         }
     }

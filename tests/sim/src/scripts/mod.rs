@@ -6,6 +6,7 @@ mod backups;
 mod capacity;
 mod clone_spread;
 mod cores;
+mod deletions;
 mod devices;
 mod drive_changes;
 mod encryption;
@@ -315,6 +316,9 @@ scripts! {
     recovery::restore_during_replica_removal: PAIR,
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
+    deletions::deleted_volume_stays_deleted: Setup { replicas: 1, ..PAIR },
+    deletions::deleted_snapshot_stays_deleted: Setup { replicas: 1, ..FAMILY },
+    deletions::deleted_credential_stays_deleted: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,
     backup_damage::lost_object_starts_a_new_chain: FAMILY,
     backup_damage::fenced_attempt_reports_no_damage: FAMILY,
@@ -369,11 +373,11 @@ scripts! {
     recovery::new_name_survives_a_restore: PAIR,
     halt::io_continues_after_violated_invariant: DURABLE_PAIR,
     remedies::backups_follow_accepted_blocks: Setup { cache: Cache::Durable, ..FAMILY },
+    remedies::standby_is_promoted_without_its_target: FAMILY,
     remedies::standby_is_rewritten_after_recovery: Setup { replicas: 3, ..FAMILY },
     remedies::backup_outlasts_its_restore: FAMILY,
     remedies::stopped_backups_are_reported: Setup { slabs: FAMILY.slabs, ..MIRROR },
     locality::host_dies_with_its_primary: BUSY_PAIR,
-    remedies::standby_is_promoted_without_its_target: FAMILY,
     locality::primary_follows_once_the_old_host_is_gone: PAIR,
     locality::host_keeps_moving: Setup { replicas: 1, ..PAIR },
     locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), is_long: true, ..PAIR },

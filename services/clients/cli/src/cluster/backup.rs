@@ -104,7 +104,11 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
     let response = args.node.call(action, async |channel| {
         LocalClusterServiceClient::new(channel).restore_cluster(tokio_stream::iter(chunks)).await
     })?;
-    output::print(&format.render(&response.into_inner().cluster.unwrap_or_default(), render)?)?;
+    let cluster = response.into_inner().cluster.unwrap_or_default();
+    output::print(&format.render(&cluster, render)?)?;
+    if cluster.feature_level >= LEDGER_FEATURE_LEVEL {
+        return Ok(());
+    }
     let warning = credential_warning(&credentials::fetch_all(&args.node, action).unwrap_or_default())
         + key::restored_default_warning(&args.node).unwrap_or_default();
     match format {
@@ -116,6 +120,9 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
         }
     }
 }
+
+/// From this level on, nodes tell a restored control plane about deleted credentials and encryption by default.
+const LEDGER_FEATURE_LEVEL: u32 = 16;
 
 /// Returns a warning that credentials deleted after the backup are valid again.
 fn credential_warning(credentials: &[Credential]) -> String {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use ashlar_control::cluster::FeatureLevel;
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::revision::HistoryRevision;
 use ashlar_control::state::State;
@@ -23,10 +24,12 @@ use crate::node::local_node::LocalNode;
 use crate::node::volume_records::{enter_cluster, require_complete_backup, save_records};
 use crate::rollback::detector::RollbackDetector;
 use crate::session::Session;
+use crate::state::dispatched::DispatchedState;
 use crate::state::volume_table::VolumeTable;
 
 pub(crate) struct AgentCalls<E: Environment> {
     node: Rc<LocalNode<E>>,
+    dispatched: Rc<DispatchedState>,
     volumes: Rc<VolumeTable>,
     histories: Rc<HistoryStore<E>>,
     holders: Rc<Holders<E>>,
@@ -36,6 +39,7 @@ pub(crate) struct AgentCalls<E: Environment> {
 impl<E: Environment> AgentCalls<E> {
     pub(crate) fn new(
         node: &Rc<LocalNode<E>>,
+        dispatched: &Rc<DispatchedState>,
         volumes: &Rc<VolumeTable>,
         histories: &Rc<HistoryStore<E>>,
         holders: &Rc<Holders<E>>,
@@ -43,6 +47,7 @@ impl<E: Environment> AgentCalls<E> {
     ) -> Self {
         Self {
             node: Rc::clone(node),
+            dispatched: Rc::clone(dispatched),
             volumes: Rc::clone(volumes),
             histories: Rc::clone(histories),
             holders: Rc::clone(holders),
@@ -70,6 +75,13 @@ impl<E: Environment> AgentCalls<E> {
             }
             Operation::StoreKey { volume, incarnation } => {
                 self.store_key(&history(volume, incarnation, HistoryRevision::ZERO).await?, volume).await
+            }
+            Operation::StoreRevision { revision } => {
+                let stored = async {
+                    self.dispatched.wait_until_stored(revision).await;
+                    self.node.engine().backups().wait_for_backup().await;
+                };
+                self.node.timeout(limit, stored).await.ok_or(AgentError::TimedOut(limit))
             }
             Operation::Cut { snapshot, volumes, step } => {
                 let done = self.node.timeout(limit, self.perform_cut_step(snapshot, &volumes, step)).await;
@@ -162,6 +174,22 @@ impl<E: Environment> AgentCalls<E> {
         };
         let response = response.unwrap_or_else(|| Err(CallError::unreachable(AgentError::TimedOut(limit))));
         response.map(drop).map_err(failed)
+    }
+
+    /// Implements [`crate::Agent::store_committed`].
+    pub(crate) async fn store_committed(&self) -> Result<(), AgentError> {
+        let VersionedState { revision, state } = self.node.env().read().await?;
+        if state.feature_level < FeatureLevel::V0_7 {
+            return Ok(());
+        }
+        let nodes =
+            state.nodes.iter().filter(|(_, node)| !node.is_down && state.members.contains_key(&node.member));
+        let calls = nodes.map(|(id, _)| self.call(&state, *id, Operation::StoreRevision { revision }));
+        // The ledgers of the others cover a node that has just failed.
+        for error in join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "failed to have a node store the latest changes");
+        }
+        Ok(())
     }
 
     /// Has this node and `nodes` persist the history of `volume`. Returns the errors of those that failed.

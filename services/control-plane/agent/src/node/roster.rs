@@ -3,11 +3,13 @@
 //! Each node keeps the roster in its metadata, and thus on its devices. If every state directory is lost, restoring the
 //! roster tells the new control plane which nodes to wait for, and their reports supply the volumes (PROTOCOL R10). It
 //! contains no keys, so a discarded device gives no access to the cluster.
+//!
+//! The roster also has the node's [`Ledger`], which it reports in every kind of recovery.
 
 use std::collections::BTreeMap;
 
 use ashlar_control::nodes::{Node, Pool};
-use ashlar_control::recovery::Backup;
+use ashlar_control::recovery::{Backup, Ledger};
 use ashlar_control::state::State;
 use ashlar_volume::state::State as NodeState;
 use uuid::Uuid;
@@ -57,8 +59,12 @@ pub(crate) async fn save_roster<E: Environment>(
     state: &State,
     saved: Option<&State>,
 ) -> Result<(), AgentError> {
+    let ledger = Ledger::of(state, incarnation);
     let is_saved = saved.is_some_and(|saved| {
         saved.feature_level == state.feature_level
+            && Ledger::of(saved, incarnation)
+                .zip(ledger.as_ref())
+                .is_none_or(|(old, new)| old.says_the_same(new))
             && saved.members == state.members
             && saved.nodes == state.nodes
             && saved.encryption == state.encryption
@@ -69,7 +75,11 @@ pub(crate) async fn save_roster<E: Environment>(
         return Ok(());
     }
     let cluster = state.cluster;
-    let roster = Backup { incarnation, state: roster_of(state) }.encode()?;
+    let mut roster = roster_of(state);
+    if let Some(ledger) = ledger {
+        roster.ledger.get_or_default(()).newest = ledger;
+    }
+    let roster = Backup { incarnation, state: roster }.encode()?;
     let store = move |local: &mut NodeState| {
         local.rosters.insert(cluster, String::from_utf8_lossy(&roster).into());
         // This cluster knows the epochs of its own volumes, but not those of other clusters.
@@ -81,6 +91,12 @@ pub(crate) async fn save_roster<E: Environment>(
         }
     };
     Ok(node.engine().metadata().update(store).await?)
+}
+
+/// Returns the ledger that this node has last stored for its cluster.
+pub(super) fn stored_ledger(local: &NodeState) -> Option<Ledger> {
+    let roster = Backup::decode(local.rosters.get(&local.cluster?)?.as_bytes()).ok()?;
+    Some(roster.state.ledger.get(&())?.newest.clone())
 }
 
 /// Implements [`crate::Agent::stored_clusters`].

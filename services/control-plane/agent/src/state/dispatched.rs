@@ -16,6 +16,8 @@ use crate::state::slow_pools::{LatencyLimits, SlowPools};
 pub(crate) struct DispatchedState {
     state: RefCell<Option<Rc<State>>>,
     revision: Cell<Revision>,
+    /// The last revision whose volume records and roster are in the state directory.
+    stored: Cell<Revision>,
     published: Notify,
     slow_pools: RefCell<Rc<SlowPools>>,
     latency_limits: Cell<Option<LatencyLimits>>,
@@ -46,6 +48,18 @@ impl DispatchedState {
         while self.revision.get() < revision {
             self.published.notified().await;
         }
+    }
+
+    /// Waits until the state directory has the volume records and the roster of `revision` or a later one.
+    pub(crate) async fn wait_until_stored(&self, revision: Revision) {
+        while self.stored.get() < revision {
+            self.published.notified().await;
+        }
+    }
+
+    pub(crate) fn mark_stored(&self, revision: Revision) {
+        self.stored.set(revision);
+        self.published.notify_all();
     }
 
     pub(crate) fn publish(&self, state: &Rc<State>, revision: Revision, local: NodeId) {

@@ -110,6 +110,14 @@ impl Api {
         }
     }
 
+    /// Waits until a recovery of the control plane would no longer undo what has been committed (CONTROL C13).
+    pub(crate) async fn secure_against_recovery(&self) {
+        // The change has taken effect, so the call must not fail.
+        if let Err(error) = self.agent.store_committed().await {
+            tracing::warn!(%error, "failed to wait for the nodes to store a change");
+        }
+    }
+
     /// Commits a command and converts a rejection to a gRPC status.
     pub(crate) async fn commit(&self, command: Command) -> Result<Outcome, Status> {
         self.plane.propose_for_project(self.scope.limit(), command).await?.map_err(|rejection| {

@@ -374,6 +374,7 @@ impl CredentialService for Api {
             name
         };
         self.commit(Command::Credential(CredentialCommand::Remove { name })).await?;
+        self.secure_against_recovery().await;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
 

@@ -39,6 +39,7 @@ impl KeyService for Api {
         let encrypts_by_default = Some(request.get_ref().encrypt_by_default);
         let update = ClusterUpdate { encrypts_by_default, ..ClusterUpdate::default() };
         workflows::submit(self, Command::Cluster(ClusterCommand::Update { update })).await?;
+        self.secure_against_recovery().await;
         Ok(Response::new(SetEncryptionDefaultResponse {}))
     }
 }

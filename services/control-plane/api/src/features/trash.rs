@@ -94,6 +94,7 @@ impl TrashService for Api {
         let state = self.plane.read(State::clone).await?;
         let trashed = find_trashed(&state, &self.scope, resource_id("trash", &request.get_ref().name)?)?;
         workflows::trash::purge(self, trashed).await?;
+        self.secure_against_recovery().await;
         Ok(Response::new(v1::PurgeVolumeResponse {}))
     }
 

@@ -34,7 +34,7 @@ use crate::projects::{DeletedProject, Project};
 use crate::rebalance::{BackgroundPriority, RebalanceProgress, RebalanceSettings, ReplicaMove};
 use crate::rebuild::OutageAges;
 use crate::reconcile::FailureKey;
-use crate::recovery::{Adoption, ReportStatus};
+use crate::recovery::{Adoption, KnownLedger, ReportStatus};
 use crate::revision::StateRevision;
 use crate::trash::TrashSettings;
 use crate::volumes::{Replica, Segment, Tombstone, Volume};
@@ -128,6 +128,8 @@ pub struct State {
     pub adoptions: Table<VolumeId, Adoption>,
     /// Report status by node. `None` if the control plane was never restored or recovered.
     pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
+    /// What the latest recovery must not undo. A table of at most one row, so that it is not rewritten with the header.
+    pub ledger: Table<(), KnownLedger>,
     /// Backup targets, and the backups of volumes.
     pub backups: Backups,
     /// The shared policies by name. The records of the volumes that they cover have copies.
@@ -192,6 +194,7 @@ impl State {
             tombstones: Table::default(),
             adoptions: Table::default(),
             node_reports: None,
+            ledger: Table::default(),
             backups: Backups::default(),
             policies: Table::default(),
             receivers: Table::default(),

@@ -148,6 +148,7 @@ impl State {
         changes.take("paths", &mut self.paths)?;
         changes.take("tombstone", &mut self.tombstones)?;
         changes.take("adoption", &mut self.adoptions)?;
+        changes.take("ledger", &mut self.ledger)?;
         changes.take("backup_target", &mut self.backups.targets)?;
         changes.take("backup_series", &mut self.backups.series)?;
         changes.take("backup", &mut self.backups.complete)?;
@@ -217,6 +218,7 @@ impl State {
         put_all("paths", &self.paths, &mut rows)?;
         put_all("tombstone", &self.tombstones, &mut rows)?;
         put_all("adoption", &self.adoptions, &mut rows)?;
+        put_all("ledger", &self.ledger, &mut rows)?;
         put_all("backup_target", &self.backups.targets, &mut rows)?;
         put_all("backup_series", &self.backups.series, &mut rows)?;
         put_all("backup", &self.backups.complete, &mut rows)?;
@@ -289,6 +291,7 @@ impl State {
                 b"paths" => restore(&mut state.paths, key, value),
                 b"tombstone" => restore(&mut state.tombstones, key, value),
                 b"adoption" => restore(&mut state.adoptions, key, value),
+                b"ledger" => restore(&mut state.ledger, key, value),
                 b"backup_target" => restore(&mut state.backups.targets, key, value),
                 b"backup_series" => restore(&mut state.backups.series, key, value),
                 b"backup" => restore(&mut state.backups.complete, key, value),

@@ -95,6 +95,13 @@ pub(crate) fn add_data_key(
     // A clone shares the key of its source.
     let VolumeSource::Independent(source) = &mut create.source else { return Ok(command) };
     let encrypts_by_default = state.encryption.is_some_and(|settings| settings.is_default);
+    if new.is_encrypted.is_none() && !encrypts_by_default && ashlar_control::recovery::awaits_ledger(state) {
+        return Err(Reason::NotReady.status(format!(
+            "the recovered control plane does not know yet whether volume {} is to be encrypted; join the other \
+             nodes, or pass --encrypted=true or --encrypted=false",
+            new.name
+        )));
+    }
     if !new.is_encrypted.unwrap_or(encrypts_by_default) {
         return Ok(command);
     }

@@ -102,6 +102,7 @@ impl SnapshotService for Api {
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
         workflows::snapshots::delete_selected(self, Selector::parse(&request.get_ref().name)?).await?;
+        self.secure_against_recovery().await;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 

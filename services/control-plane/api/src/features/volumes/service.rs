@@ -508,6 +508,7 @@ impl VolumeService for Api {
         }
         let deletion = if purge { Deletion::Permanent } else { Deletion::ToTrash };
         let trashed_as = workflows::trash::delete_volume(self, volume, deletion).await?;
+        self.secure_against_recovery().await;
         Ok(Response::new(DeleteVolumeResponse { trashed_as: trashed_as.unwrap_or_default() }))
     }
 }

@@ -5,9 +5,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::State;
 use crate::ids::VolumeId;
 use crate::projects::KUBERNETES_PROJECT;
+use crate::{State, recovery};
 
 /// A string that is redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,5 +96,7 @@ pub struct HostScope {
 /// Returns the name and role of the unexpired credential with the given certificate fingerprint.
 pub fn authenticate(state: &State, certificate: &str, now_ms: u64) -> Option<(String, CredentialRole)> {
     let mut valid = state.credentials.iter().filter(|(_, item)| item.expires_at_ms > now_ms);
-    valid.find(|(_, item)| item.certificate == certificate).map(|(name, item)| (name.clone(), item.role))
+    let found =
+        valid.find(|(_, item)| item.certificate == certificate && !recovery::is_suspended(state, item));
+    found.map(|(name, item)| (name.clone(), item.role))
 }

@@ -143,6 +143,16 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
     Ok(())
 }
 
+/// Turns encryption by default on again in a recovered control plane, with the key that `newer` has activated.
+pub(crate) fn adopt_default(state: &mut State, newer: EncryptionSettings) {
+    if newer.generation > current_generation(state) && !state.has_bug(Bug::UndoRotationAtRecovery) {
+        set_current(state, newer.current, newer.generation);
+    }
+    if let Some(settings) = &mut state.encryption {
+        settings.is_default = true;
+    }
+}
+
 /// Makes a recovered control plane continue a rotation that its backup predates, instead of undoing it.
 pub(crate) fn adopt_rotation(state: &mut State, reported: &VolumeEncryption) {
     if reported.generation > current_generation(state) && !state.has_bug(Bug::UndoRotationAtRecovery) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
-use super::{Fence, VolumeRecord};
+use super::{Fence, Ledger, VolumeRecord};
 use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
 
 /// A change to what a restored control plane knows about its nodes (PROTOCOL R10).
@@ -20,6 +20,8 @@ pub enum RecoveryCommand {
         /// Whether this is the node's final batch.
         is_last: bool,
     },
+    /// Reports the ledger of a node, before its volumes (CONTROL C13).
+    ReportLedger { node: NodeId, ledger: Box<Ledger> },
     /// Declares a node permanently lost, so that neither a recovery nor a remedy waits for it (PROTOCOL R10, R38).
     MarkNodeLost { node: NodeId },
 }
@@ -28,7 +30,7 @@ impl RecoveryCommand {
     /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
     pub(crate) fn is_idempotent(&self) -> bool {
         match self {
-            Self::ReportVolumes { .. } => true,
+            Self::ReportVolumes { .. } | Self::ReportLedger { .. } => true,
             Self::MarkNodeLost { .. } => false,
         }
     }

@@ -3,6 +3,7 @@
 mod apply;
 mod backup_file;
 mod command;
+mod ledger;
 mod queries;
 mod state;
 
@@ -10,6 +11,8 @@ pub(crate) use apply::adoption::{adopt_ready, delete_pending};
 pub(crate) use apply::apply;
 pub use backup_file::{Backup, BackupError};
 pub use command::{RecoveryCommand, VolumeReport};
+pub(crate) use ledger::is_suspended;
+pub use ledger::{KnownLedger, Ledger, awaits_ledger};
 pub(crate) use queries::awaited_nodes;
 pub use queries::{
     awaits_report, may_be_stale, pending_nodes, pending_nodes_for, reset_for_recovery, unreported_nodes,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 use uuid::Uuid;
 
-use super::{Adoption, ReportStatus, Revision, VolumeRecord};
+use super::{Adoption, KnownLedger, Ledger, ReportStatus, Revision, VolumeRecord};
 use crate::cluster::ControlMember;
 use crate::gray_failure::Stability;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, VolumeId};
@@ -22,6 +22,10 @@ pub fn reset_for_recovery(
     change: ClusterChange,
 ) {
     let as_of = Revision { incarnation, revision: state.revision };
+    if let Some(newest) = Ledger::of(state, incarnation) {
+        let restored_credentials = newest.credentials.clone();
+        state.ledger.insert((), KnownLedger { newest, restored_credentials, is_awaited: true });
+    }
     // The previous members are not revoked: their volumes keep replicating until they have rejoined (CONTROL C26).
     state.member_keys.retain(|disk, _| state.members.values().all(|member| member.disk != *disk));
     state.members.retain(|_, _| false);

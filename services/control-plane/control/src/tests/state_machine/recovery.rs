@@ -421,7 +421,10 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
 
 #[test]
 fn volume_without_replicas_is_not_recreated() {
-    let StaleBackup { backup, last, volume, .. } = stale_backup();
+    let StaleBackup { mut backup, last, volume, .. } = stale_backup();
+    assert_eq!(restored(&backup, &last, &NodeModel::default(), Bug::None).known_volumes().count(), 0);
+    // Until the upgrade is finalized, the volume waits for its deletion as it does in 0.6.
+    backup.feature_level = FeatureLevel::OLDEST;
     let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
     assert!(state.volumes.is_empty());
     assert!(recovery::pending_nodes(&state).is_empty());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
-use super::snapshot_adoption;
+use super::{deletions, snapshot_adoption};
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::recovery::{Adoption, ReportStatus, VolumeRecord, VolumeReport, queries};
 use crate::state::{EventKind, List, Rejection, ReplicaChange, State, VolumeChange, VolumeRef};
@@ -87,6 +87,12 @@ pub(crate) fn delete_pending(state: &mut State, id: VolumeId) -> Result<(), Reje
     Ok(())
 }
 
+fn discard_deleted(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.known_volume(id).map(|volume| VolumeRef::new(id, volume)) else { return };
+    discard_pending(state, id);
+    state.record_event(EventKind::Volume { volume, change: VolumeChange::Deleted });
+}
+
 fn discard_pending(state: &mut State, id: VolumeId) {
     let Some(adoption) = state.adoptions.remove(&id) else { return };
     let Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. } = adoption;
@@ -146,6 +152,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
 
 fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
     state.node_reports.get_or_insert_default().insert(node, status);
+    deletions::end_wait(state);
     adopt_ready(state);
 }
 
@@ -157,13 +164,24 @@ pub(crate) fn adopt_ready(state: &mut State) {
         has_adopted = false;
         for id in Vec::from_iter(state.adoptions.keys().copied()) {
             let Some(adoption) = state.adoptions.get(&id) else { continue };
+            let as_of = adoption.newest.as_of;
+            if deletions::is_deleted(state, id, adoption) {
+                discard_deleted(state, id);
+                continue;
+            }
             let Some(resolved) = resolve(state, id, adoption) else { continue };
             let stored = state.adoptions.remove(&id).map(|adoption| adoption.stored_replicas);
             adopt(state, id, resolved);
             discard_unlisted(state, id, &stored.unwrap_or_default());
             snapshot_adoption::finish(state, id);
+            deletions::repeat(state, id, as_of);
             has_adopted = true;
         }
+    }
+    // Only now, because a clone that was never opened has no replicas either while it waits for its source.
+    let freed = state.adoptions.iter().filter(|(_, adoption)| deletions::is_freed(state, adoption));
+    for id in Vec::from_iter(freed.map(|(id, _)| *id)) {
+        discard_deleted(state, id);
     }
     snapshot_adoption::collect(state);
 }

@@ -1,6 +1,7 @@
 //! Applies the commands that change what a restored control plane knows about its nodes (PROTOCOL R10).
 
 pub(super) mod adoption;
+mod deletions;
 mod snapshot_adoption;
 
 use super::RecoveryCommand;
@@ -12,6 +13,7 @@ pub(crate) fn apply(state: &mut State, command: &RecoveryCommand) -> Result<(), 
         RecoveryCommand::ReportVolumes { node, volumes, is_last } => {
             adoption::report_volumes(state, *node, volumes, *is_last)
         }
+        RecoveryCommand::ReportLedger { node, ledger } => deletions::report_ledger(state, *node, ledger),
         RecoveryCommand::MarkNodeLost { node } => adoption::mark_lost(state, *node),
     }
 }

@@ -463,15 +463,15 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     let mut state = model.state.clone();
     let member = ControlMember::new(DiskId(id(1)), String::new());
     recovery::reset_for_recovery(&mut state, 1, MemberId(1), member, ClusterChange::Restored);
-    for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
-        apply_ok(
-            &mut state,
-            Command::Recovery(RecoveryCommand::ReportVolumes {
-                node: NodeId(id(node)),
-                volumes: Vec::new(),
-                is_last: true,
-            }),
-        );
+    let report = |node| {
+        Command::Recovery(RecoveryCommand::ReportVolumes {
+            node: NodeId(id(node)),
+            volumes: Vec::new(),
+            is_last: true,
+        })
+    };
+    for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3")] {
+        apply_ok(&mut state, report(node));
         let condition = adoption_condition(&state, volume).expect("the clone awaits adoption");
         assert!(condition.cause.ends_with(cause), "{condition:?}");
         let delete = Entry {
@@ -479,8 +479,10 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
             request: None,
             command: Command::Volume(VolumeCommand::Delete { volume, deletion: Deletion::Permanent }),
         };
-        assert_eq!(apply(&mut state, &delete).is_ok(), node == 3);
+        assert!(apply(&mut state, &delete).is_err());
     }
+    apply_ok(&mut state, report(3));
+    assert!(state.known_volume(volume).is_none(), "no node has a replica, so the clone was deleted");
 }
 
 #[test]
