@@ -153,7 +153,7 @@ impl Drop for LoopDevice {
 
 fn set_up(file: &Path, direct: bool) -> io::Result<PathBuf> {
     let mut command = Command::new("losetup");
-    // 4 KiB sectors make block writes atomic.
+    // In memory, 4 KiB sectors make block writes atomic.
     command.args(["--find", "--show", "--sector-size=4096"]);
     if direct {
         command.arg("--direct-io=on");

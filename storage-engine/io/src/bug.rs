@@ -129,6 +129,8 @@ bugs! {
     ShowChecksumEarly = "S8",
     /// Repair and scrub rewrite after one mismatch, without a confirming read.
     RepairWithoutReread = "S8",
+    /// A device that was formatted as atomic stays so without proof.
+    TrustFormattedAtomicity = "S2",
     /// A device that tears blocks overwrites them without a logged copy.
     OverwriteTearingBlock = "S2",
     /// Logged data is written in place before its record and copy are durable.

@@ -13,11 +13,8 @@ use crate::sync::FifoMutex;
 pub enum Tearing {
     /// An aligned block is written completely or not at all.
     Atomic,
-    /// A block may be partially written.
+    /// A block may be partially written, or nothing proves otherwise.
     Torn,
-    /// The process lacks permission to query the device. Formatting treats this as `Torn`; for a formatted device the
-    /// superblock flag applies.
-    Unknown,
 }
 
 /// Size and capabilities of a disk.

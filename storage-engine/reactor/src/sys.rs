@@ -283,9 +283,14 @@ pub(crate) fn block_device_number(fd: BorrowedFd<'_>) -> io::Result<Option<Devic
     Ok(is_block.then(|| DeviceNumber { major: libc::major(stat.st_rdev), minor: libc::minor(stat.st_rdev) }))
 }
 
+/// Returns the link to the sysfs directory of a block device.
+pub(crate) fn sysfs_link(device: DeviceNumber) -> String {
+    format!("/sys/dev/block/{}:{}", device.major, device.minor)
+}
+
 /// Reads a sysfs `queue` attribute of a block device, or of the parent disk for a partition.
 pub(crate) fn queue_attribute(device: DeviceNumber, name: &str) -> Option<String> {
-    let base = format!("/sys/dev/block/{}:{}", device.major, device.minor);
+    let base = sysfs_link(device);
     let read = |path: String| fs::read_to_string(path).ok();
     read(format!("{base}/queue/{name}"))
         .or_else(|| read(format!("{base}/../queue/{name}")))
@@ -294,7 +299,7 @@ pub(crate) fn queue_attribute(device: DeviceNumber, name: &str) -> Option<String
 
 /// Reads a sysfs attribute of a block device, such as a partition's `start`.
 pub(crate) fn device_attribute(device: DeviceNumber, name: &str) -> Option<String> {
-    let path = format!("/sys/dev/block/{}:{}/{name}", device.major, device.minor);
+    let path = format!("{}/{name}", sysfs_link(device));
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 

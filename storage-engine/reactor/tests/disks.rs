@@ -185,7 +185,7 @@ fn file_disk_round_trips_data() {
     let geometry = device.geometry();
     assert_eq!(geometry.blocks, BLOCKS);
     assert!(geometry.volatile_cache);
-    assert_eq!(geometry.tearing, Tearing::Atomic);
+    assert_eq!(geometry.tearing, Tearing::Torn);
     on_core(move || async move { exercise(device.open().expect("open")).await });
     assert_eq!(fs::metadata(&path).expect("stat file").len(), BLOCKS * BLOCK_BYTES as u64);
 }
@@ -288,7 +288,7 @@ fn block_device_round_trips_data() {
     let Some(device) = LoopDevice::attach(&path, 4096) else { return };
     let claimed = claim(Path::new(&device.0));
     assert_eq!(claimed.geometry().blocks, BLOCKS);
-    assert_eq!(claimed.geometry().tearing, Tearing::Atomic);
+    assert_eq!(claimed.geometry().tearing, Tearing::Torn, "the sectors of a loop device prove nothing");
     on_core(move || async move { exercise(claimed.open().expect("open")).await });
 }
 

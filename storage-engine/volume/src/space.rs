@@ -89,16 +89,19 @@ pub(crate) struct DeviceSpace {
     pub(crate) slab_extents: u64,
     /// Extents that each lane sets aside for its write log (PROTOCOL S2).
     pub(crate) log_extents: u64,
+    /// Whether the lanes give up these extents if provisioned data needs them.
+    pub(crate) logs_yield: bool,
     pub(crate) lanes: Vec<LaneSpace>,
 }
 
 impl DeviceSpace {
     /// Returns the space of an empty device.
-    pub(crate) fn new(Superblock { layout, non_atomic_writes, .. }: &Superblock) -> Self {
+    pub(crate) fn new(Superblock { layout, non_atomic_writes, .. }: &Superblock, tears_blocks: bool) -> Self {
         Self {
             slabs: layout.slabs().into(),
             slab_extents: layout.extents_per_slab().into(),
-            log_extents: if *non_atomic_writes { LOG_EXTENTS as u64 } else { 0 },
+            log_extents: if tears_blocks { LOG_EXTENTS as u64 } else { 0 },
+            logs_yield: !non_atomic_writes,
             lanes: vec![LaneSpace::default(); layout.lanes() as usize],
         }
     }
@@ -136,6 +139,10 @@ impl DeviceSpace {
 
     /// Returns the number of slabs that a lane has once its shards are fully written.
     pub(crate) fn slabs_needed(&self, lane: &LaneSpace) -> u64 {
+        // An unused lane gives up such a log for the others, and no move could free its slab.
+        if self.logs_yield && *lane == LaneSpace::default() {
+            return 0;
+        }
         self.demand(lane).div_ceil(self.slab_extents).max(lane.used.slabs)
     }
 
@@ -195,6 +202,7 @@ mod tests {
             slabs: layout.slabs().into(),
             slab_extents: layout.extents_per_slab().into(),
             log_extents: LOG_EXTENTS as u64,
+            logs_yield: false,
             lanes: vec![LaneSpace::default(); lanes as usize],
         };
         space.writable() * EXTENT_BYTES
@@ -242,7 +250,7 @@ mod tests {
         // The first slab also has the log.
         let displaced = LaneSpace { used: Occupancy { extents: 3, slabs: 2 }, quota: 3 };
         let lanes = vec![displaced, LaneSpace::default()];
-        let mut device = DeviceSpace { slabs: 12, slab_extents: 4, log_extents: 0, lanes };
+        let mut device = DeviceSpace { slabs: 12, slab_extents: 4, log_extents: 0, logs_yield: true, lanes };
         device.lanes[1].quota = device.writable() - displaced.quota;
         assert!(!device.is_oversubscribed());
         device.lanes[1].quota += 1;

@@ -150,6 +150,8 @@ pub struct DeviceStatus {
     pub drive: Option<DriveInfo>,
     /// Whether every overwrite is logged, because the device could tear a block (PROTOCOL S2).
     pub non_atomic_writes: bool,
+    /// Whether some of them are not, because a lane has no room for its write log.
+    pub lacks_write_log: bool,
     /// Whether the device has a volatile write cache. Unknown unless it is attached.
     pub is_volatile: Option<bool>,
     /// Blocks that could not be written since the device was attached (PROTOCOL S34).
@@ -280,7 +282,7 @@ impl<P: Platform> StatusReporter<P> {
             };
             if let Some(attached) = self.devices.attached().get(&id) {
                 status.drive = attached.drive.clone();
-                status.non_atomic_writes = attached.superblock.non_atomic_writes;
+                status.non_atomic_writes = attached.tears_blocks;
                 status.is_volatile = Some(attached.is_volatile);
                 status.read_only_cause = attached.read_only.as_ref().map(ToString::to_string);
                 if attached.read_only.is_none() {
@@ -341,6 +343,7 @@ impl DeviceStatus {
         self.record_first_writes += counters.record_first_writes;
         self.logged_writes += counters.logged_writes;
         self.log_backlog_bytes += counters.log_blocks * BLOCK_BYTES as u64;
+        self.lacks_write_log |= counters.is_unprotected;
         self.index += counters.index;
         self.unwritable_blocks += counters.unwritable_blocks;
         if failure.is_some() {

@@ -64,12 +64,13 @@ const OTHER_VOLUMES: &[(&str, &[Write])] = &[
 const FULL_EXTENTS: usize = 240;
 const EXTENT_BYTES: usize = 4 * MIB;
 
-/// The commands whose output is in the archive, each with the fields that are measured instead of stored.
+/// The commands whose output is in the archive, each with the fields that are measured instead of stored. That
+/// includes whether a device needs a write log, and so its capacity.
 const LISTINGS: &[(&str, &[&str])] = &[
     ("backup list", &[]),
     ("backup target list", &[]),
     ("credential list", &[]),
-    ("device list", &["free_bytes", "used_bytes", "reason"]),
+    ("device list", &["free_bytes", "used_bytes", "reason", "health", "non_atomic_writes"]),
     ("host list", &["connected"]),
     ("key list", &[]),
     (
@@ -79,6 +80,7 @@ const LISTINGS: &[(&str, &[&str])] = &[
             "probation_seconds",
             "unstable",
             "available_bytes",
+            "capacity_bytes",
             "provisioned_bytes",
             "used_bytes",
         ],
@@ -258,6 +260,17 @@ fn check_full_pool(node: &Node) {
     run(node, &format!("io verify --volume full {WEB} --length 8K --yes"));
 }
 
+/// All devices are files, which 0.6 took for atomic. They log their overwrites now, the full one once it has room.
+fn check_write_logs(node: &Node) {
+    let devices = || testbed::json(&mut command(node, "device list -o json"))["devices"].clone();
+    let unlogged = || devices().to_string().matches("too full for its write log").count();
+    wait_until("only the full device lacks a write log", || unlogged() == 1);
+    run(node, "volume delete full --purge --yes");
+    wait_until("all devices have a write log", || unlogged() == 0);
+    let listing = run(node, "device list");
+    assert!(listing.contains(" twice ") && !listing.contains(" once "), "{listing}");
+}
+
 /// Forwards the connections to an address that a receiver has to the server that stands in for it.
 fn forward(address: &str, to: SocketAddr) {
     let listener = TcpListener::bind(address).expect("listen");
@@ -431,6 +444,7 @@ fn cluster_of_0_6_has_everything_after_a_power_cut() {
         }
         check_volumes(&a);
         check_full_pool(&a);
+        check_write_logs(&a);
         check_host_keys(&a);
         check_reservation(&a);
         check_credentials();

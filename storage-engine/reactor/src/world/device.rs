@@ -133,8 +133,8 @@ impl FileDevice {
                 bytes: file_geometry.logical_block_bytes,
             });
         }
-        let tearing = atomicity::detect(file.as_fd(), file_geometry)
-            .map_err(system_error("query the write atomicity of"))?;
+        let tearing =
+            atomicity::detect(file.as_fd()).map_err(system_error("query the write atomicity of"))?;
         let is_allocated = kind.is_file() && {
             let metadata = file.metadata().map_err(system_error("query the allocated size of"))?;
             metadata.blocks() * STAT_BLOCK_BYTES >= metadata.len()

@@ -1,5 +1,5 @@
 //! Queries a local NVMe device for its health, its formats, and its atomic write units (NVMe NVM Command Set 1.0
-//! §2.1.4): AWUPF of the controller, and NAWUPF, NABSPF and NABO of the namespace.
+//! §2.1.4): NAWUPF, NABSPF and NABO of the namespace.
 
 use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -39,8 +39,6 @@ const IOCTL_ADMIN: libc::c_ulong = 0xc048_4e41;
 const OPCODE_IDENTIFY: u8 = 0x06;
 /// Identify Namespace data structure.
 const CNS_NAMESPACE: u32 = 0x00;
-/// Identify Controller data structure.
-const CNS_CONTROLLER: u32 = 0x01;
 const OPCODE_GET_LOG_PAGE: u8 = 0x02;
 /// Dword 10 for the 128 dwords of the SMART log. Retain Asynchronous Event leaves its events to other programs.
 const SMART_LOG: u32 = 127 << 16 | 1 << 15 | 0x02;
@@ -56,39 +54,19 @@ pub(super) struct AtomicUnits {
     pub(super) unit_sectors: u32,
     /// Distance of the boundaries that an atomic write must not cross, zero if there are none.
     pub(super) boundary_sectors: u32,
-    /// Offset of the first boundary.
-    pub(super) boundary_offset: u32,
-}
-
-/// The result of querying a device for its atomic write units.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum AtomicityReport {
-    /// The query failed, or this is not an NVMe device.
-    #[default]
-    None,
-    /// The query requires `CAP_SYS_ADMIN`.
-    PermissionDenied,
-    /// The units reported by the device.
-    Units(AtomicUnits),
 }
 
 impl AtomicUnits {
     /// Returns whether aligned writes of `bytes` are atomic with a sector size of `sector_bytes`.
     pub(super) fn is_atomic(self, bytes: u64, sector_bytes: u32) -> bool {
         let to_bytes = |sectors: u32| u64::from(sectors) * u64::from(sector_bytes);
-        let no_boundary_within = self.boundary_sectors == 0
-            || (to_bytes(self.boundary_sectors).is_multiple_of(bytes)
-                && to_bytes(self.boundary_offset).is_multiple_of(bytes));
-        to_bytes(self.unit_sectors) >= bytes && no_boundary_within
+        to_bytes(self.unit_sectors) >= bytes && to_bytes(self.boundary_sectors).is_multiple_of(bytes)
     }
 
-    /// Parses the Identify Controller and Identify Namespace data structures.
-    fn parse(controller: &[u8; IDENTIFY_BYTES], namespace: &[u8; IDENTIFY_BYTES]) -> Self {
-        let field = |data: &[u8; IDENTIFY_BYTES], offset: usize| {
-            u32::from(u16::from_le_bytes([data[offset], data[offset + 1]]))
-        };
-        /// Atomic Write Unit Power Fail (0's based).
-        const AWUPF: usize = 528;
+    /// Parses the Identify Namespace data structure. Like Linux 7.0, this accepts no unit that only the controller
+    /// reports (AWUPF), and no boundaries with an offset.
+    fn parse(namespace: &[u8; IDENTIFY_BYTES]) -> Option<Self> {
+        let field = |offset: usize| u32::from(u16::from_le_bytes([namespace[offset], namespace[offset + 1]]));
         /// Namespace Features; bit 1: the namespace has units of its own.
         const NSFEAT: usize = 24;
         const NSFEAT_OWN_UNITS: u8 = 1 << 1;
@@ -98,29 +76,19 @@ impl AtomicUnits {
         const NABO: usize = 42;
         /// Namespace Atomic Boundary Size Power Fail (0's based). Zero means no boundary.
         const NABSPF: usize = 44;
-        let controller_unit = field(controller, AWUPF) + 1;
-        if namespace[NSFEAT] & NSFEAT_OWN_UNITS == 0 {
-            return Self { unit_sectors: controller_unit, boundary_sectors: 0, boundary_offset: 0 };
+        if namespace[NSFEAT] & NSFEAT_OWN_UNITS == 0 || field(NAWUPF) == 0 || field(NABO) != 0 {
+            return None;
         }
-        let unit_sectors = match field(namespace, NAWUPF) {
-            0 => controller_unit,
-            own => own + 1,
-        };
-        let boundary_sectors = match field(namespace, NABSPF) {
+        let boundary_sectors = match field(NABSPF) {
             0 => 0,
             size => size + 1,
         };
-        Self { unit_sectors, boundary_sectors, boundary_offset: field(namespace, NABO) }
+        Some(Self { unit_sectors: field(NAWUPF) + 1, boundary_sectors })
     }
 }
 
 /// Executes an admin command that returns `N` bytes, with the driver's timeout. A shorter one would risk a reset.
-fn read<const N: usize>(
-    fd: BorrowedFd<'_>,
-    opcode: u8,
-    cdw10: u32,
-    nsid: u32,
-) -> Result<Box<[u8; N]>, AtomicityReport> {
+fn read<const N: usize>(fd: BorrowedFd<'_>, opcode: u8, cdw10: u32, nsid: u32) -> Option<Box<[u8; N]>> {
     let mut data = Box::new([0u8; N]);
     let address = data.as_mut_ptr() as u64;
     let data_len = N as u32;
@@ -129,25 +97,13 @@ fn read<const N: usize>(
     // SAFETY: `command` has the layout that this ioctl expects. The device writes at most `data_len` bytes, the size of
     // `data`, and the call is synchronous.
     let status = unsafe { libc::ioctl(fd.as_raw_fd(), IOCTL_ADMIN as _, &raw mut command) };
-    match status {
-        0 => Ok(data),
-        -1 if matches!(last_error(), Some(libc::EACCES | libc::EPERM)) => {
-            Err(AtomicityReport::PermissionDenied)
-        }
-        _ => Err(AtomicityReport::None),
-    }
+    (status == 0).then_some(data)
 }
 
-fn last_error() -> Option<i32> {
-    std::io::Error::last_os_error().raw_os_error()
-}
-
-/// Queries the atomic write units of the device `fd`.
-pub(super) fn query_atomicity(fd: BorrowedFd<'_>) -> AtomicityReport {
-    match atomic_units(fd) {
-        Ok(units) => AtomicityReport::Units(units),
-        Err(report) => report,
-    }
+/// Queries the atomic write units of the namespace `fd`. On Linux 6.1, that requires `CAP_SYS_ADMIN`.
+pub(super) fn query_atomicity(fd: BorrowedFd<'_>) -> Option<AtomicUnits> {
+    let namespace = read(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, namespace_id(fd)?)?;
+    AtomicUnits::parse(&namespace)
 }
 
 fn namespace_id(fd: BorrowedFd<'_>) -> Option<u32> {
@@ -156,17 +112,10 @@ fn namespace_id(fd: BorrowedFd<'_>) -> Option<u32> {
     u32::try_from(nsid).ok().filter(|&nsid| nsid > 0)
 }
 
-fn atomic_units(fd: BorrowedFd<'_>) -> Result<AtomicUnits, AtomicityReport> {
-    let nsid = namespace_id(fd).ok_or(AtomicityReport::None)?;
-    let controller = read(fd, OPCODE_IDENTIFY, CNS_CONTROLLER, 0)?;
-    let namespace = read(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, nsid)?;
-    Ok(AtomicUnits::parse(&controller, &namespace))
-}
-
 /// Reads the SMART log of the controller.
 pub(super) fn query_smart(fd: BorrowedFd<'_>) -> Option<Smart> {
     namespace_id(fd)?;
-    let log = read::<SMART_BYTES>(fd, OPCODE_GET_LOG_PAGE, SMART_LOG, u32::MAX).ok()?;
+    let log = read::<SMART_BYTES>(fd, OPCODE_GET_LOG_PAGE, SMART_LOG, u32::MAX)?;
     Some(parse_smart(&log))
 }
 
@@ -183,7 +132,7 @@ fn parse_smart(log: &[u8; SMART_BYTES]) -> Smart {
 /// Returns the index of the namespace's first format with 4 KiB sectors and no metadata.
 pub(super) fn query_format_4k(fd: BorrowedFd<'_>) -> Option<u8> {
     let nsid = namespace_id(fd)?;
-    let namespace = read::<IDENTIFY_BYTES>(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, nsid).ok()?;
+    let namespace = read::<IDENTIFY_BYTES>(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, nsid)?;
     parse_format_4k(&namespace)
 }
 
@@ -226,21 +175,22 @@ mod tests {
     }
 
     #[test]
-    fn namespace_units_override_controller_unit() {
-        let controller = data(&[(528, 7)]);
-        let expected = AtomicUnits { unit_sectors: 8, boundary_sectors: 0, boundary_offset: 0 };
-        // Without the feature bit the other fields mean nothing.
-        assert_eq!(AtomicUnits::parse(&controller, &data(&[(36, 15), (44, 3)])), expected);
-        assert_eq!(AtomicUnits::parse(&controller, &data(&[(24, 2)])), expected);
-        let own = AtomicUnits::parse(&controller, &data(&[(24, 2), (36, 31), (42, 4), (44, 63)]));
-        assert_eq!(own, AtomicUnits { unit_sectors: 32, boundary_sectors: 64, boundary_offset: 4 });
+    fn only_units_of_the_namespace_count() {
+        let own = AtomicUnits::parse(&data(&[(24, 2), (36, 31), (44, 63)]));
+        assert_eq!(own, Some(AtomicUnits { unit_sectors: 32, boundary_sectors: 64 }));
+        assert_eq!(AtomicUnits::parse(&data(&[(36, 15)])), None, "the feature bit is not set");
+        assert_eq!(AtomicUnits::parse(&data(&[(24, 2)])), None, "the controller's unit applies");
+        assert_eq!(
+            AtomicUnits::parse(&data(&[(24, 2), (36, 31), (42, 8)])),
+            None,
+            "boundaries have an offset"
+        );
     }
 
     #[test]
     fn block_is_atomic_only_within_unit_and_boundary() {
-        let units = AtomicUnits { unit_sectors: 8, boundary_sectors: 64, boundary_offset: 0 };
+        let units = AtomicUnits { unit_sectors: 8, boundary_sectors: 64 };
         assert!(units.is_atomic(4096, 512));
-        assert!(!AtomicUnits { boundary_offset: 4, ..units }.is_atomic(4096, 512));
         assert!(!AtomicUnits { boundary_sectors: 12, ..units }.is_atomic(4096, 512));
         assert!(!AtomicUnits { unit_sectors: 7, ..units }.is_atomic(4096, 512));
     }

@@ -150,6 +150,12 @@ impl Device {
         state.contents.set_volatile(is_on);
     }
 
+    /// Lets power failures tear blocks from now on. A process learns of it when it opens the device.
+    pub fn start_tearing(&self) {
+        self.trace_fault("can tear blocks");
+        self.inner.state.borrow_mut().geometry.tearing = ashlar_io::Tearing::Torn;
+    }
+
     /// Returns whether the device is neither hung nor failed.
     pub fn is_healthy(&self) -> bool {
         self.inner.state.borrow().health == Health::Healthy

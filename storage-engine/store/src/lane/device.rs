@@ -17,6 +17,18 @@ use crate::format::{BadBlock, Slot};
 /// Delay before the second probe read. Well below host I/O timeouts.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How much a lane needs its write log (PROTOCOL S2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LogNeed {
+    /// The device writes blocks atomically, so the log only saves time.
+    Optional,
+    /// The device can tear a block, but was formatted as atomic, and all its space may have been provisioned. Every
+    /// overwrite is logged as long as that leaves room.
+    WhileRoom,
+    /// The device was formatted with space for the log, and takes no overwrite without it.
+    Always,
+}
+
 /// The disk of a lane and the lane's place on it. The public fields never change.
 pub(super) struct LaneDevice<W: World> {
     pub(super) world: W,
@@ -24,8 +36,7 @@ pub(super) struct LaneDevice<W: World> {
     pub(super) medium: Rc<Medium<W>>,
     /// Has the largest layout of the device. The slab map says which of its slabs exist.
     pub(super) site: LaneLocation,
-    /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S2).
-    pub(super) tears_blocks: bool,
+    pub(super) log_need: LogNeed,
     /// Whether a write cannot start without the write log. A read-only lane never has one.
     pub(super) requires_log: bool,
     journal: Rc<Journal<W>>,
@@ -42,20 +53,30 @@ impl<W: World> LaneDevice<W> {
         config: LaneConfig,
         journal: Rc<Journal<W>>,
     ) -> Rc<Self> {
-        let tears_blocks = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
+        let log_need = match disk.geometry().tearing {
+            _ if config.non_atomic_writes => LogNeed::Always,
+            Tearing::Torn if !world.bug(Bug::TrustFormattedAtomicity) => LogNeed::WhileRoom,
+            _ => LogNeed::Optional,
+        };
         let medium = Rc::clone(&journal.medium);
-        let requires_log = tears_blocks || medium.is_read_only();
+        let requires_log = log_need == LogNeed::Always || medium.is_read_only();
         Rc::new(Self {
             world,
             disk,
             medium,
             site,
-            tears_blocks,
+            log_need,
             requires_log,
             journal,
             metadata_ios: Cell::new(0),
             bad_copies: Cell::new(0),
         })
+    }
+
+    /// Returns whether a power failure can tear a block, so that only a logged overwrite is safe.
+    #[inline]
+    pub(super) fn tears_blocks(&self) -> bool {
+        self.log_need != LogNeed::Optional
     }
 
     /// Fails if the lane is read-only.

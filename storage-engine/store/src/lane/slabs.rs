@@ -32,6 +32,10 @@ pub struct SlabMap {
     count: AtomicU32,
     /// Bitmask of lanes waiting for a free slab.
     waiting_lanes: AtomicU32,
+    /// Bitmask of lanes that have data which can tear, and no write log.
+    unlogged_lanes: AtomicU32,
+    /// Number of [`Shortage`]s.
+    shortages: AtomicU32,
     /// The bad copies of current headers that [`SlabMap::read`] has found and rewritten.
     pub(super) bad_copies: Vec<BadCopy>,
     pub(super) writability: Arc<Writability>,
@@ -72,6 +76,15 @@ pub(super) enum Claim {
     Conflict(u32),
 }
 
+/// Asks the lanes to give up the write logs that they have only while there is room, until it is dropped.
+pub(super) struct Shortage<'a>(&'a SlabMap);
+
+impl Drop for Shortage<'_> {
+    fn drop(&mut self) {
+        self.0.shortages.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl SlabMap {
     /// Calls [`Self::open`] with [`Access::ReadWrite`].
     ///
@@ -105,6 +118,8 @@ impl SlabMap {
             words,
             count: AtomicU32::new(0),
             waiting_lanes: AtomicU32::new(0),
+            unlogged_lanes: AtomicU32::new(0),
+            shortages: AtomicU32::new(0),
             bad_copies: Vec::new(),
             writability: Arc::new(Writability::new(access)),
             flushes: Arc::default(),
@@ -267,9 +282,29 @@ impl SlabMap {
         _ = self.words[slab.0 as usize].try_update(Ordering::AcqRel, Ordering::Acquire, release);
     }
 
-    /// Returns whether a lane other than `lane` is waiting for a slab.
+    /// Returns whether a lane other than `lane` is waiting for a slab, for data or for its write log.
     pub(super) fn has_other_waiters(&self, lane: u32) -> bool {
-        self.waiting_lanes.load(Ordering::Relaxed) & !(1 << lane) != 0
+        let waiting =
+            self.waiting_lanes.load(Ordering::Relaxed) | self.unlogged_lanes.load(Ordering::Relaxed);
+        waiting & !(1 << lane) != 0
+    }
+
+    /// Sets whether `lane` waits for a slab for its write log.
+    pub(super) fn set_unlogged(&self, lane: u32, is_unlogged: bool) {
+        if is_unlogged {
+            self.unlogged_lanes.fetch_or(1 << lane, Ordering::Relaxed);
+        } else {
+            self.unlogged_lanes.fetch_and(!(1 << lane), Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn begin_shortage(&self) -> Shortage<'_> {
+        self.shortages.fetch_add(1, Ordering::Relaxed);
+        Shortage(self)
+    }
+
+    pub(super) fn has_shortage(&self) -> bool {
+        self.shortages.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the address and the contents of the header that records `owner`.
@@ -300,6 +335,8 @@ mod tests {
             words,
             count: AtomicU32::new(1),
             waiting_lanes: AtomicU32::new(0),
+            unlogged_lanes: AtomicU32::new(0),
+            shortages: AtomicU32::new(0),
             bad_copies: Vec::new(),
             writability: Arc::default(),
             flushes: Arc::default(),

@@ -238,7 +238,7 @@ pub struct LaneConfig {
     pub index_bytes: usize,
     /// Fill level in bytes at which a journal block is submitted even though others are in flight (S10).
     pub early_bytes: usize,
-    /// Log every overwrite even if the disk does not report that it tears blocks (S2).
+    /// Whether the device was formatted to log every overwrite, whatever its disk reports (S2).
     pub non_atomic_writes: bool,
     /// An earlier result of [`super::Lane::position`]. A lane that falls short of it has lost changes, and opens with
     /// all its shards damaged (S25).

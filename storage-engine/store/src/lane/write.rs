@@ -403,8 +403,9 @@ impl<W: World> BlockWriter<W> {
         if self.is_fresh(extent, blocks) || self.device.world.bug(Bug::OverwriteInParallel) {
             return Some(Method::Fresh);
         }
-        if self.device.tears_blocks && !self.device.world.bug(Bug::OverwriteTearingBlock) {
-            return logged(0);
+        if self.device.tears_blocks() && !self.device.world.bug(Bug::OverwriteTearingBlock) {
+            // Only a device that was filled while it counted as atomic gets here without a log.
+            return if self.log.has_extents() { logged(0) } else { Some(Method::RecordFirst) };
         }
         if !self.load.is_shallow(arrival) {
             return Some(Method::RecordFirst);

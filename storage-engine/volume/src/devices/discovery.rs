@@ -224,9 +224,10 @@ impl<P: Platform> Discovery<P> {
         let claimed = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
             let claimed = claim(core.world(), &disk, pool, &rules).await?;
-            Ok::<_, DeviceError>((claimed, disk.geometry().volatile_cache))
+            Ok::<_, DeviceError>((claimed, disk.geometry()))
         });
-        let (Claimed { superblock, unwritable }, is_volatile) = claimed.await??;
+        let (Claimed { superblock, unwritable }, geometry) = claimed.await??;
+        let is_volatile = geometry.volatile_cache;
         // The control plane may have been told that this process leaves nothing in the device's cache (PROTOCOL S30).
         let uses_cache = is_volatile && !self.devices.was_durable(superblock.device);
         if is_volatile && !uses_cache {
@@ -236,6 +237,7 @@ impl<P: Platform> Discovery<P> {
             if uses_cache { self.platform.cache_id(&handle).await } else { Some("durable".to_owned()) };
         let drive = self.platform.drive_info(&handle).await;
         let mut device = Device {
+            tears_blocks: superblock.non_atomic_writes || geometry.tearing == ashlar_io::Tearing::Torn,
             superblock,
             path: path.to_owned(),
             is_volatile,

@@ -43,6 +43,8 @@ impl fmt::Display for ReadOnly {
 pub(crate) struct Device<P: Platform> {
     pub(crate) superblock: Superblock,
     pub(crate) path: PathBuf,
+    /// Whether overwrites are logged, because of its format or because its disk proves no atomic writes (PROTOCOL S2).
+    pub(crate) tears_blocks: bool,
     /// Whether the drive has a volatile write cache now.
     pub(crate) is_volatile: bool,
     /// Whether it had one each time that this process opened it. Only then do its lanes leave writes in the cache
@@ -73,6 +75,11 @@ impl<P: Platform> Device<P> {
 
     pub(crate) fn pool(&self) -> PoolId {
         self.superblock.pool
+    }
+
+    /// Returns its space as if it were empty.
+    pub(crate) fn space(&self) -> DeviceSpace {
+        DeviceSpace::new(&self.superblock, self.tears_blocks)
     }
 
     fn can_lose_writes(&self) -> bool {
@@ -225,8 +232,7 @@ impl<P: Platform> Devices<P> {
     /// Returns the bytes that can be provisioned, and then written, on the attached ones of `devices` (PROTOCOL V5).
     pub fn pool_capacity(&self, devices: impl Iterator<Item = DeviceId>) -> u64 {
         let attached = self.attached.borrow();
-        let writable =
-            devices.filter_map(|id| Some(DeviceSpace::new(&attached.get(&id)?.superblock).writable()));
+        let writable = devices.filter_map(|id| Some(attached.get(&id)?.space().writable()));
         pool_capacity(&Vec::from_iter(writable)) * EXTENT_BYTES
     }
 

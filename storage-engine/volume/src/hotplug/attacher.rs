@@ -15,7 +15,6 @@ use crate::ids::{LaneId, LaneIndex};
 use crate::lanes::{Lanes, OpenedLanes};
 use crate::placement::{DeviceCapacity, Placement, PlacementMap};
 use crate::platform::{CoreStopped, Platform};
-use crate::space::DeviceSpace;
 use crate::state::{DeviceState, MetadataStore, Presence};
 use crate::task::until;
 
@@ -192,7 +191,7 @@ fn record_lanes<P: Platform>(map: &mut PlacementMap, device: &Device<P>, lanes: 
     let capacity = DeviceCapacity {
         pool: device.pool(),
         lane_cores: lanes.cores,
-        space: DeviceSpace::new(superblock),
+        space: device.space(),
         shards_max: Root::shards_max(&superblock.layout),
         is_read_only: device.read_only.is_some(),
     };

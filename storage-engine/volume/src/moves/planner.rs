@@ -56,6 +56,10 @@ fn utilization(device: &DeviceSpace, used: u64) -> f64 {
     used as f64 / device.extents() as f64
 }
 
+fn capacity(devices: &BTreeMap<DeviceId, DeviceSpace>) -> u64 {
+    pool_capacity(&Vec::from_iter(devices.values().map(DeviceSpace::writable)))
+}
+
 /// Returns shards of all sizes from each lane, including the largest.
 fn sample(mut shards: Vec<Candidate>) -> Vec<Candidate> {
     shards.sort_unstable_by_key(|shard| (shard.lane, shard.used, shard.quota, shard.id));
@@ -72,8 +76,17 @@ impl Planner {
         let quota: u64 = devices.values().flat_map(|device| &device.lanes).map(|lane| lane.quota).sum();
         let lanes_in_use = devices.values().map(DeviceSpace::lanes_in_use).max().unwrap_or(0);
         let evacuating = devices.extract_if(.., |id, _| evacuating.contains(id)).map(|(id, _)| id).collect();
-        let is_overcommitted =
-            quota > pool_capacity(&Vec::from_iter(devices.values().map(DeviceSpace::writable)));
+        if quota > capacity(&devices) {
+            // The pool may have been provisioned while its devices counted as atomic (PROTOCOL S2).
+            let mut without_logs = devices.clone();
+            for device in without_logs.values_mut().filter(|device| device.logs_yield) {
+                device.log_extents = 0;
+            }
+            if quota <= capacity(&without_logs) {
+                devices = without_logs;
+            }
+        }
+        let is_overcommitted = quota > capacity(&devices);
         if is_overcommitted {
             for lane in devices.values_mut().flat_map(|device| &mut device.lanes) {
                 lane.quota = 0;
@@ -330,7 +343,7 @@ mod tests {
                     lane.used.extents += shard.used;
                     lane.used.slabs = lane.used.extents.div_ceil(*gib);
                 }
-                (id, DeviceSpace { slabs: 253, slab_extents: *gib, log_extents: 0, lanes })
+                (id, DeviceSpace { slabs: 253, slab_extents: *gib, log_extents: 0, logs_yield: true, lanes })
             };
             (0..).zip(&self.sizes_gib).map(device).collect()
         }

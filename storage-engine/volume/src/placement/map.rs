@@ -622,7 +622,8 @@ mod tests {
         let mut map = PlacementMap::default();
         for (number, &(pool, cores, free_extents)) in (0..).zip(devices) {
             let lanes = vec![LaneSpace::default(); cores.len()];
-            let space = DeviceSpace { slabs: free_extents, slab_extents: 1, log_extents: 0, lanes };
+            let space =
+                DeviceSpace { slabs: free_extents, slab_extents: 1, log_extents: 0, logs_yield: true, lanes };
             map.attach(
                 device_id(number),
                 DeviceCapacity {

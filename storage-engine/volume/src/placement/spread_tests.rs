@@ -85,7 +85,8 @@ impl Machine {
         let mut map = PlacementMap::default();
         for (device, lane_cores) in devices.into_iter().zip(assigned) {
             let lanes = vec![LaneSpace::default(); device.lanes];
-            let space = DeviceSpace { slabs: 4000, slab_extents: 251, log_extents: 0, lanes };
+            let space =
+                DeviceSpace { slabs: 4000, slab_extents: 251, log_extents: 0, logs_yield: true, lanes };
             let capacity = DeviceCapacity {
                 pool: device.pool,
                 lane_cores,

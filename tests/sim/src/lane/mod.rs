@@ -124,7 +124,7 @@ impl Engine {
             } else {
                 random.between(1, 200) as usize
             },
-            non_atomic_writes: false,
+            non_atomic_writes: torn,
             ..LaneConfig::default()
         };
         let scale = Scale::draw(random);

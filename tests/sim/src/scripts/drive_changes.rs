@@ -107,6 +107,30 @@ pub(super) async fn enlarged_drive_is_filled(h: &Harness) {
     }
 }
 
+/// A pool is provisioned to its last extent while its drive counts as atomic, as files did in 0.6. All of it stays
+/// writable without that assumption, and another drive makes room for the write logs (PROTOCOL S2).
+pub(super) async fn full_pool_turns_out_to_tear(h: &Harness) {
+    moves::grow_to_capacity(h).await;
+    if h.random().coin() {
+        moves::fill(h).await;
+    }
+    h.kill(0);
+    h.drive(0, 0).device.start_tearing();
+    h.settle().await;
+    for _ in 0..2 {
+        moves::fill(h).await;
+    }
+    moves::add_drive(h, 0).await;
+    h.sleep_ms(5_000).await;
+    h.wait("room for all write logs", || cause_of(h, Kind::DeviceAtRisk).is_none()).await;
+    for _ in 0..4 {
+        h.burst(100).await;
+        h.cut_power(0);
+        h.settle().await;
+        h.verify().await;
+    }
+}
+
 pub(super) async fn power_fails_during_growth(h: &Harness) {
     for added_blocks in [1, 2, 5_000] {
         let node = h.primary().await;

@@ -180,6 +180,7 @@ scripts! {
     drive_changes::cache_mode_flaps: Setup { cache: Cache::Durable, ..BUSY_PAIR },
     drive_changes::cache_is_off_after_outage: VOLATILE_TRIPLE,
     drive_changes::enlarged_drive_is_filled: Setup { shards: 16, shard_extents: 8, ..ONE_SHARD },
+    drive_changes::full_pool_turns_out_to_tear: Setup { shards: 16, shard_extents: 8, ..ONE_SHARD },
     drive_changes::power_fails_during_growth: BUSY_PAIR,
     drive_changes::failed_growth_is_reported: PAIR,
     drive_changes::drive_shrinks: PAIR,

@@ -358,6 +358,15 @@ fn details(device: &Device) -> Table {
     details
 }
 
+fn format_overwrites(device: &Device) -> &'static str {
+    match device.write_cache() {
+        // Only an attached device reports either.
+        DeviceWriteCache::Unspecified => "unknown",
+        _ if device.non_atomic_writes => "twice",
+        _ => "once",
+    }
+}
+
 fn format_write_cache(device: &Device) -> &'static str {
     match device.write_cache() {
         DeviceWriteCache::Unspecified => "unknown",
@@ -379,6 +388,7 @@ fn device_table(devices: &[Device]) -> Table {
         Column::Number("used"),
         Column::Number("free"),
         Column::Text("cache"),
+        Column::Text("overwrites"),
         Column::Text("path"),
     ]);
     for device in devices {
@@ -394,6 +404,7 @@ fn device_table(devices: &[Device]) -> Table {
             format_usage(device, device.used_bytes),
             format_usage(device, device.free_bytes),
             format_write_cache(device).to_owned(),
+            format_overwrites(device).to_owned(),
             path,
         ]);
     }

@@ -36,6 +36,12 @@ pub fn device_warnings(status: &DeviceStatus) -> Vec<String> {
             "{blocks} blocks cannot be written, and any data that belongs there is only in memory"
         ));
     }
+    if status.lacks_write_log {
+        warnings.push(
+            "too full for its write log, so a power cut can destroy blocks that are being overwritten"
+                .to_owned(),
+        );
+    }
     let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
     warnings.extend(smart.warnings().into_iter().map(str::to_owned));
     warnings

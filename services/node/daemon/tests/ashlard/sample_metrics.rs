@@ -120,6 +120,7 @@ fn device() -> DeviceStatus {
     DeviceStatus {
         drive: Some(ashlar_io::DriveInfo { smart: Some(Default::default()), ..Default::default() }),
         non_atomic_writes: false,
+        lacks_write_log: false,
         is_volatile: Some(false),
         unwritable_blocks: 0,
         read_only_cause: None,

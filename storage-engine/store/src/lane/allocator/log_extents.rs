@@ -3,8 +3,11 @@
 //! The extents are free on disk and reserved only in memory. That is safe because recovery has read the copies, and
 //! made their data durable in place, before anything is allocated.
 //!
-//! A device that tears blocks cannot overwrite without a log, so it takes the extents when it opens and keeps them. On
-//! any other device the log only saves time. It is taken at the first overwrite, and counts as free space.
+//! | [`LogNeed`] | takes the extents | gives them back |
+//! |---|---|---|
+//! | `Optional` | at the first overwrite | whenever space is short, so they count as free |
+//! | `WhileRoom` | when it opens, or as soon as any are free | only if a reserved volume has nowhere else to go |
+//! | `Always` | the same | never |
 
 use std::rc::Rc;
 
@@ -12,6 +15,7 @@ use ashlar_io::{Disk, World};
 
 use super::Allocator;
 use crate::ids::EXTENT_BLOCKS;
+use crate::lane::device::LogNeed;
 use crate::lane::types::{Change, LaneError};
 
 /// Extents of a lane's write log: room for the blocks that wait for write-back, and as many that wait for the flush
@@ -35,7 +39,7 @@ impl<W: World> Allocator<W> {
     /// Gives the log its extents, or as many as are free. Does not wait for another lane to release a slab.
     async fn acquire_log(&self) -> Result<(), LaneError> {
         let _guard = self.log_extents.mutex.lock().await;
-        if self.log.has_extents() {
+        if self.log.has_extents() || self.slabs.has_shortage() {
             return Ok(());
         }
         let mut extents = Vec::new();
@@ -43,7 +47,9 @@ impl<W: World> Allocator<W> {
         while extents.len() < LOG_EXTENTS && result.is_ok() {
             let reserved = self.tables.borrow_mut().reserve_for_log();
             let Some(extent) = reserved else {
-                if self.slabs.unowned() == 0 || self.slabs.has_other_waiters(self.device.site.lane) {
+                let yields =
+                    !self.device.tears_blocks() && self.slabs.has_other_waiters(self.device.site.lane);
+                if self.slabs.unowned() == 0 || yields {
                     break;
                 }
                 result = self.try_claim_slab().await.map(drop);
@@ -66,7 +72,13 @@ impl<W: World> Allocator<W> {
 
     /// Returns the log's extents to the free space, unless the device needs the log. Returns whether it had any.
     pub(super) async fn release_log(&self) -> Result<bool, LaneError> {
-        if self.device.tears_blocks {
+        let is_needed = match self.device.log_need {
+            LogNeed::Optional => false,
+            // An empty lane makes way for the logs of the others.
+            LogNeed::WhileRoom => !self.slabs.has_shortage() && self.has_data(),
+            LogNeed::Always => true,
+        };
+        if is_needed {
             return Ok(false);
         }
         let _guard = self.log_extents.mutex.lock().await;
@@ -93,21 +105,41 @@ impl<W: World> Allocator<W> {
         if self.lacks_log() {
             self.acquire_log().await?;
         }
+        if self.device.log_need == LogNeed::WhileRoom && !self.has_data() {
+            self.prepare_log().await?;
+        }
         if self.lacks_log() {
             return Err(LaneError::NoSpace { extent: change.extent, is_temporary: false });
         }
         Ok(())
     }
 
-    /// Allows another acquisition in the background.
-    pub(in crate::lane) fn allow_log_request(&self) {
+    fn has_data(&self) -> bool {
+        self.occupancy().extents > 0
+    }
+
+    /// Returns whether the lane has data that an overwrite could tear, and no log.
+    pub(in crate::lane) fn is_unlogged(&self) -> bool {
+        self.device.tears_blocks()
+            && !self.log.has_extents()
+            && !self.device.medium.is_read_only()
+            && self.has_data()
+    }
+
+    /// Allows another acquisition in the background. A lane that needs its log starts one, and asks for a slab.
+    pub(in crate::lane) fn retry_log(self: &Rc<Self>) {
         self.log_extents.has_tried.set(false);
+        let is_unlogged = self.is_unlogged();
+        self.slabs.set_unlogged(self.device.site.lane, is_unlogged);
+        if is_unlogged {
+            self.request_log();
+        }
     }
 
     /// Acquires the write log if the device needs it, before data can fill the device. A full device still opens,
     /// because reads and frees need none.
     pub(in crate::lane) async fn prepare_log(&self) -> Result<(), LaneError> {
-        if !self.device.tears_blocks {
+        if !self.device.tears_blocks() {
             return Ok(());
         }
         match self.acquire_log().await {

@@ -13,7 +13,7 @@ use ashlar_io::{Bug, Disk, World};
 use self::space_limit::{Purpose, SpaceLimit};
 use super::base::LaneBase;
 use super::checksums::Checksums;
-use super::device::LaneDevice;
+use super::device::{LaneDevice, LogNeed};
 use super::exports::Exports;
 use super::journal::progress::Ticket;
 use super::journal::{Journal, SpaceClass};
@@ -94,7 +94,7 @@ impl<W: World> Allocator<W> {
         let tables = self.tables.borrow();
         let Space { used, free } = tables.space();
         let unowned = self.slabs.unowned() * u64::from(tables.layout.extents_per_slab());
-        let log = if self.device.tears_blocks { 0 } else { tables.log_extents() };
+        let log = if self.device.tears_blocks() { 0 } else { tables.log_extents() };
         Space { used, free: free + unowned + log }
     }
 
@@ -163,6 +163,7 @@ impl<W: World> Allocator<W> {
         purpose: Purpose,
     ) -> Result<Option<WritableExtent>, LaneError> {
         let mut failed_attempts = 0;
+        let mut shortage = None;
         while failed_attempts < SLAB_CLAIM_ATTEMPTS {
             self.reserve_next(change.extent).await?;
             if self.tables.borrow().find(change.extent).is_some() {
@@ -195,6 +196,10 @@ impl<W: World> Allocator<W> {
                 }
                 cache.install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
                 return Ok(Some(WritableExtent { extent, allocation: Some(ticket) }));
+            }
+            // The other lanes have had time to release their empty slabs, so only the write logs are left.
+            if failed_attempts > 0 && self.device.log_need == LogNeed::WhileRoom && !self.is_thin(change) {
+                shortage.get_or_insert_with(|| self.slabs.begin_shortage());
             }
             if self.slabs.unowned() == 0 && self.release_log().await? {
                 continue;
@@ -341,7 +346,7 @@ impl<W: World> Allocator<W> {
 
     /// Returns whether an extent can probably be allocated without waiting.
     pub(super) fn has_free_extent(&self) -> bool {
-        let has_spare_log = !self.device.tears_blocks && self.log.has_extents();
+        let has_spare_log = !self.device.tears_blocks() && self.log.has_extents();
         self.tables.borrow().next_free().is_some() || has_spare_log || self.slabs.unowned() > 0
     }
 }

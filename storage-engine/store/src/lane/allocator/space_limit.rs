@@ -85,6 +85,12 @@ impl<W: World> Allocator<W> {
         extents
     }
 
+    /// Returns whether `change` is to a volume without a reservation.
+    pub(super) fn is_thin(&self, change: Change) -> bool {
+        let limit = self.space_limit.borrow();
+        limit.as_ref().is_some_and(|limit| limit.thin.contains(&change.extent.segment.volume))
+    }
+
     fn set_excess(&self, shard: ShardSlot, excess: Excess) {
         if let Some(state) = self.tables.borrow_mut().shards.get_mut(&shard) {
             state.excess = excess;

@@ -68,6 +68,8 @@ pub struct LaneCounters {
     pub logged_writes: u64,
     /// Logged blocks that wait for write-back.
     pub log_blocks: u64,
+    /// Whether a power failure could tear an overwrite, because there is no room for the write log (PROTOCOL S2).
+    pub is_unprotected: bool,
     /// Blocks that could not be written although the device works (PROTOCOL S34).
     pub unwritable_blocks: u64,
     /// The memory of the snapshot index.
@@ -229,6 +231,7 @@ impl<W: World> Lane<W> {
             record_first_writes: self.0.writer.write_counts().record_first.get(),
             logged_writes: self.0.writer.write_counts().logged.get(),
             log_blocks: self.0.base.log.backlog_blocks().into(),
+            is_unprotected: self.0.metadata.allocator.is_unlogged() && !self.0.base.device.requires_log,
             unwritable_blocks: self.0.base.device.medium.bad_blocks(),
             index: self.0.metadata.index.index_usage(),
         }
@@ -332,7 +335,7 @@ impl<W: World> Inner<W> {
             if self.checkpointer.is_replay_long() {
                 self.base.journal.checkpoint_due.notify_one();
             }
-            self.metadata.allocator.allow_log_request();
+            self.metadata.allocator.retry_log();
             self.base.load.forget_idle_volumes();
             ticks += 1;
             if ticks == FIRST_CHECKPOINT_TICK && self.checkpointer.checkpoint_count() == 0 {

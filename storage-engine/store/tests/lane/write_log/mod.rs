@@ -2,6 +2,7 @@
 
 mod interleavings;
 mod methods;
+mod migration;
 mod recovery;
 mod refused;
 mod setup;

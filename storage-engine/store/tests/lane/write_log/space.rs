@@ -134,7 +134,10 @@ fn full_sparse_device_overwrites_without_a_log() {
 
 #[test]
 fn drive_that_tears_keeps_its_log_when_it_is_full() {
-    run(Drive::Tearing, Crcs::Distinct, async |setup: Setup| {
+    run(Drive::Tearing, Crcs::Distinct, async |mut setup: Setup| {
+        setup.fixture.lose_power();
+        setup.lane =
+            setup.fixture.open_with(LaneConfig { non_atomic_writes: true, ..LaneConfig::default() }).await;
         setup.fixture.fill(&setup.lane, setup.shard).await;
         let extents = setup.lane.extent_count(setup.shard);
         assert_eq!(extents, u64::from(setup.fixture.layout.extents()) - LOG_EXTENTS as u64);

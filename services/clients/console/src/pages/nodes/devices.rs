@@ -122,6 +122,7 @@ fn device_cells(device: &Device, node: Option<&Node>, freshness: Freshness) -> H
         td {
             (device_badge(health, freshness))
             @if !device.reason.is_empty() { div.muted { (prose(&device.reason)) } }
+            @if device.non_atomic_writes { div.muted { "writes overwrites twice" } }
             @if let Some(bytes) = describe::device::bytes_to_move(device) {
                 div.muted { "draining, " (format_bytes(bytes)) " left" }
             }

@@ -86,7 +86,13 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 }
                 (true, false) if report.is_read_only => (Kind::DeviceFailing, read_only_remedy(*id)),
                 (true, false) => (Kind::DeviceFailing, replace),
-                (false, _) => (Kind::DeviceAtRisk, format!("check its cooling or, if it is worn, {replace}")),
+                (false, _) => (
+                    Kind::DeviceAtRisk,
+                    format!(
+                        "if it is hot, check its cooling; if it is too full, free space in its pool or add a \
+                         device; if it is worn, {replace}"
+                    ),
+                ),
             };
             found.push(kind.on(Object::Device(*id), report.warnings.join("; "), remedy));
         }
