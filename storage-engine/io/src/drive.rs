@@ -39,7 +39,10 @@ const WARNINGS: [&str; 5] = [
 impl Smart {
     /// Returns whether the drive has a defect, as opposed to being merely hot or old.
     pub fn is_failing(&self) -> bool {
-        self.critical_warning & 0b1_1101 != 0
+        // Many drives report degraded reliability just because they have reached their rated endurance.
+        let is_only_worn = self.wear_percent >= 100 && self.media_errors == 0;
+        let defects = if is_only_worn { 0b1_1001 } else { 0b1_1101 };
+        self.critical_warning & defects != 0
     }
 
     /// Returns whether a power cut can lose writes that the drive has reported as durable.
@@ -60,4 +63,15 @@ impl Smart {
         }
         warnings
     }
+}
+
+#[cfg(test)]
+#[test]
+fn degraded_reliability_is_a_defect_unless_wear_alone_explains_it() {
+    let worn = Smart { critical_warning: 0b100, wear_percent: 100, ..Smart::default() };
+    assert!(!worn.is_failing());
+    assert_eq!(worn.warnings(), ["reliability is degraded", "rated endurance is used up"]);
+    assert!(Smart { media_errors: 1, ..worn }.is_failing());
+    assert!(Smart { wear_percent: 99, ..worn }.is_failing());
+    assert!(Smart { critical_warning: 0b101, ..worn }.is_failing(), "it has run out of spare capacity");
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::ids::Instance;
 use ashlar_control::nodes::NodeCommand;
+use ashlar_io::World;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 use ashlar_store::format::Slot;
@@ -70,6 +71,36 @@ pub(super) async fn failing_drive_is_evacuated(h: &Harness) {
     h.wait("the condition", is_reported).await;
     h.wait("the drive's removal", || device().is_none()).await;
     h.read(primary, 0).await;
+}
+
+/// Gives all drives the same SMART log, and checks that they are reported as `kind`, but stay.
+async fn all_drives_report(h: &Harness, smart: ashlar_io::Smart, kind: &str) {
+    let [primary, _] = h.roles().await;
+    h.write(primary, 0).await;
+    let count = h.cluster.state().devices.len();
+    for machine in h.cluster.machines() {
+        machine.drives.borrow().iter().for_each(|drive| drive.smart.set(Some(smart)));
+    }
+    let reported = || h.cluster.state().conditions.keys().filter(|key| key.kind == kind).count();
+    h.wait("the conditions", || reported() == count).await;
+    h.cluster.world.sleep(Duration::from_secs(30)).await;
+    let staying = h.cluster.state().devices.values().filter(|device| device.draining.is_none()).count();
+    h.ensure(staying == count, "a drive was drained").await;
+    for machine in h.cluster.machines() {
+        machine.drives.borrow().iter().for_each(|drive| drive.smart.set(Some(ashlar_io::Smart::default())));
+    }
+}
+
+/// Drives that have only reached their rated endurance are at risk, not failing.
+pub(super) async fn worn_drives_stay(h: &Harness) {
+    let worn = ashlar_io::Smart { critical_warning: 0b100, wear_percent: 100, ..Default::default() };
+    all_drives_report(h, worn, "DeviceAtRisk").await;
+}
+
+/// Data does not move from one failing drive to another.
+pub(super) async fn drives_that_fail_together_stay(h: &Harness) {
+    all_drives_report(h, ashlar_io::Smart { critical_warning: 0b1, ..Default::default() }, "DeviceFailing")
+        .await;
 }
 
 /// A drive fails while its lanes replay their journals, and recovers.

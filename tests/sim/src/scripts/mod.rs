@@ -176,6 +176,8 @@ scripts! {
         Setup { cache: Cache::Volatile, rebuild_after_s: Some(5), ..MIRROR },
     devices::corrupt_drive_is_replaced: TWO_CORES,
     devices::failing_drive_is_evacuated: PAIR,
+    devices::worn_drives_stay: PAIR,
+    devices::drives_that_fail_together_stay: PAIR,
     drive_changes::cache_is_turned_on: Setup { replicas: 3, ..DURABLE_PAIR },
     drive_changes::cache_mode_flaps: Setup { cache: Cache::Durable, ..BUSY_PAIR },
     drive_changes::cache_is_off_after_outage: VOLATILE_TRIPLE,

@@ -493,6 +493,11 @@ impl<E: Environment> DeviceAdmin<E> {
         if self.node.engine().state()?.evacuated_devices.contains(&device) {
             return Ok(());
         }
+        // Without a quorum, the next pass tries again.
+        let is_read_only = self.node.engine().devices().is_read_only(device);
+        if !is_read_only && !self.fits_on_sound_devices(device).await.unwrap_or(false) {
+            return Ok(());
+        }
         match self.start_drain(device).await {
             Ok(()) => {
                 tracing::warn!(%device, "draining a failing drive");
@@ -503,6 +508,47 @@ impl<E: Environment> DeviceAdmin<E> {
             Err(error) => tracing::debug!(%device, %error, "cannot drain a failing drive"),
         }
         Ok(())
+    }
+
+    /// Returns whether the data of a failing device fits on devices that report no defect, of which there must be one.
+    /// The drives of a mirror tend to fail together, and must not make way for each other.
+    async fn fits_on_sound_devices(&self, device: DeviceId) -> Result<bool, AgentError> {
+        let live_nodes = self.node.env().live_nodes().await?;
+        let reports = self.node.env().reports().await;
+        let Assigned { mut state, replicas } = self.assigned_on(device).await?;
+        let now_ms = self.node.platform().unix_time_s() * 1000;
+        let view = ClusterView { state: &state, live_nodes: &live_nodes, reports: &reports, now_ms };
+        let reported = state
+            .nodes
+            .keys()
+            .filter_map(|node| view.report(*node))
+            .flat_map(|report| &report.summary.devices);
+        let failing =
+            BTreeSet::from_iter(reported.filter(|(_, report)| report.is_failing).map(|(id, _)| *id));
+        // Of two nodes whose drives fail at the same time, at least one thus knows of the other.
+        if !failing.contains(&device) {
+            return Ok(false);
+        }
+        let mut sound_bytes = BTreeMap::<PoolId, u64>::new();
+        for (id, known) in &state.devices {
+            let is_sound = !failing.contains(id) && known.draining.is_none() && !known.is_missing;
+            *sound_bytes.entry(known.pool).or_default() += if is_sound { known.capacity_bytes } else { 0 };
+        }
+        if sound_bytes.values().all(|bytes| *bytes == 0) {
+            return Ok(false);
+        }
+        if replicas.is_empty() {
+            let Some(rest) = self.rest_of_pool(&state, device).await? else { return Ok(false) };
+            let capacity_bytes = rest.capacity_bytes.min(sound_bytes[&rest.pool]);
+            return Ok(RestOfPool { capacity_bytes, ..rest }.suffices(&state));
+        }
+        for (id, bytes) in sound_bytes {
+            if let Some(pool) = state.pools.get_mut(&id) {
+                pool.capacity_bytes = pool.capacity_bytes.min(bytes);
+            }
+        }
+        let view = ClusterView { state: &state, live_nodes: &live_nodes, reports: &reports, now_ms };
+        Ok(operator::plan(view, &Request::DrainDevice { device, replicas }, &mut IdGenerator::new(0)).is_ok())
     }
 
     /// Rebuilds as much of a missing device within its pool as is possible now.
