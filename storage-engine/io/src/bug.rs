@@ -99,8 +99,10 @@ bugs! {
     FailDeviceOnUnwritableBlock = "S34",
     /// Every block that cannot be written counts as bad, even if the device takes no writes at all.
     SkipControlWrite = "S34",
-    /// Recovery can still accept the old contents of a block after its new ones have become unrecoverable.
+    /// A write whose copy in the log is incomplete is acknowledged before it is in place.
     StrandBeforeLanded = "S34",
+    /// The data of an unwritable block goes to no spare.
+    StrandOnlyInMemory = "S34",
     /// A journal block that cannot be written is acknowledged before any other block repeats it.
     SkipUnwritableJournalBlock = "S34",
     /// The node does not record which shards have left a read-only device.

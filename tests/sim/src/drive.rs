@@ -11,7 +11,7 @@ use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::tiny_layout::{write_roots, zone};
 use ashlar_sim::value::Value;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS, SLOT_AREAS};
-use ashlar_store::format::{CatalogImage, Layout, Superblock};
+use ashlar_store::format::{CatalogImage, Layout, SPARE_BLOCKS, Superblock};
 use uuid::Uuid;
 
 use crate::inventory::Inventory;
@@ -170,7 +170,8 @@ impl Drive {
 fn layout(geometry: DriveGeometry) -> Layout {
     let DriveGeometry { lanes, slabs, journal_blocks } = geometry;
     let catalog = AreaArray { first: 2, blocks: 16 };
-    let roots = AreaArray { first: catalog.first + SLOT_AREAS * catalog.blocks, blocks: 3 };
+    let roots =
+        AreaArray { first: catalog.first + SLOT_AREAS * catalog.blocks, blocks: 4 + SPARE_BLOCKS as u64 };
     let journals = AreaArray {
         first: roots.first + SLOT_AREAS * u64::from(lanes) * roots.blocks,
         blocks: journal_blocks,

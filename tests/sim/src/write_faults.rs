@@ -1,6 +1,5 @@
 //! Drives that refuse writes for a while: to a few blocks, or to all (PROTOCOL S34, S35).
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,9 +12,6 @@ use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
 use crate::host;
 use crate::inventory::DATA;
-
-/// Interval at which the oracle learns of refused writes. Shorter than it takes to reopen a drive.
-const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sometimes makes a drive refuse writes. Runs beside another fault.
 pub(crate) async fn inject(cluster: &Rc<Cluster>, mut random: Random) {
@@ -47,7 +43,7 @@ pub(crate) async fn inject(cluster: &Rc<Cluster>, mut random: Random) {
     }
 }
 
-/// Makes a few recent data blocks or upcoming journal blocks unwritable. Data written to them counts as corrupt.
+/// Makes a few recent data blocks or upcoming journal blocks unwritable.
 async fn refuse_blocks(
     cluster: &Rc<Cluster>,
     machine: &Rc<Machine>,
@@ -67,32 +63,15 @@ async fn refuse_blocks(
     let count = *random.pick(&[1, 4, 12]);
     let picks = (0..count).filter_map(|_| candidates.get(random.index(candidates.len().min(64))).copied());
     drive.device.set_unwritable(picks);
-    let end = cluster.world.now() + duration;
-    let mut versions = BTreeSet::new();
-    while cluster.world.now() < end {
-        cluster.world.sleep(REPORT_INTERVAL).await;
-        let refused = drive.device.take_refused_blocks();
-        if refused.is_empty() && versions.is_empty() {
-            continue;
-        }
-        cluster.with_oracle(|oracle, histories| {
-            versions.extend(
-                refused.iter().filter_map(|content| oracle.identify(content.bytes()?, &cluster.keys)),
-            );
-            // Again each time, because the oracle knows a version only once its write has completed.
-            for &(block, value) in &versions {
-                oracle.corrupt(drive, block, value, histories);
-            }
-        });
-        cluster.update_histories();
-    }
+    cluster.world.sleep(duration).await;
+    let has_refused = !drive.device.take_refused_blocks().is_empty();
     drive.device.set_unwritable([]);
-    // Until then, no scrub could find the blocks that are only in memory.
+    // The data must not be only in memory.
     if machine.process().is_some() {
         cluster.kill(machine);
         cluster.start(machine);
     }
-    if !versions.is_empty() {
+    if has_refused {
         cluster.simulation.cover("writes to unwritable blocks");
     }
 }

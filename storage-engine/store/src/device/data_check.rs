@@ -70,7 +70,12 @@ impl<W: World> DataCheck<'_, W> {
             chain.push(*candidate, shard.map(|shard| shard.committed));
         }
         let mut reader = BlockReader { check: self, block, in_place, last_read: LastRead::BadSector };
-        let resolution = chain.resolve(self.io.world, &mut reader, self.address(block)).await?;
+        let mut resolution = chain.resolve(self.io.world, &mut reader, self.address(block)).await?;
+        for bytes in self.view.spares.of(self.extent, block) {
+            reader.in_place = Some(bytes);
+            let with_spare = chain.resolve(self.io.world, &mut reader, self.address(block)).await?;
+            resolution = std::cmp::max_by_key(resolution, with_spare, |resolution| chain.rank(*resolution));
+        }
         report.checked += u64::from(resolution.checksum.has_data());
         if !resolution.is_intact {
             report.damaged.push(block);

@@ -17,6 +17,7 @@ use crate::format::{
 use crate::ids::Blocks as BlockRange;
 use crate::lane::copies::{self, Copies};
 use crate::lane::recovery::chain::Candidate;
+use crate::lane::spares::StoredSpares;
 use crate::lane::{LaneLocation, ShardSlot};
 
 /// The even and the odd slot of a structure.
@@ -59,6 +60,7 @@ pub(super) struct LaneView {
     pub(super) journaled: BTreeMap<PhysicalExtent, BTreeMap<u32, JournaledBlock>>,
     /// Journaled tags, which override the pack maps, by extent and cell.
     pub(super) tags: BTreeMap<PhysicalExtent, BTreeMap<u32, Tag>>,
+    pub(super) spares: StoredSpares,
 }
 
 /// Reads all slab headers, indexed by slab.
@@ -117,6 +119,7 @@ impl LaneView {
             bad_pages: Vec::new(),
             journaled: BTreeMap::new(),
             tags: BTreeMap::new(),
+            spares: StoredSpares::read(blocks.world, blocks.disk, &site).await?,
         };
         let Some(root) = view.root().cloned() else { return Ok(view) };
         view.read_slabs(blocks, superblock, headers, &root).await?;

@@ -32,6 +32,8 @@ pub enum BlockKind {
     Journal,
     /// Journal anchor of a lane.
     JournalAnchor,
+    /// Index of the spare blocks of a lane.
+    SpareIndex,
 }
 
 impl BlockKind {
@@ -45,6 +47,7 @@ impl BlockKind {
             BlockKind::TablePage => *b"ASLT",
             BlockKind::Journal => *b"ASLJ",
             BlockKind::JournalAnchor => *b"ASLA",
+            BlockKind::SpareIndex => *b"ASLX",
         }
     }
 }
@@ -59,6 +62,7 @@ impl fmt::Display for BlockKind {
             BlockKind::TablePage => "table page",
             BlockKind::Journal => "journal block",
             BlockKind::JournalAnchor => "journal anchor",
+            BlockKind::SpareIndex => "spare index",
         })
     }
 }

@@ -565,6 +565,18 @@ impl Layout {
         self.slab(slab).extent_block(index, block)
     }
 
+    /// The inverse of [`Self::extent_block`]. Returns `None` if `address` lies in no extent.
+    pub fn data_block_at(&self, address: u64) -> Option<(PhysicalExtent, u32)> {
+        let slab =
+            Slab((address.checked_sub(self.geometry.slabs_first)? / self.slab_blocks()).try_into().ok()?);
+        if !self.has_slab(slab) {
+            return None;
+        }
+        let offset = address.checked_sub(self.slab(slab).extent_block(0, 0))? as u32;
+        let index = offset / EXTENT_BLOCKS;
+        (index < self.extents_per_slab()).then(|| (self.extent(slab, index), offset % EXTENT_BLOCKS))
+    }
+
     /// Returns the address of an extent's checksum page slot.
     ///
     /// # Panics

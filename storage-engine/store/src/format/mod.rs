@@ -10,6 +10,7 @@
 //! | [`superblock`] | device identity and geometry |
 //! | [`catalog`] | opaque replication metadata |
 //! | [`root`] | checkpoint root of a lane |
+//! | [`spares`] | stand-ins for unwritable blocks |
 //! | [`slab_header`] | slab ownership |
 //! | [`table`] | extent table |
 //! | [`checksum_page`] | block checksums of an extent |
@@ -36,6 +37,7 @@ pub mod record;
 pub mod root;
 pub(crate) mod shard;
 pub mod slab_header;
+pub mod spares;
 pub mod superblock;
 pub mod table;
 
@@ -52,5 +54,6 @@ pub use pack::{CellRun, CellRuns, MapRef, PackMap, Tag, TagKind};
 pub use record::{ChangeSubject, Record, RecordChecksums};
 pub use root::{Root, RootHeader, RootImage, ShardEntry, SlabEntry};
 pub use slab_header::SlabHeader;
+pub use spares::{SPARE_BLOCKS, SpareIndex};
 pub use superblock::{BadSuperblock, Label, Superblock};
 pub use table::{Allocation, Entry};

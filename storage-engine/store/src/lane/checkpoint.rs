@@ -29,6 +29,7 @@ use super::layer_index::LayerIndex;
 use super::log::WriteLog;
 use super::metadata::LaneMetadata;
 use super::scratch::{Scratch, ScratchList};
+use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::tables::extents::ExtentInfo;
 use super::tables::shards::{Uncommitted, carried};
@@ -70,6 +71,7 @@ pub(super) struct Checkpointer<W: World> {
     tasks: Rc<BackgroundTasks<W>>,
     journal: Rc<Journal<W>>,
     log: Rc<WriteLog<W>>,
+    stranded: Rc<StrandedBlocks<W>>,
     tables: Rc<RefCell<Tables>>,
     checksums: Rc<Checksums<W>>,
     damage: Rc<DamageTracker<W>>,
@@ -86,6 +88,7 @@ impl<W: World> Checkpointer<W> {
             tasks: Rc::clone(&base.tasks),
             journal: Rc::clone(&base.journal),
             log: Rc::clone(&base.log),
+            stranded: Rc::clone(&base.stranded),
             tables: Rc::clone(&base.tables),
             checksums: Rc::clone(&metadata.checksums),
             damage: Rc::clone(&metadata.damage),
@@ -328,13 +331,22 @@ impl<W: World> Checkpointer<W> {
         };
         let layout = &self.device.site.layout;
         let device = self.device.site.device;
-        let image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {
+        let mut image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {
             tracing::warn!(%device, %error, "omitting repairs of damaged shards; a restart will repeat them");
             root.damage.iter_mut().for_each(omit_repairs);
             root.encode(layout, device)
         });
+        if image.as_ref().is_ok_and(|image| !self.stranded.spares.make_way_for(image)) {
+            root.summaries.clear();
+            root.damage.iter_mut().for_each(omit_repairs);
+            image = root.encode(layout, device);
+        }
         self.scratch.root.set(Some(root));
-        image.map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))
+        let image = image.map_err(|error| LaneError::Stopped(format!("failed to encode root: {error}")))?;
+        if !self.stranded.spares.make_way_for(&image) {
+            return Err(LaneError::Stopped("the root needs the spares of unwritable blocks".to_owned()));
+        }
+        Ok(image)
     }
 
     async fn write_root(&self, tail: Tail) -> Result<(), LaneError> {

@@ -7,7 +7,7 @@
 //!   device is opened again with [`Access::ReadOnly`] for as long as it refuses that write.
 //!
 //! Taking the second for the first would give up one block after another. A block therefore counts as bad only if it
-//! fails again after a *control write* elsewhere has succeeded, and only up to [`BAD_BLOCKS_MAX`].
+//! fails again after a *control write* elsewhere has succeeded, and only up to [`SPARE_BLOCKS`].
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,10 +22,8 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, Disk, DiskError, DiskErrorKind, 
 use super::copies::{BadCopy, CopyWriter};
 use super::retry;
 use super::types::DataOf;
+use crate::format::SPARE_BLOCKS;
 use crate::format::layout::COPIES;
-
-/// Number of unwritable blocks that a lane tolerates (128 KiB). More are not isolated defects.
-const BAD_BLOCKS_MAX: usize = 32;
 
 /// Whether lanes may modify their device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -141,7 +139,7 @@ pub(super) struct Medium<W: World> {
     device: Arc<Writability>,
     /// The address of a block whose contents do not matter.
     scratch: u64,
-    /// The addresses of the blocks that could not be written since the lane was opened.
+    /// The addresses of the blocks that could not be written since the lane was opened, or whose data is in a spare.
     bad: RefCell<BTreeSet<u64>>,
 }
 
@@ -178,6 +176,11 @@ impl<W: World> Medium<W> {
     /// Returns the number of blocks that are known to be unwritable.
     pub(super) fn bad_blocks(&self) -> u64 {
         self.bad.borrow().len() as u64
+    }
+
+    /// Adds a block that an earlier run could not write.
+    pub(super) fn add_bad_block(&self, address: u64) {
+        self.bad.borrow_mut().insert(address);
     }
 
     /// Writes metadata, with retries. A read-only lane drops it.
@@ -280,7 +283,7 @@ impl<W: World> Medium<W> {
         }
         let mut bad = self.bad.borrow_mut();
         let new = Vec::from_iter(failed.iter().copied().filter(|address| !bad.contains(address)));
-        if bad.len() + new.len() > BAD_BLOCKS_MAX {
+        if bad.len() + new.len() > SPARE_BLOCKS {
             return Err(error);
         }
         if !new.is_empty() {

@@ -18,7 +18,7 @@
 //! | `journal` | `Journal` | group commit, watermarks and journal space |
 //! | `device`, `tasks` | `LaneDevice`, `BackgroundTasks` | the disk, probes, metadata I/O and tasks |
 //! | `tables`, `pack_maps` | `Tables` | in-memory slab, extent and shard state |
-//! | `stranded` | `StrandedBlocks` | data that cannot be written to its place |
+//! | `spares`, `stranded` | `Spares`, `StrandedBlocks` | data that cannot be written to its place |
 //! | `log` | `WriteLog` | the write log |
 //! | `journal_sync` | `JournalSync` | waits until writes have landed and the watermarks are durable |
 //! | `base` | `LaneBase` | handles to all of the above |
@@ -66,6 +66,7 @@ mod scrub;
 mod shard_guard;
 mod shards;
 mod slabs;
+pub(crate) mod spares;
 mod stranded;
 mod tables;
 mod tasks;

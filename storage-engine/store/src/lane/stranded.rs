@@ -1,16 +1,17 @@
 //! Data that cannot be written to its place, and that reads get from memory instead (PROTOCOL S34, S35).
 //!
-//! The block has its new checksum all the same. Once the lane closes, its old contents therefore fail verification like
-//! any other damage. Until then, a shard move or a resync can still save the data.
+//! The data of an unwritable block also goes to a spare, which stands in for the block's place in recovery. That of a
+//! read-only lane is still in the write log.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Data, DiskError, World};
 
 use super::device::LaneDevice;
+use super::spares::Spares;
 use super::tables::Tables;
 use super::types::DataOf;
 use crate::ids::EXTENT_BLOCKS;
@@ -20,13 +21,14 @@ use crate::ids::EXTENT_BLOCKS;
 pub(super) struct StrandedBlocks<W: World> {
     device: Rc<LaneDevice<W>>,
     tables: Rc<RefCell<Tables>>,
+    pub(super) spares: Spares<W>,
     /// By device address.
     blocks: RefCell<BTreeMap<u64, DataOf<W>>>,
 }
 
 impl<W: World> StrandedBlocks<W> {
     pub(super) fn new(device: Rc<LaneDevice<W>>, tables: Rc<RefCell<Tables>>) -> Rc<Self> {
-        Rc::new(Self { device, tables, blocks: RefCell::default() })
+        Rc::new(Self { spares: Spares::new(Rc::clone(&device)), device, tables, blocks: RefCell::default() })
     }
 
     #[inline]
@@ -62,23 +64,27 @@ impl<W: World> StrandedBlocks<W> {
         self.blocks.borrow_mut().insert(address, buffer.freeze());
     }
 
-    /// Continues a write in place whose first attempt has failed with `error`, and keeps the blocks that are
-    /// unwritable. Returns whether there are any. Until the write has landed, recovery would then accept their old
-    /// contents.
+    /// Continues a write in place whose first attempt has failed with `error`. The blocks that are unwritable go to
+    /// spares, so the write is then as complete as any other.
     ///
     /// # Errors
-    /// Fails if the device as a whole refuses writes.
+    /// Fails if the device as a whole refuses writes, or has no spare left.
     pub(super) async fn retry_or_keep(
         &self,
         first: u64,
         data: &DataOf<W>,
         error: DiskError,
-    ) -> Result<bool, DiskError> {
-        let unwritable = self.write_around(first, data, error).await?;
-        for &address in &unwritable {
-            self.keep(address, &data[(address - first) as usize * BLOCK_BYTES..][..BLOCK_BYTES]);
+    ) -> Result<(), DiskError> {
+        for address in self.write_around(first, data, error.clone()).await? {
+            let offset = (address - first) as usize * BLOCK_BYTES;
+            let block = data.slice(offset..offset + BLOCK_BYTES);
+            if !self.device.world.bug(Bug::StrandOnlyInMemory) && !self.spares.write(address, &block).await? {
+                self.device.medium.give_up(address..address + 1, error.kind);
+                return Err(error);
+            }
+            self.keep(address, &block);
         }
-        Ok(!unwritable.is_empty())
+        Ok(())
     }
 
     /// Calls [`Medium::write_around`] with a control write to a free extent. On a thin disk that is full, only the

@@ -528,7 +528,7 @@ impl<W: World> BlockWriter<W> {
                 unwritable.map(|blocks| !blocks.is_empty())
             }
             Method::Fresh | Method::RecordFirst => {
-                self.stranded.retry_or_keep(journaled.address, write.data, error).await
+                self.stranded.retry_or_keep(journaled.address, write.data, error).await.map(|()| false)
             }
         };
         // The block contents are now undefined, so the lane cannot continue.
@@ -541,7 +541,7 @@ impl<W: World> BlockWriter<W> {
         self.finish_write(write, journaled);
         recorder.publish(self, write);
         if is_incomplete && !self.device.world.bug(Bug::StrandBeforeLanded) {
-            // Recovery would not find all of the data, and would fall back to the old contents.
+            // Recovery would not find all of the copy, and would fall back to the old contents.
             self.journal_sync.wait_landed(journaled.ticket.record + 1).await?;
         }
         Ok(())

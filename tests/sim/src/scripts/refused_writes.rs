@@ -71,7 +71,8 @@ async fn break_first_block(h: &Harness, drive: &Drive) {
     drive.device.set_unwritable([drive.locate(0, value)]);
 }
 
-/// The only replica's drive stays attached, and is drained as soon as its pool has another. That saves the block.
+/// The only replica's drive stays attached, and is drained as soon as its pool has another. Until then, the
+/// block survives a power cut.
 pub(super) async fn unwritable_block_moves_to_new_drive(h: &Harness) {
     let drive = h.drive(0, 0);
     break_first_block(h, &drive).await;
@@ -81,6 +82,9 @@ pub(super) async fn unwritable_block_moves_to_new_drive(h: &Harness) {
     }
     wait_for_condition(h, "cannot be written").await;
     h.ensure(drive.device.opens() == opens, "the drive was reopened").await;
+    h.crash(0);
+    h.settle().await;
+    h.read(0, 0).await;
     add_drive(h, 0).await;
     wait_for_removal(h, &drive).await;
     h.kill(0);
@@ -88,7 +92,7 @@ pub(super) async fn unwritable_block_moves_to_new_drive(h: &Harness) {
     h.read(0, 0).await;
 }
 
-/// After a restart, the other replica has the block.
+/// The block stays readable across restarts while its drive cannot be drained.
 pub(super) async fn unwritable_block_is_read_from_mirror(h: &Harness) {
     let drive = h.drive(0, 0);
     break_first_block(h, &drive).await;

@@ -32,9 +32,7 @@ pub fn device_warnings(status: &DeviceStatus) -> Vec<String> {
     }
     if status.unwritable_blocks > 0 {
         let blocks = status.unwritable_blocks;
-        warnings.push(format!(
-            "{blocks} blocks cannot be written, and any data that belongs there is only in memory"
-        ));
+        warnings.push(format!("{blocks} blocks cannot be written"));
     }
     if status.lacks_write_log {
         warnings.push(

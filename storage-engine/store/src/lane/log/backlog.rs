@@ -205,12 +205,6 @@ impl<D: Data> Backlog<D> {
         }
     }
 
-    /// Returns the number that follows those of all records in a batch.
-    pub(super) fn end_record(&self, batch: Batch) -> u64 {
-        let newest = self.entries[batch.entries - 1].write.as_ref();
-        newest.expect("a batch has only acknowledged entries").ticket.record + 1
-    }
-
     /// Removes the entries of a batch whose writes have completed, and returns the end of their copies. Those writes
     /// are durable at `durable_at`.
     pub(super) fn end_batch(

@@ -19,9 +19,6 @@
 //! Entries are written back in order, one batch at a time, so an older version never lands on top of a newer one. For
 //! the same reason, a write to a block that is still waiting here must be logged too. That holds until step 5: recovery
 //! takes a record without a copy as proof that the older versions had reached their place.
-//!
-//! If a block turns out to be unwritable in step 4, only its copy keeps recovery from accepting the old contents. The
-//! log then reuses no space until the landed watermark has durably passed the record (S34).
 
 mod backlog;
 mod ring;
@@ -38,13 +35,13 @@ use futures_util::future::{Either, select};
 use smallvec::SmallVec;
 
 use self::backlog::{Backlog, EntryNumber, LoggedWrite, Placement};
-use self::ring::{Position, Ring};
+use self::ring::Ring;
 use super::device::LaneDevice;
 use super::flush::{FlushCoalescer, FlushScope, FlushSequence};
 use super::journal::Journal;
 use super::journal::progress::Ticket;
 use super::stranded::StrandedBlocks;
-use super::tasks::{POLL_INTERVAL, RetainedWorkers, Workers};
+use super::tasks::{RetainedWorkers, Workers};
 use super::types::{DataOf, LaneError};
 use super::write_load::WriteLoad;
 use crate::format::PhysicalExtent;
@@ -100,14 +97,6 @@ impl<D: Data> Overlay<D> {
     }
 }
 
-/// Space whose entries are written back, except for blocks that are stranded.
-#[derive(Debug, Clone, Copy)]
-struct Retained {
-    end: Position,
-    /// The space is reusable once all records below this one have durably landed.
-    end_record: u64,
-}
-
 /// Counts a task as waiting until it is dropped.
 struct Waiter<'a>(&'a Cell<u32>);
 
@@ -132,9 +121,6 @@ pub(super) struct WriteLog<W: World> {
     load: Rc<WriteLoad>,
     stranded: Rc<StrandedBlocks<W>>,
     ring: RefCell<Ring>,
-    retained: Cell<Option<Retained>>,
-    /// Whether the current batch has stranded a block.
-    has_stranded: Cell<bool>,
     backlog: RefCell<Backlog<DataOf<W>>>,
     /// The in-place writes of the current batch that have not started.
     queue: RefCell<VecDeque<Placement<DataOf<W>>>>,
@@ -171,8 +157,6 @@ impl<W: World> WriteLog<W> {
             load,
             stranded,
             ring: RefCell::default(),
-            retained: Cell::new(None),
-            has_stranded: Cell::new(false),
             backlog: RefCell::default(),
             queue: RefCell::default(),
             batcher: Workers::default(),
@@ -215,9 +199,6 @@ impl<W: World> WriteLog<W> {
         self.is_closed.set(true);
         self.drain().await?;
         self.flush().await?;
-        while self.retained.get().is_some() {
-            self.wait_for_progress().await?;
-        }
         assert_eq!(self.backlog_blocks(), 0, "a closed log accepts no writes");
         self.is_closed.set(false);
         Ok(self.ring.take().extents().to_vec())
@@ -279,7 +260,6 @@ impl<W: World> WriteLog<W> {
     pub(super) async fn flush_scope(self: &Rc<Self>, scope: FlushScope) -> Result<(), LaneError> {
         self.due_before.set(self.backlog.borrow().next_number());
         self.journal.flush(scope).await?;
-        self.release_retained();
         self.advance();
         Ok(())
     }
@@ -307,10 +287,6 @@ impl<W: World> WriteLog<W> {
     pub(super) async fn wait_for_progress(self: &Rc<Self>) -> Result<(), LaneError> {
         self.journal.check()?;
         if self.backlog_blocks() == 0 {
-            if self.retained.get().is_some() {
-                self.journal.mark_idle();
-                self.device.world.sleep(POLL_INTERVAL).await;
-            }
             // All space is reusable once the last in-place writes are durable.
             self.device.world.yield_now().await;
             return self.flush().await;
@@ -385,28 +361,12 @@ impl<W: World> WriteLog<W> {
             if self.device.world.bug(Bug::ReuseLogBeforeFlush) {
                 durable_at = FlushSequence::default();
             }
-            let end_record = self.backlog.borrow().end_record(batch);
             let end = self.backlog.borrow_mut().end_batch(batch, self.flushes.sequence(), durable_at);
-            self.release_retained();
-            match self.retained.get() {
-                _ if self.has_stranded.take() => self.retained.set(Some(Retained { end, end_record })),
-                // The ring takes space back in order.
-                Some(retained) => self.retained.set(Some(Retained { end, ..retained })),
-                None => self.ring.borrow_mut().release(end, durable_at),
-            }
+            self.ring.borrow_mut().release(end, durable_at);
             self.progressed.notify_all();
         }
         self.is_writing_back.set(false);
         self.advance();
-    }
-
-    fn release_retained(&self) {
-        if let Some(Retained { end, end_record }) = self.retained.get()
-            && self.journal.landed_durable() >= end_record
-        {
-            self.retained.set(None);
-            self.ring.borrow_mut().release(end, self.flushes.record_change());
-        }
     }
 
     /// Performs the writes of a batch.
@@ -457,10 +417,8 @@ impl<W: World> WriteLog<W> {
     }
 
     async fn retry_write_back(&self, placement: Placement<DataOf<W>>, error: DiskError) {
-        match self.stranded.retry_or_keep(placement.address, &placement.data, error).await {
-            Ok(true) if !self.device.world.bug(Bug::StrandBeforeLanded) => self.has_stranded.set(true),
-            Ok(_) => {}
-            Err(error) => self.journal.stop(&error.to_string()),
+        if let Err(error) = self.stranded.retry_or_keep(placement.address, &placement.data, error).await {
+            self.journal.stop(&error.to_string());
         }
     }
 }

@@ -134,6 +134,13 @@ impl Chain {
         Ok(resolution.unwrap_or_else(|| self.damaged(floor)))
     }
 
+    /// Orders the outcomes for the block's place and for its spares, from worst to best (PROTOCOL S34).
+    pub(crate) fn rank(&self, resolution: Resolution) -> impl Ord + use<> {
+        let position =
+            self.candidates.iter().rposition(|candidate| candidate.checksum == resolution.checksum);
+        (resolution.is_intact, position, !resolution.is_logged)
+    }
+
     /// Returns the outcome if the block has the data of the candidate at `position`, whose checksum is `actual`.
     fn found(&self, position: usize, actual: Checksum) -> Resolution {
         let checksum = self.candidates[position].checksum;

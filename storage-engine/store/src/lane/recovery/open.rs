@@ -21,9 +21,10 @@ use crate::lane::device::LaneDevice;
 use crate::lane::flush::{FlushCoalescer, FlushScope};
 use crate::lane::handle::Lane;
 use crate::lane::journal::{Journal, MarkSource, ResumePoint};
-use crate::lane::medium::Medium;
+use crate::lane::medium::{Access, Medium};
 use crate::lane::metadata::LaneMetadata;
 use crate::lane::slabs::SlabMap;
+use crate::lane::spares::StoredSpares;
 use crate::lane::tables::shards::Uncommitted;
 use crate::lane::types::{LaneConfig, LaneLocation, ShardReport};
 use crate::lane::write_load::WriteLoad;
@@ -104,8 +105,10 @@ impl<W: World> Recovery<W> {
         tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
         losses: &mut Losses,
     ) -> Result<Findings, OpenError> {
-        let (missing, mut result) = self.resolve_in_doubt(window, losses).await?;
+        let spares = Box::pin(self.load_spares(root)).await?;
+        let (missing, mut result) = self.resolve_in_doubt(window, &spares, losses).await?;
         self.free_orphans(losses);
+        Box::pin(self.restore_stranded(&spares, losses)).await?;
         // Lost metadata may have hidden changes that the summaries reflect.
         let summaries = if losses.any() { &[][..] } else { &root.summaries };
         self.index.index_packs(summaries, &mut losses.maps).await?;
@@ -118,6 +121,17 @@ impl<W: World> Recovery<W> {
         self.list_new_slabs(root, &mut result);
         self.checkpointer.assert_consistent();
         Ok(Findings { reports, result })
+    }
+
+    async fn load_spares(&self, root: &Root) -> Result<StoredSpares, OpenError> {
+        let LaneDevice { world, disk, site, .. } = &*self.device;
+        // No spare is assigned yet, so this only notes whether the root is in their place.
+        if let Ok(image) = root.encode(&site.layout, site.device) {
+            self.stranded.spares.make_way_for(&image);
+        }
+        let stored = StoredSpares::read(world, disk, site).await?;
+        self.stranded.spares.resume(&stored);
+        Ok(stored)
     }
 
     /// Makes the recovered state durable in a new incarnation, and prepares the lane for writes.

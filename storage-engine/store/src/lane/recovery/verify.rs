@@ -17,6 +17,7 @@ use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::retry;
+use crate::lane::spares::StoredSpares;
 use crate::lane::tables::extents::ExtentState;
 use crate::lane::tables::shards::{Uncommitted, UncommittedKind};
 use crate::lane::types::{LaneError, ShardReport, TailKind, TailRecord, Verdict};
@@ -46,6 +47,8 @@ struct VersionReader<'a, W: World> {
     checksummer: Checksummer,
     /// The block's number in its logical extent, which differs from that in `key` if it is stored in a pack.
     logical: u32,
+    /// The address of the block, and the data of a spare that is read instead.
+    stand_in: Option<(u64, &'a [u8])>,
     last_read: Option<W::Buffer>,
 }
 
@@ -53,7 +56,14 @@ impl<W: World> BlockSource for VersionReader<'_, W> {
     type Error = LaneError;
 
     async fn read(&mut self, address: u64) -> Result<(), LaneError> {
-        self.last_read = self.recovery.read_block(address).await?;
+        self.last_read = match self.stand_in {
+            Some((place, bytes)) if place == address => {
+                let mut buffer = self.recovery.device.world.spare_buffer(1);
+                buffer.copy_from_slice(bytes);
+                Some(buffer)
+            }
+            _ => self.recovery.read_block(address).await?,
+        };
         Ok(())
     }
 
@@ -73,6 +83,7 @@ impl<W: World> Recovery<W> {
     pub(super) async fn resolve_in_doubt(
         &self,
         window: VecDeque<(u64, PendingRecord)>,
+        spares: &StoredSpares,
         losses: &mut Losses,
     ) -> Result<(CorruptBlocks, Vec<Record<'static>>), OpenError> {
         let mut chains: BTreeMap<BlockKey, InDoubtBlock> = BTreeMap::new();
@@ -125,7 +136,8 @@ impl<W: World> Recovery<W> {
         let chains: Vec<(BlockKey, InDoubtBlock)> = chains.into_iter().collect();
         try_for_each_concurrent(&chains, async |(key, in_doubt): &(BlockKey, InDoubtBlock)| {
             let BlockKey { extent, block } = *key;
-            let Resolution { checksum, is_intact, .. } = self.resolve_block(*key, &in_doubt.chain).await?;
+            let Resolution { checksum, is_intact, .. } =
+                self.resolve_block(*key, &in_doubt.chain, spares).await?;
             self.checksums.cache_mut().set(extent, block, checksum);
             if !self.device.world.bug(Bug::KeepUnlandedCell) {
                 self.tables.borrow_mut().free_unlanded_cell(extent, block, checksum);
@@ -143,17 +155,72 @@ impl<W: World> Recovery<W> {
     }
 
     /// Determines the version of one block, and restores it from the write log if it is not in place.
-    async fn resolve_block(&self, key: BlockKey, chain: &Chain) -> Result<Resolution, LaneError> {
+    async fn resolve_block(
+        &self,
+        key: BlockKey,
+        chain: &Chain,
+        spares: &StoredSpares,
+    ) -> Result<Resolution, LaneError> {
         let address = self.device.site.layout.extent_block(key.extent, key.block);
         let (id, logical) = self.tables.borrow().logical_address(key.extent, key.block);
         let checksummer = Checksummer::new(id);
-        let mut reader = VersionReader { recovery: self, key, checksummer, logical, last_read: None };
-        let resolution = chain.resolve(&self.device.world, &mut reader, address).await?;
+        let new_reader =
+            |stand_in| VersionReader { recovery: self, key, checksummer, logical, stand_in, last_read: None };
+        let mut reader = new_reader(None);
+        let mut resolution = chain.resolve(&self.device.world, &mut reader, address).await?;
+        for bytes in spares.of(key.extent, key.block) {
+            let mut spare_reader = new_reader(Some((address, bytes)));
+            let with_spare = Box::pin(chain.resolve(&self.device.world, &mut spare_reader, address)).await?;
+            if chain.rank(with_spare) > chain.rank(resolution) {
+                reader = spare_reader;
+                resolution = with_spare;
+            }
+        }
         if resolution.is_logged {
             let copy = reader.last_read.expect("the matching copy was read last");
             self.redo(address, copy).await?;
         }
         Ok(resolution)
+    }
+
+    /// Serves blocks from the spares that have their current version, unless their places are writable again. Frees
+    /// the other spares (PROTOCOL S34).
+    pub(super) async fn restore_stranded(
+        &self,
+        spares: &StoredSpares,
+        losses: &mut Losses,
+    ) -> Result<(), LaneError> {
+        for spare in spares.iter() {
+            let is_allocated = {
+                let tables = self.tables.borrow();
+                tables.owns(spare.extent) && tables.info(spare.extent).state == ExtentState::Allocated
+            };
+            if !is_allocated {
+                continue;
+            }
+            self.index.recover_maps([spare.extent], &mut losses.maps, drop).await?;
+            let stored = self.checksums.stored_checksum(spare.extent, spare.block).await?;
+            let (id, logical) = self.tables.borrow().logical_address(spare.extent, spare.block);
+            let actual = Checksummer::new(id).checksum(logical, &spare.bytes);
+            let address = self.device.site.layout.extent_block(spare.extent, spare.block);
+            let is_current = stored == actual || stored == actual.withheld();
+            if is_current
+                && self.stranded.get(address).is_none()
+                && !self.try_in_place(address, &spare.bytes).await
+            {
+                self.stranded.keep(address, &spare.bytes);
+                self.device.medium.add_bad_block(address);
+            }
+        }
+        self.stranded.spares.retain(|address| self.stranded.get(address).is_some());
+        Ok(())
+    }
+
+    /// Returns whether a block has become writable again. Recovery flushes it before its spare can be reused.
+    async fn try_in_place(&self, address: u64, bytes: &[u8]) -> bool {
+        let mut buffer = self.device.world.spare_buffer(1);
+        buffer.copy_from_slice(bytes);
+        !self.device.medium.is_read_only() && self.device.disk.write(address, buffer.freeze()).await.is_ok()
     }
 
     /// Writes a logged block in place, or keeps it in memory. The copy stays in the log until the result of recovery is

@@ -1,13 +1,15 @@
 //! Writes that the device refuses: for a few blocks, or for all (PROTOCOL S34, S35).
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::Refusal;
-use ashlar_store::format::Slot;
-use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, ShardSlot, SlabMap};
+use ashlar_store::format::{Slot, SpareIndex};
+use ashlar_store::lane::{Access, Lane, LaneConfig, LaneError, LaneLocation, ReadData, ShardSlot, SlabMap};
 use futures_util::future::{join, join_all};
 
 use super::setup::{Crcs, Drive, OLD, Part, Setup, run_all, run_seed};
@@ -41,17 +43,67 @@ impl Setup {
 }
 
 #[test]
-fn unwritable_block_is_served_from_memory_and_then_lost_alone() {
+fn unwritable_block_survives_power_cuts() {
     run_all(async |mut setup: Setup| {
         setup.fixture.device.set_unwritable([setup.home + 5]);
         setup.write(blocks(4, 3), NEW).await;
         setup.wait_until_idle().await;
         assert_eq!(setup.read_from(extent(0), blocks(3, 5)).await, Ok(vec![OLD, NEW, NEW, NEW, OLD]));
         assert_eq!(setup.lane.counters().unwritable_blocks, 1);
+        for value in NEW + 1..NEW + 4 {
+            setup.fixture.lose_power();
+            setup.reopen().await;
+            assert_eq!(setup.read_from(extent(0), blocks(4, 3)).await, Ok(vec![NEW, value - 1, NEW]));
+            assert_eq!(setup.lane.counters().unwritable_blocks, 1, "the device stays failing");
+            setup.write(blocks(5, 1), value).await;
+            setup.lane.flush().await.expect("flush lane");
+        }
+        setup.lane.close().await.expect("close lane");
         setup.fixture.lose_power();
-        setup.reopen().await;
-        assert!(setup.read(5).await.is_err(), "the old contents are served");
-        assert_eq!([setup.read(4).await, setup.read(6).await], [Ok(NEW), Ok(NEW)]);
+        setup.reopen_read_only().await;
+        assert_eq!(setup.read(5).await, Ok(NEW + 3));
+    });
+}
+
+/// Both logged and direct writes go to the spares, and the power fails at any step.
+#[test]
+fn flushed_write_to_an_unwritable_block_is_never_lost() {
+    for seed in 0..60 {
+        let drive = Drive::ALL[seed as usize % Drive::ALL.len()];
+        run_seed(seed, drive, Crcs::Distinct, async move |mut setup: Setup| {
+            setup.fixture.device.set_unwritable([setup.home + 5, setup.home + 9]);
+            let flushed = Rc::new(Cell::new(OLD));
+            let progress = Rc::clone(&flushed);
+            let writer = setup.clone();
+            setup.fixture.world().spawn(async move {
+                for value in NEW..=u8::MAX {
+                    writer.write_concurrently(blocks(0, 16), value).await;
+                    writer.lane.flush().await.expect("flush lane");
+                    progress.set(value);
+                }
+            });
+            let simulation = &setup.fixture.simulation;
+            simulation.after_steps(simulation.random().below(3000)).await;
+            setup.fixture.lose_power();
+            setup.reopen().await;
+            let values = setup.read_from(extent(0), blocks(0, 16)).await.expect("read blocks");
+            assert!(values.iter().all(|value| *value >= flushed.get()), "seed {seed}: {values:?}");
+        });
+    }
+}
+
+#[test]
+fn write_is_not_lost_if_its_spare_is_unwritable_too() {
+    run_all(async |mut setup: Setup| {
+        let layout = setup.fixture.layout;
+        let spare = SpareIndex::area(&layout, 0).expect("the lane has spares").first + 1;
+        setup.fixture.device.set_unwritable(layout.copies(spare).into_iter().chain([setup.home + 5]));
+        setup.write(blocks(5, 1), NEW).await;
+        setup.lane.flush().await.expect("flush lane");
+        setup.lane.failure().await;
+        setup.fixture.lose_power();
+        setup.reopen_read_only().await;
+        assert_eq!(setup.read(5).await, Ok(NEW));
     });
 }
 
@@ -123,8 +175,8 @@ fn lane_keeps_running_with_one_readable_copy_of_its_root() {
 }
 
 #[test]
-fn block_that_becomes_writable_again_loses_its_copy_in_memory() {
-    run_all(async |setup: Setup| {
+fn block_that_becomes_writable_again_needs_its_spare_no_more() {
+    run_all(async |mut setup: Setup| {
         setup.fixture.device.set_unwritable([setup.home + 5]);
         setup.write(blocks(5, 1), NEW).await;
         setup.wait_until_idle().await;
@@ -132,6 +184,10 @@ fn block_that_becomes_writable_again_loses_its_copy_in_memory() {
         setup.write(blocks(5, 1), NEW + 1).await;
         setup.wait_until_idle().await;
         assert_eq!(setup.read(5).await, Ok(NEW + 1));
+        setup.fixture.lose_power();
+        setup.reopen().await;
+        assert_eq!(setup.read(5).await, Ok(NEW + 1));
+        assert_eq!(setup.lane.counters().unwritable_blocks, 0);
     });
 }
 
@@ -144,7 +200,7 @@ fn recovery_completes_although_it_cannot_redo_a_block() {
         assert_eq!(setup.read_from(extent(0), blocks(4, 3)).await, Ok(vec![NEW; 3]));
         setup.fixture.lose_power();
         setup.reopen().await;
-        assert_ne!(setup.read(5).await, Ok(OLD));
+        assert_eq!(setup.read(5).await, Ok(NEW));
     });
 }
 
@@ -220,7 +276,8 @@ fn old_contents_do_not_return_after_a_crash_that_follows_at_once() {
         fixture.device.set_unwritable(fixture.find(&filled(1, OLD)));
         fixture.write(&lane, shard, extent(0), blocks(0, 1), NEW).await.expect("overwrite block");
         fixture.kill(lane).await;
-        assert!(fixture.open().await.read(extent(0), blocks(0, 1)).await.is_err());
+        let read = fixture.open().await.read(extent(0), blocks(0, 1)).await;
+        assert!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == NEW));
     });
 }
 
