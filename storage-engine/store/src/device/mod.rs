@@ -30,5 +30,5 @@ pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, grow, is_copy_unwritable, restore};
 pub use inspect::{DeviceReport, history, inspect};
 pub use open::{CopyState, OpenDevice, OpenError, open};
-pub use salvage::{Defect, DefectRange, Salvage, SalvagePlan, SegmentPlan};
+pub use salvage::{Defect, DefectRange, LaneFault, Salvage, SalvagePlan, SegmentPlan};
 pub use signature::{Signature, SignatureMatch};

@@ -1,7 +1,8 @@
 //! Reads what is left of a volume from its devices, offline and without modifying them.
 //!
 //! The lanes are opened read-only, like those of a worn-out drive (PROTOCOL S35). Salvage therefore sees exactly what a
-//! node would. Unlike a node, it also returns blocks that cannot be verified, and says which those are.
+//! node would. Unlike a node, it also returns blocks that cannot be verified, and says which those are. It even
+//! reads a lane that has lost its root.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub struct SegmentPlan {
 /// Why blocks of the image cannot be trusted, from bad to worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Defect {
-    /// The blocks are valid, but come from a replica or copy that may have missed writes.
+    /// The blocks are valid, but come from a replica, a copy or a rootless lane that may have missed writes.
     Outdated,
     /// The blocks fail their checksum, or lost metadata may have described newer ones.
     Unverified,
@@ -66,9 +67,26 @@ pub struct DefectRange {
 #[derive(Debug)]
 pub struct Salvage<W: World> {
     world: W,
-    /// Each with its pool.
-    lanes: Vec<(PoolId, Lane<W>)>,
+    shards_per_segment: u32,
+    lanes: Vec<OpenLane<W>>,
     has_failed_lanes: bool,
+}
+
+#[derive(Debug)]
+struct OpenLane<W: World> {
+    lane: Lane<W>,
+    pool: PoolId,
+    is_rootless: bool,
+}
+
+/// What is wrong with a lane.
+#[derive(Debug, thiserror::Error)]
+pub enum LaneFault {
+    #[error("lane {0} has lost its root, and is read from its slabs; its newest writes may be missing")]
+    Rootless(u32),
+    /// Its shards will be missing.
+    #[error("failed to open lane {0}: {1}")]
+    Closed(u32, OpenError),
 }
 
 /// A lane's copy of a shard.
@@ -90,40 +108,57 @@ struct ShardSources<'a, W: World> {
 }
 
 impl<W: World> Salvage<W> {
-    /// Starts without any device.
-    pub fn new(world: W) -> Self {
-        Self { world, lanes: Vec::new(), has_failed_lanes: false }
+    /// Starts without any device. `shards_per_segment` is needed only for lanes that have lost their roots.
+    pub fn new(world: W, shards_per_segment: u32) -> Self {
+        Self { world, shards_per_segment, lanes: Vec::new(), has_failed_lanes: false }
     }
 
-    /// Opens the lanes of a device. Returns those that cannot be opened, whose shards will be missing.
-    pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<(u32, OpenError)> {
+    /// Opens the lanes of a device, as far as possible.
+    pub async fn add_device(&mut self, disk: W::Disk, superblock: &Superblock) -> Vec<LaneFault> {
         let &Superblock { device, layout, pool, .. } = superblock;
         let access = Access::ReadOnly { is_flushed: false };
         let slabs = SlabMap::open(&self.world, &disk, device, &layout, access).await.map(Arc::new);
-        let config = LaneConfig::default();
-        let mut failed = Vec::new();
+        let mut faults = Vec::new();
         for number in 0..layout.lanes() {
             let site = LaneLocation { device, layout, lane: number };
-            let open =
-                async { Lane::open(self.world.clone(), disk.clone(), site, slabs.clone()?, config).await };
+            let open = async { self.open_lane(&disk, site, slabs.clone()?, pool).await };
             match Box::pin(open).await {
-                Ok(lane) => {
+                Ok(open) => {
                     // Nothing closes the lane, so its tasks would keep the device locked.
-                    lane.stop_background_tasks();
-                    self.lanes.push((pool, lane));
+                    open.lane.stop_background_tasks();
+                    faults.extend(open.is_rootless.then_some(LaneFault::Rootless(number)));
+                    self.lanes.push(open);
                 }
-                Err(error) => failed.push((number, error)),
+                Err(error) => faults.push(LaneFault::Closed(number, error)),
             }
         }
-        self.has_failed_lanes |= !failed.is_empty();
-        failed
+        self.has_failed_lanes |= !faults.is_empty();
+        faults
+    }
+
+    async fn open_lane(
+        &self,
+        disk: &W::Disk,
+        site: LaneLocation,
+        slabs: Arc<SlabMap>,
+        pool: PoolId,
+    ) -> Result<OpenLane<W>, OpenError> {
+        let world = self.world.clone();
+        match Lane::open(world.clone(), disk.clone(), site, Arc::clone(&slabs), LaneConfig::default()).await {
+            Err(OpenError::NoRoot { .. }) => {
+                let lane = Lane::open_without_root(world, disk.clone(), site, slabs, self.shards_per_segment)
+                    .await?;
+                Ok(OpenLane { lane, pool, is_rootless: true })
+            }
+            opened => Ok(OpenLane { lane: opened?, pool, is_rootless: false }),
+        }
     }
 
     /// Returns the volumes of which any shard was found.
     pub fn volumes(&self) -> BTreeSet<VolumeId> {
         self.lanes
             .iter()
-            .flat_map(|(_, lane)| lane.shards().into_values())
+            .flat_map(|open| open.lane.shards().into_values())
             .map(|id| id.segment.volume)
             .collect()
     }
@@ -172,7 +207,7 @@ impl<W: World> Salvage<W> {
     }
 
     fn may_lack_shards(&self, segment: SegmentId) -> bool {
-        let mut lanes = self.lanes.iter().map(|(_, lane)| lane.damage());
+        let mut lanes = self.lanes.iter().map(|open| open.lane.damage());
         self.has_failed_lanes
             || lanes.any(|lane| lane.may_lack_shards || lane.incomplete_segments.contains(&segment))
     }
@@ -187,14 +222,15 @@ impl<W: World> Salvage<W> {
         let ancestors = Vec::from_iter(segment.ancestors.iter().map(ancestor));
         let mut sources = Vec::new();
         let mut committed_sequence = 0;
-        for (pool, lane) in &self.lanes {
+        for OpenLane { lane, pool, is_rootless } in &self.lanes {
             let Some(slot) = lane.slot(id) else { continue };
             let marks = lane.marks(slot).expect("the lane has the shard");
             let stage = lane.stage(id).expect("the lane has the shard");
             let levels = ancestors.iter().map(|ancestor| (ancestor.shard, ancestor.layer));
             let extents = Self::view_extents(lane, plan, id, levels.chain([(id, delta.last())]));
             // A base is set only during a resync, so such a replica may be missing updates (PROTOCOL R5).
-            let is_outdated = stage != ShardStage::Live
+            let is_outdated = *is_rootless
+                || stage != ShardStage::Live
                 || marks.base != Version::ZERO
                 || segment.in_sync_pools.as_ref().is_some_and(|pools| !pools.contains(pool));
             let newest = lane.uncommitted(slot).pop().map_or(marks.committed, |record| record.version);

@@ -15,7 +15,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::offline::{BLOCK_BYTES, lock_failure, open_failure};
-use super::state_backup::{Backups, Selection};
+use super::state_backup::{Backups, SHARDS, Selection};
 use crate::key::keyring_failure;
 use crate::qualified;
 
@@ -146,7 +146,7 @@ fn unlock(args: &SalvageArgs, wrapped: &Wrapped, block_size: u32) -> Outcome<Blo
 
 async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<SalvageSummary> {
     let qualified::Selection { volume, name: snapshot } = qualified::Selection::parse(&args.volume)?;
-    let mut salvage = Salvage::new(ReactorWorld);
+    let mut salvage = Salvage::new(ReactorWorld, SHARDS);
     let mut backups = Backups::default();
     let mut warnings = Vec::new();
     let devices = Vec::from_iter(devices.into_iter().map(AnyDevice::File));
@@ -163,8 +163,8 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
         if let Err(cause) = backups.add(&superblock, &catalog_bytes) {
             warnings.push(format!("{path}: {cause}"));
         }
-        for (lane, error) in salvage.add_device(disk, &superblock).await {
-            warnings.push(format!("{path}: failed to open lane {lane}: {error}"));
+        for fault in salvage.add_device(disk, &superblock).await {
+            warnings.push(format!("{path}: {fault}"));
         }
     }
     let selection = Selection { volume, snapshot, bytes: args.size };

@@ -20,7 +20,7 @@ use super::offline::BLOCK_BYTES;
 
 /// The geometry of a volume without a record, which is that of every volume that the API creates.
 const SEGMENT_BYTES: u64 = 32 << 30;
-const SHARDS: u32 = 32;
+pub(super) const SHARDS: u32 = 32;
 
 #[derive(Deserialize, Default)]
 #[serde(default)]

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::entry::{Location, PerBlock};
 use crate::format::pack::PACK_CELLS;
-use crate::ids::{ExtentId, ExtentIndex, ShardId};
+use crate::ids::{ExtentId, ExtentIndex, ShardId, ShardIndex};
 use crate::lane::layer_types::PackUsage;
 
 /// The low bits of a pack's extent index number the packs of a shard. The bits above hold the shard index, so that a
@@ -14,6 +14,11 @@ const PACK_NUMBER_BITS: u32 = 24;
 
 /// Shard indices that fit in a pack's extent index. Segments have 32 shards.
 pub(in crate::lane) const SHARDS_MAX: u32 = ExtentIndex::FIRST_PACK.0 >> PACK_NUMBER_BITS;
+
+/// Returns the shard that a pack belongs to.
+pub(in crate::lane) fn shard_of_pack(pack: ExtentIndex) -> ShardIndex {
+    ShardIndex((pack.0 >> PACK_NUMBER_BITS) % SHARDS_MAX)
+}
 
 /// Iterates over the IDs that the packs of a shard may have, in ascending order.
 pub(in crate::lane) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {

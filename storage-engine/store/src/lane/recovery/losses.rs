@@ -24,6 +24,8 @@ pub(super) struct Losses {
     pub(super) bad_copies: Vec<BadCopy>,
     /// The newest root is lost, and its predecessor needed the whole journal.
     pub(super) has_lost_roots: bool,
+    /// The root was reconstructed for a salvage, which treats the whole lane as outdated.
+    pub(super) is_rootless: bool,
     pub(super) has_lost_table_page: bool,
     /// The shard of each lost pack map.
     pub(super) maps: Vec<ShardSlot>,
@@ -49,7 +51,7 @@ impl Losses {
 impl<W: World> Recovery<W> {
     /// Frees the extents that lost records have left without a shard, or that a later allocation has replaced.
     pub(super) fn free_orphans(&self, losses: &Losses) {
-        if losses.gaps.is_empty() {
+        if losses.gaps.is_empty() && !losses.is_rootless {
             return;
         }
         let mut tables = self.tables.borrow_mut();

@@ -36,6 +36,7 @@ mod load;
 mod losses;
 mod open;
 mod replay;
+mod rootless;
 pub(crate) mod scan;
 mod verify;
 

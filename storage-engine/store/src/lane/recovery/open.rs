@@ -12,6 +12,7 @@ use super::error::OpenError;
 use super::load::{read_root, replay};
 use super::losses::Losses;
 use super::replay::{PendingRecord, Replay};
+use super::rootless;
 use super::scan::JournalEnd;
 use crate::format::shard::ShardSlot;
 use crate::format::{Record, Root, Slab};
@@ -43,6 +44,31 @@ impl<W: World> Lane<W> {
         slabs: Arc<SlabMap>,
         config: LaneConfig,
     ) -> Result<Self, OpenError> {
+        Self::recover(world, disk, site, slabs, config, None).await
+    }
+
+    /// Opens a read-only lane that has failed with [`OpenError::NoRoot`], with what its slabs and journal still say.
+    /// Any of its blocks may be outdated.
+    pub(crate) async fn open_without_root(
+        world: W,
+        disk: W::Disk,
+        site: LaneLocation,
+        slabs: Arc<SlabMap>,
+        shards_per_segment: u32,
+    ) -> Result<Self, OpenError> {
+        assert_ne!(slabs.writability.access, Access::ReadWrite, "a guessed root is never stored");
+        let root = rootless::reconstruct(&world, &disk, &site, &slabs, shards_per_segment).await?;
+        Self::recover(world, disk, site, slabs, LaneConfig::default(), Some(root)).await
+    }
+
+    async fn recover(
+        world: W,
+        disk: W::Disk,
+        site: LaneLocation,
+        slabs: Arc<SlabMap>,
+        config: LaneConfig,
+        reconstructed: Option<Root>,
+    ) -> Result<Self, OpenError> {
         // A killed process may have left unflushed writes in the device cache. Recovery reads them and the first new
         // journal block declares them durable, so flush first (PROTOCOL S5, S6).
         let flushes = FlushCoalescer::new(
@@ -53,8 +79,11 @@ impl<W: World> Lane<W> {
             Arc::clone(&slabs.writability),
         );
         flushes.flush(FlushScope::Everything).await?;
-        let mut losses = Losses::default();
-        let root = read_root(&world, &disk, &site, slabs.writability.access, &mut losses).await?;
+        let mut losses = Losses { is_rootless: reconstructed.is_some(), ..Losses::default() };
+        let root = match reconstructed {
+            Some(root) => root,
+            None => read_root(&world, &disk, &site, slabs.writability.access, &mut losses).await?,
+        };
         if !losses.bad_copies.is_empty() {
             flushes.flush(FlushScope::Everything).await?;
         }

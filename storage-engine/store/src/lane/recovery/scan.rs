@@ -296,7 +296,7 @@ async fn read_anchor<W: World>(
 
 /// Reads the ring at the positions of `sequences`. Calls `visit` with each, and with the block there if it is valid and
 /// not from an earlier pass through the ring. Returns the addresses of the unreadable blocks.
-async fn read_blocks<W: World>(
+pub(super) async fn read_blocks<W: World>(
     world: &W,
     disk: &W::Disk,
     site: &LaneLocation,

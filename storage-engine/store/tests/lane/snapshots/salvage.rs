@@ -5,8 +5,8 @@ use std::convert::Infallible;
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
-use ashlar_sim::disk::DeviceSettings;
-use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
+use ashlar_sim::disk::{Content, DeviceSettings};
+use ashlar_store::device::{self, Defect, LaneFault, Salvage, SalvagePlan, SegmentPlan};
 use ashlar_store::format::{PhysicalExtent, Slab, Slot};
 use ashlar_store::{Layer, ShardIndex};
 
@@ -34,8 +34,9 @@ async fn salvage(fixture: &Fixture, plan: &SalvagePlan) -> (Vec<(u64, u64)>, Vec
     let mut image = BTreeMap::new();
     let superblock = device::open(&world, &disk).await.expect("open device").superblock;
     let before = writes();
-    let mut salvage = Salvage::new(world);
-    assert!(salvage.add_device(disk, &superblock).await.is_empty());
+    let mut salvage = Salvage::new(world, 1);
+    let faults = salvage.add_device(disk, &superblock).await;
+    assert!(faults.iter().all(|fault| matches!(fault, LaneFault::Rootless(_))), "{faults:?}");
     let write = |first: u64, bytes: &[u8]| {
         image.extend((first..).zip(bytes.as_chunks::<BLOCK_BYTES>().0.iter().map(|block| decode(block))));
         Ok::<_, Infallible>(())
@@ -134,5 +135,66 @@ fn data_that_is_only_in_the_write_log_is_read() {
         assert_eq!(in_place.bytes().map(decode), Some(1));
         let plan = plan(&volume, None, SegmentPlan::default());
         assert_eq!(salvage(&fixture, &plan).await, (vec![(0, 1), (1, 3)], Vec::new()));
+    });
+}
+
+fn zero_front(fixture: &Fixture, end: u64) {
+    for address in 0..end {
+        fixture.device.poke(address, Content::ZERO);
+    }
+}
+
+/// The zeroes end before, in and after the journal, which has gone around its ring. Only what they take of the journal
+/// after the last checkpoint can be missing.
+#[test]
+fn lane_without_roots_is_read_from_its_slabs_and_the_rest_of_its_journal() {
+    for is_closed in [false, true] {
+        for eighths in 0..=8 {
+            run(async move |fixture: Fixture| {
+                let lane = fixture.layered_lane().await;
+                let journal = fixture.layout.journal(0);
+                let mut volume = unsharded(Volume::new(0));
+                let rounds = journal.blocks * 3 / 2;
+                for value in 1..=rounds {
+                    volume.write(&fixture, &lane, 0, blocks(0, 2), value).await.expect("write blocks");
+                    let change = volume.change(&fixture, &lane, 0).await;
+                    lane.mark_committed(change.shard, change.version);
+                }
+                let snapshot = volume.snapshot();
+                volume.write(&fixture, &lane, 0, blocks(1, 1), 2).await.expect("write block");
+                fixture.checkpoint(&lane).await;
+                let checkpointed = lane.position().sequence;
+                volume.write(&fixture, &lane, 1, blocks(0, 1), 3).await.expect("write block");
+                if is_closed {
+                    lane.close().await.expect("close lane");
+                }
+                fixture.kill(lane).await;
+                let end = journal.first + journal.blocks * eighths / 8;
+                zero_front(&fixture, end);
+
+                let mut expected = vec![(0, rounds), (1, 2)];
+                if is_closed || fixture.layout.journal_block(0, checkpointed) >= end {
+                    expected.push((1024, 3));
+                }
+                let (image, defects) = salvage(&fixture, &plan(&volume, None, SegmentPlan::default())).await;
+                assert_eq!(image, expected, "{eighths} eighths, closed: {is_closed}");
+                assert_eq!(defects, [(0, 2048, Defect::Outdated)]);
+                let (image, _) =
+                    salvage(&fixture, &plan(&volume, Some(snapshot), SegmentPlan::default())).await;
+                assert_eq!(image, [(0, rounds), (1, rounds)]);
+            });
+        }
+    }
+}
+
+#[test]
+fn lane_without_roots_and_checkpoints_is_read_from_its_journal() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.layered_lane().await;
+        let volume = unsharded(Volume::new(0));
+        volume.write(&fixture, &lane, 1, blocks(0, 1), 3).await.expect("write block");
+        fixture.kill(lane).await;
+        zero_front(&fixture, fixture.layout.journal(0).first);
+        assert_eq!(salvage(&fixture, &plan(&volume, None, SegmentPlan::default())).await.0, [(1024, 3)]);
     });
 }
