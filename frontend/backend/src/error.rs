@@ -18,6 +18,10 @@ pub enum BackendError {
     /// No space is left for new data.
     #[error("no space left")]
     CapacityExceeded,
+    /// The write cannot be stored yet. The host must keep it, and submit it again for as long as that takes. A backend
+    /// returns this only after it has held the write, because hosts do not pause.
+    #[error("write is deferred")]
+    Deferred,
     /// This node no longer serves the volume; the host must use another path.
     #[error("this path no longer serves the volume")]
     PathLost,

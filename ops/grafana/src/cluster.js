@@ -144,7 +144,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
     }),
     statPanel({
       title: 'Full pools',
-      description: 'Pools in which writes to thin volumes and overwrites after a snapshot are about to fail.',
+      description: 'Pools in which writes to thin volumes and overwrites after a snapshot are about to stop.',
       unit: 'short',
       queries: { count: conditions('PoolFull') },
       colors: CRITICAL,

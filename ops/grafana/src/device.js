@@ -63,7 +63,7 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
   Capacity: [
     graphPanel({
       title: 'Space used',
-      description: 'Top 20 devices by space used. Writes that allocate space fail on a full device.',
+      description: 'Top 20 devices by space used. Writes that allocate space stop on a full device.',
       unit: 'percentunit',
       queries: {
         [LEGEND]: withPath(

@@ -339,6 +339,8 @@ bugs! {
     QuotaOmitsRewrite = "F6",
     /// Volumes with thin snapshots allocate the space that is guaranteed to other volumes.
     IgnoreSpaceLimit = "F9",
+    /// A write to a reserved volume fails in a full pool.
+    FailReservedWrite = "F10",
     /// A write fails for lack of space while the snapshots of backups have yet to be released.
     FailWriteBeforeRelease = "B16",
     /// A restore in place takes its volume for blank, and so keeps the data that the backup lacks.

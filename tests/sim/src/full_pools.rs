@@ -50,8 +50,9 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
     cluster.simulation.note("the pools have space again");
 }
 
-/// Returns whether a write may fail for lack of space. `before` is from the time at which it started.
+/// Returns whether a write may fail for lack of space, which none to a reserved volume does (SNAPSHOTS F10). `before`
+/// is from the time at which it started.
 pub(crate) fn may_refuse(cluster: &Cluster, volume: VolumeId, before: FullPeriods) -> bool {
     cluster.full_periods.get().started > before.ended
-        && cluster.state().volumes.get(&volume).is_none_or(uses_shared_space)
+        && cluster.state().volumes.get(&volume).is_none_or(|volume| volume.spec.is_thin)
 }

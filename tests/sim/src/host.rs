@@ -128,12 +128,15 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
                 // Requests may fail while there are faults, but the drives are never overcommitted.
                 let cluster = &path.cluster;
                 let before = path.cluster.full_periods.get();
-                if let Err(error @ IoError::NoSpace) = path.random_request(random).await {
-                    if full_pools::may_refuse(cluster, path.volume, before) {
+                match path.random_request(random).await {
+                    Err(IoError::NoSpace) if full_pools::may_refuse(cluster, path.volume, before) => {
                         cluster.simulation.cover("writes refused by a full pool");
-                    } else {
+                    }
+                    Err(error @ IoError::NoSpace) => {
                         cluster.simulation.fail(format!("write to {} failed: {error}", path.volume));
                     }
+                    Err(IoError::AwaitingSpace) => cluster.simulation.cover("writes that wait for space"),
+                    _ => {}
                 }
                 path.process.requests.update(|requests| requests - 1);
             });

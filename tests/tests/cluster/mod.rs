@@ -22,6 +22,7 @@ mod host_keys;
 mod images;
 mod linux_backups;
 mod linux_failover;
+mod linux_full_pool;
 mod linux_paths;
 mod linux_reservations;
 mod linux_snapshots;

@@ -35,6 +35,13 @@ check "fio is unaffected by one full file system" fio_verify "$volume" 8M
 eventually "the other replica serves alone" health_is DEGRADED
 check "status gives the reason" output_matches 'file system of /srv/1/device is full' ashlar volume show db -o json
 fill 0
+dd if=/dev/zero of="$volume" bs=4k count=1 seek=4000 oflag=direct &
+waiting=$!
+eventually "a write to the reserved volume waits" sh -c 'ashlar cluster check | grep -q "is full"'
+rm /srv/0/filler
+check "the waiting write succeeds" wait $waiting
+check "makes the volume thin" ashlar volume set db --provisioning thin
+fill 0
 refused "an allocating write fails" dd if=/dev/zero of="$volume" bs=4k count=1 seek=5000 oflag=direct
 cp /tmp/check.out /tmp/refused
 check "the host gets ENOSPC" grep -q 'No space left on device' /tmp/refused

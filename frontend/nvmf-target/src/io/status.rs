@@ -9,7 +9,8 @@ pub(crate) fn error_status(error: BackendError) -> Status {
         BackendError::Unrecovered { .. } | BackendError::ReadFault(_) => Status::UNRECOVERED_READ,
         BackendError::WriteFault(_) => Status::UNRECOVERED_WRITE,
         BackendError::CapacityExceeded => Status::CAPACITY_EXCEEDED,
-        BackendError::PathLost => Status::INTERNAL_PATH_ERROR,
+        // Linux counts its retries after any status but a path error. This one leaves the path in use for reads.
+        BackendError::PathLost | BackendError::Deferred => Status::INTERNAL_PATH_ERROR,
         BackendError::NotReady => Status::NAMESPACE_NOT_READY,
         BackendError::Canceled => Status::ABORTED_SQ_DELETION,
     }

@@ -67,13 +67,24 @@ pub fn host_controller(sender: Sender) -> HostController {
 #[cold]
 fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> BackendError) -> BackendError {
     match error {
-        IoError::NotReady | IoError::AwaitingSpace => BackendError::NotReady,
+        IoError::NotReady => BackendError::NotReady,
+        IoError::AwaitingSpace => BackendError::Deferred,
         IoError::NotPrimary => BackendError::PathLost,
         IoError::Canceled => BackendError::Canceled,
         IoError::NoSpace => BackendError::CapacityExceeded,
         IoError::Unrecovered => BackendError::Unrecovered { offset },
         IoError::WritesLost => fault(std::io::Error::other(error.to_string())),
         IoError::Failed(error) => fault(std::io::Error::other(error.to_string())),
+    }
+}
+
+/// Converts the error of a piece of a write or clear.
+#[cold]
+fn write_error(error: IoError, offset: u64) -> BackendError {
+    match error {
+        // The first write to a segment waits until its shards exist, which a full device can prevent (SNAPSHOTS F10).
+        IoError::NotReady => BackendError::Deferred,
+        error => backend_error(error, offset, BackendError::WriteFault),
     }
 }
 
@@ -104,7 +115,7 @@ fn write_result(
     offset: u64,
     started: Instant,
 ) -> Result<(), BackendError> {
-    let response = result.map_err(|error| backend_error(error, offset, BackendError::WriteFault))?;
+    let response = result.map_err(|error| write_error(error, offset))?;
     if let ShardResponse::Traced(traced) = response {
         traced.end_host_request(&ReactorWorld, started);
     }

@@ -29,6 +29,7 @@ use super::request::{Durability, IoError, ShardRequest, ShardResponse, is_demote
 use super::request_ages::RequestAges;
 use super::route::{INLINE_FLUSH_CALLS, ShardRoute};
 use super::server_node::ServerCalls;
+use super::space_wait::{SpaceWait, SpaceWaiters};
 use super::write_loss::{Awareness, HostController, LossNotice, LossReports};
 use crate::rate_limiter::RateLimiter;
 use crate::task::until;
@@ -36,10 +37,6 @@ use crate::task::until;
 /// How long a request waits for a suspended volume. Shorter than the host's 30 s command timeout, so that the host gets
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long a request is retried while space is being freed. Also shorter than the host's timeout.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Fails the volume if a request has found its last in-sync replica stopped. The shards report that only once the
 /// control plane has refused to remove the replica, and not at all after a failed flush.
@@ -137,6 +134,9 @@ pub struct IoGate<C: GateCalls> {
     network: NetworkThrottle,
     limiter: RefCell<Option<RateLimiter>>,
     write_through: Cell<WriteThrough>,
+    /// Whether writes fail in a full pool. Those of a reserved volume wait (SNAPSHOTS F10).
+    is_thin: Cell<bool>,
+    space_waiters: SpaceWaiters,
     losses: RefCell<LossReports>,
     /// The hosts that would be told of a loss of writes, in order. Almost always one.
     recorded_hosts: RefCell<Vec<HostIdentity>>,
@@ -171,6 +171,8 @@ impl<C: GateCalls> IoGate<C> {
             network,
             limiter: RefCell::default(),
             write_through: Cell::new(WriteThrough::Off),
+            is_thin: Cell::new(false),
+            space_waiters: SpaceWaiters::default(),
             losses: RefCell::default(),
             recorded_hosts: RefCell::default(),
             flushed_writes: Cell::new(0),
@@ -228,6 +230,11 @@ impl<C: GateCalls> IoGate<C> {
     /// undone. Used for write-through volumes (NVME N16) and during a shutdown (PROTOCOL R13).
     pub fn enable_write_through(&self) {
         self.write_through.set(WriteThrough::Always);
+    }
+
+    /// Sets whether writes fail in a full pool, including those that are waiting.
+    pub fn set_thin(&self, is_thin: bool) {
+        self.is_thin.set(is_thin);
     }
 
     fn stop_caching(&self) {
@@ -380,36 +387,33 @@ impl<C: GateCalls> IoGate<C> {
     }
 
     /// Waits until a request that failed temporarily under `generation` is worth retrying.
-    async fn wait_for_retry(
-        &self,
+    async fn wait_for_retry<'a>(
+        &'a self,
         error: IoError,
         segment: SegmentIndex,
         generation: u64,
-        since: &mut Option<Instant>,
+        wait: &mut Option<SpaceWait<'a>>,
     ) -> Result<(), IoError> {
-        match error {
-            IoError::AwaitingSpace => self.wait_for_space(segment, since).await,
-            _ => self.wait_for_open(generation).await.map(drop),
-        }
-    }
-
-    /// Delays the retry of a write that found no space (PROTOCOL V5).
-    async fn wait_for_space(
-        &self,
-        segment: SegmentIndex,
-        since: &mut Option<Instant>,
-    ) -> Result<(), IoError> {
-        if self.world.bug(Bug::FailWriteBeforeMove) {
-            return Err(IoError::NoSpace);
-        }
-        let waited = self.world.now().since(*since.get_or_insert(self.world.now()));
-        if let Some(volume) = self.volume() {
-            volume.record_space_wait(segment, waited);
-        }
-        if waited >= RETRY_TIMEOUT {
-            return Err(IoError::AwaitingSpace);
-        }
-        self.world.sleep(RETRY_DELAY).await;
+        let now = self.world.now();
+        let delay = match error {
+            IoError::NoSpace if self.is_thin.get() || self.world.bug(Bug::FailReservedWrite) => {
+                return Err(IoError::NoSpace);
+            }
+            IoError::NoSpace => wait.get_or_insert_with(|| self.space_waiters.enter(now)).while_full(now),
+            IoError::AwaitingSpace if self.world.bug(Bug::FailWriteBeforeMove) => {
+                return Err(IoError::NoSpace);
+            }
+            IoError::AwaitingSpace => {
+                let wait = wait.get_or_insert_with(|| self.space_waiters.enter(now));
+                if let Some(volume) = self.volume() {
+                    volume.record_space_wait(segment, wait.elapsed(now));
+                }
+                wait.while_freeing(now)
+            }
+            _ => return self.wait_for_open(generation).await.map(drop),
+        };
+        // A volume that closes sends its hosts to the next primary at once.
+        until(self.changed.notified(), self.world.sleep(delay.ok_or(IoError::AwaitingSpace)?)).await;
         Ok(())
     }
 
@@ -433,7 +437,7 @@ impl<C: GateCalls> IoGate<C> {
                 return Err(IoError::NotPrimary);
             }
             let _in_flight = self.ages.start();
-            let mut failing_since = None;
+            let mut space_wait = None;
             loop {
                 let mut permit = self.enqueue(piece, request, cancel);
                 (&mut permit).await;
@@ -450,26 +454,27 @@ impl<C: GateCalls> IoGate<C> {
                 permit.complete(self.world.now());
                 self.record_traffic(piece, request);
                 let error = match result {
-                    Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
+                    Err(error @ (IoError::NotReady | IoError::AwaitingSpace | IoError::NoSpace)) => error,
                     Ok(ShardResponse::Blocks(mut blocks)) => {
                         return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
                     }
                     result => return result,
                 };
-                Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut failing_since)).await?;
+                Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut space_wait)).await?;
             }
         }
     }
 
     /// Like [`Self::submit`], for whole blocks of an import or restore, on the core that owns their shard. They are
-    /// paced as background I/O instead of being queued (PROTOCOL Q3), and are durable only after a flush.
+    /// paced as background I/O instead of being queued (PROTOCOL Q3), and are durable only after a flush. They
+    /// fail in a full pool, because their operation reports that, and can be repeated.
     pub(crate) async fn submit_in_background(
         &self,
         volume: &OpenVolume<C>,
         piece: &Piece,
         request: &RequestOf<C>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let mut failing_since = None;
+        let mut space_wait = None;
         loop {
             let generation = self.generation.get();
             // The first write to a segment may give its shards other owners.
@@ -483,7 +488,7 @@ impl<C: GateCalls> IoGate<C> {
                 }
                 result => return result,
             };
-            self.wait_for_retry(error, piece.segment, generation, &mut failing_since).await?;
+            self.wait_for_retry(error, piece.segment, generation, &mut space_wait).await?;
         }
     }
 

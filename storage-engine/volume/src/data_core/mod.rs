@@ -38,6 +38,7 @@ mod resync;
 mod route;
 mod server_node;
 mod shard_move;
+mod space_wait;
 mod state;
 mod symptoms;
 mod takeover;

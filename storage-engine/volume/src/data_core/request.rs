@@ -46,10 +46,10 @@ pub enum IoError {
     /// The request was not started, because its controller has ended (PROTOCOL R9).
     #[error("request was canceled")]
     Canceled,
-    /// A device is full.
+    /// A pool or device is full. Host writes fail with this only if the volume is thin (SNAPSHOTS F10).
     #[error("no space left")]
     NoSpace,
-    /// A device is full but space is being freed, or it is read-only. The host should retry on this path.
+    /// A write has waited for space, or for a read-only device. The host should submit it again, however often.
     #[error("waiting for space to be freed")]
     AwaitingSpace,
     /// No replica has valid data.

@@ -160,7 +160,7 @@ async fn fill_pools(h: &Harness, volume: VolumeId, mut extent: u64) -> u64 {
 }
 
 /// A thin volume uses up the unreserved space. A reserved one with a snapshot can then still write its new extents, but
-/// cannot overwrite (CONTROL C33, SNAPSHOTS F9).
+/// its overwrites wait (CONTROL C33, SNAPSHOTS F9).
 pub(super) async fn reservation_outlasts_a_thin_neighbor(h: &Harness) {
     let reserved = h.volume_id();
     h.execute(provision(h, false)).await;
@@ -172,8 +172,11 @@ pub(super) async fn reservation_outlasts_a_thin_neighbor(h: &Harness) {
     h.wait("the condition", || h.cluster.state().conditions.keys().any(|key| key.kind == "PoolFull")).await;
     h.select(reserved);
     let result = h.path(h.primary().await).write(0..1, h.value()).await;
-    h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the overwrite returned {result:?} (F9)"))
-        .await;
+    h.ensure(
+        matches!(result, Err(IoError::AwaitingSpace)),
+        &format!("the overwrite returned {result:?} (F9)"),
+    )
+    .await;
     ensure_one_incident(h, last_incident, 0, Kind::PoolFull).await;
     for extent in 1..h.volume().bytes / EXTENT_BYTES {
         h.write_block(extent * u64::from(EXTENT_BLOCKS)).await;

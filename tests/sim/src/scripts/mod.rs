@@ -338,6 +338,7 @@ scripts! {
     reservations::reservation_survives_outages: Setup { nodes: &[ONE_DRIVE; 2], ..PAIR },
     snapshot_space::space_measurements_are_limited: MIRROR,
     snapshot_space::snapshots_fill_the_pool: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
+    snapshot_space::reserved_writes_wait_for_space: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     snapshot_space::backup_gives_way_to_writes: Setup { nodes: &[ONE_DRIVE; 2], lanes: Some(1), ..PAIR },
     snapshot_space::snapshots_grow_during_a_drain: PAIR,
     clone_spread::clone_inherits_from_a_copy: Setup { nodes: &[ONE_DRIVE; 4], ..FAMILY },

@@ -1,20 +1,23 @@
 //! The space that snapshots use, and its limit.
 
+use std::cell::Cell;
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use ashlar_agent::{AgentError, ViewSpace};
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_control::volumes::SpecPatch;
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, World as _};
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
-use futures_util::future::join3;
+use futures_util::future::{join, join_all, join3};
 
 use super::moves::{fill, on_agent, start_removal, wait_for_removal};
 use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
+use crate::history::BLOCKS;
 
 /// A primary runs two measurements of a volume at a time, and accepts more once they have ended.
 pub(super) async fn space_measurements_are_limited(h: &Harness) {
@@ -58,7 +61,7 @@ async fn leave_one_extent(h: &Harness) -> VolumeId {
     neighbor
 }
 
-/// Thin snapshots use up their pools. Only writes to their own volume fail, until they are deleted (SNAPSHOTS F9).
+/// Thin snapshots use up their pools. Only writes to their own volume wait, until they are deleted (SNAPSHOTS F9).
 pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
     let thin = h.volume_id();
     let mut snapshots = Vec::new();
@@ -69,7 +72,8 @@ pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
     h.write_block(0).await;
     let second = u64::from(EXTENT_BLOCKS);
     let result = h.path(h.primary().await).write(second..second + 1, h.value()).await;
-    h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the write returned {result:?} (F9)")).await;
+    h.ensure(matches!(result, Err(IoError::AwaitingSpace)), &format!("the write returned {result:?} (F9)"))
+        .await;
     h.wait("the condition", || h.cluster.state().conditions.keys().any(|key| key.kind == "PoolFull")).await;
     snapshots.push(h.snapshot().await);
     h.verify().await;
@@ -81,6 +85,53 @@ pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
     }
     h.sleep_ms(3000).await;
     h.write_block(second).await;
+    h.select(neighbor);
+    h.delete_volume().await;
+}
+
+/// Submits a write until it succeeds, as Linux does after a path error. Returns the number of attempts.
+async fn requeue_write(h: &Harness, block: u64, finished: &Cell<u64>) -> u64 {
+    let value = h.value();
+    let mut attempts = 1;
+    while let Err(error) = h.path(h.primary().await).write(block..block + 1, value).await {
+        let is_requeued = matches!(error, IoError::AwaitingSpace | IoError::NotPrimary | IoError::NotReady);
+        h.ensure(is_requeued, &format!("a write to a reserved volume failed: {error} (F10)")).await;
+        h.sleep_ms(1).await;
+        attempts += 1;
+    }
+    finished.update(|count| count + 1);
+    attempts
+}
+
+/// A queue full of overwrites waits in a full pool, through a switchover, until the snapshot is deleted. Reads
+/// continue, and the writes are handed back neither late nor in a busy loop (SNAPSHOTS F10).
+pub(super) async fn reserved_writes_wait_for_space(h: &Harness) {
+    const WRITES: u64 = 24;
+    let neighbor = leave_one_extent(h).await;
+    h.overwrite().await;
+    let snapshot = h.snapshot().await;
+    h.sleep_ms(3000).await;
+    h.write_block(0).await;
+    let first = u64::from(EXTENT_BLOCKS);
+    let finished = Cell::new(0);
+    let started = h.cluster.world.now();
+    let writes = join_all((0..WRITES).map(|index| requeue_write(h, first + index % BLOCKS, &finished)));
+    let operate = async {
+        let has_condition = |kind| h.cluster.state().conditions.keys().any(|key| key.kind == kind);
+        h.wait("the conditions", || has_condition("PoolFull") && has_condition("VolumeIoErrors")).await;
+        let [_, secondary] = h.roles().await;
+        h.switch_over(secondary).await;
+        h.sleep_ms(25_000).await;
+        h.read(h.primary().await, first).await;
+        h.ensure(finished.get() == 0, "a write succeeded in a full pool").await;
+        h.delete_snapshot(snapshot).await;
+    };
+    let (attempts, ()) = join(writes, operate).await;
+    let attempts = attempts.into_iter().max().unwrap_or(0);
+    let mean_hold = h.cluster.world.now().since(started) / attempts as u32;
+    let is_paced = (Duration::from_millis(500)..Duration::from_secs(21)).contains(&mean_hold);
+    h.ensure(is_paced, &format!("a write was handed back every {mean_hold:?} (F10)")).await;
+    h.verify().await;
     h.select(neighbor);
     h.delete_volume().await;
 }

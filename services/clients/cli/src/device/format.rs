@@ -35,7 +35,7 @@ pub(crate) struct FormatArgs {
     /// Create and preallocate a file of this size. The path must not exist
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     create: Option<u64>,
-    /// Create a sparse file. Writes fail if the file system later runs out of space
+    /// Create a sparse file. Writes stop if the file system later runs out of space
     #[arg(long, requires = "create")]
     sparse: bool,
     /// Overwrite an existing file system, partition table or Ashlar device

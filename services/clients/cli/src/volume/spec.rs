@@ -117,7 +117,7 @@ enum Provisioning {
 /// Value of `--snapshot-provisioning`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum SnapshotProvisioning {
-    /// Overwrites after a snapshot take unreserved space, and fail if that is used up
+    /// Overwrites after a snapshot take unreserved space, and wait if that is used up
     Thin,
     /// A full rewrite stays reserved, in addition to what the snapshots hold
     Thick,

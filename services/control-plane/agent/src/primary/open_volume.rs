@@ -182,6 +182,9 @@ impl<E: Environment> OpenVolume<E> {
         if before.spec.io_limits != volume.spec.io_limits {
             self.apply_io_limits().await?;
         }
+        if before.spec.is_thin != volume.spec.is_thin {
+            self.apply_provisioning().await?;
+        }
         if before.spec.resync_limit != volume.spec.resync_limit {
             self.apply_resync_limit().await?;
         }
@@ -214,6 +217,19 @@ impl<E: Environment> OpenVolume<E> {
         let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
         let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
         Ok(self.node.engine().gates().configure_qos(self.id, commands, bytes).await?)
+    }
+
+    /// Makes writes fail in a full pool if the volume is thin, and wait otherwise (SNAPSHOTS F10).
+    pub(crate) async fn apply_provisioning(&self) -> Result<(), AgentError> {
+        let id = self.id;
+        let is_thin = self.record.spec.is_thin;
+        let applied = self.node.engine().on_all_cores(move |core| async move {
+            if let Some(gate) = core.gate(id) {
+                gate.set_thin(is_thin);
+            }
+        });
+        applied.await?;
+        Ok(())
     }
 
     /// Applies the volume's resync rate limit, which all cores share.

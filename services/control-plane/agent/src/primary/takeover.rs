@@ -222,6 +222,7 @@ impl<E: Environment> Takeover<E> {
         }
         self.resume_writes(primary, slot).await?;
         primary.apply_io_limits().await?;
+        primary.apply_provisioning().await?;
         let route = primary.route().clone();
         let admitted = self
             .node

@@ -475,7 +475,8 @@ impl<'a> VolumeCheck<'a> {
             let remedy = match read_only.first() {
                 None if !full.is_empty() => "resolve PoolFull for these pools".to_owned(),
                 Some(id) => format!("resolve DeviceFailing for the device: {}", read_only_remedy(*id)),
-                None => "check the free space and the devices of these pools, and their links to the primary"
+                None => "if these pools or the storage behind their devices are full, add space or delete snapshots or \
+                         volumes; otherwise check their devices, and their links to the primary"
                     .to_owned(),
             };
             let summary = format!("requests for data in {names} do not succeed: {error}");

@@ -29,7 +29,7 @@ fn adjective(kind: Kind) -> Option<&'static str> {
         Kind::VolumeStatusUnknown => "in an unknown state",
         Kind::VolumeStalled => "stalled",
         Kind::HostPathMissing => "unreachable for a host",
-        Kind::VolumeIoErrors => "failing requests",
+        Kind::VolumeIoErrors => "not completing requests",
         Kind::VolumeDataLost => "missing data",
         Kind::VolumeDegraded => "degraded",
         Kind::VolumeResyncing => "resyncing",

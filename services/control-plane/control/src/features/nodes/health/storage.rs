@@ -147,7 +147,7 @@ fn unreserved_shortage(view: ClusterView<'_>, id: PoolId) -> Option<(Kind, Strin
         cause += &format!(", and volume {name} has taken the most, {}", Size(shortage.largest.bytes));
     }
     if shortage.is_full {
-        cause += "; writes to thin volumes and overwrites after a snapshot fail without it";
+        cause += "; without it, writes to thin volumes fail, and overwrites after a snapshot wait";
         return Some((Kind::PoolFull, cause));
     }
     cause += "; policies take no additional snapshots";

@@ -14,7 +14,7 @@ impl Segment {
     }
 }
 
-/// The writes of a volume that cannot fail for lack of space. All others use unreserved space (CONTROL C33).
+/// The writes of a volume that always find space. All others use unreserved space (CONTROL C33).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Guarantee {
     AllWrites,
