@@ -351,6 +351,12 @@ bugs! {
     FreeAncestorBeforeClone = "F7",
     /// A snapshot is taken although the state backup does not record it.
     SnapshotWithoutBackup = "F8",
+    /// The snapshots in an outdated backup of the node state are recovered.
+    TrustOutdatedSnapshots = "F8",
+    /// A catalog's blocks are first written when a backup needs them.
+    AllocateCatalogLate = "F11",
+    /// Requests can grow a node's metadata without a limit.
+    IgnoreMetadataLimit = "C90",
     /// The agent does not resync out-of-sync replicas.
     AgentSkipsResync = "R5",
     /// The agent removes an export along with its last replica, although a host is connected.

@@ -59,6 +59,7 @@ pub struct Engine<P: Platform> {
 impl<P: Platform> Engine<P> {
     /// Loads the node state, attaches the devices and starts the background tasks. Unusable devices are logged and
     /// skipped. `on_rollback` is called if `store` is older than its backup on the devices, before that is restored.
+    /// If a restored backup is outdated, `amend_outdated` gets each volume record, which is opaque to the engine.
     ///
     /// # Errors
     /// Fails if the state cannot be loaded or restored.
@@ -67,8 +68,9 @@ impl<P: Platform> Engine<P> {
         store: impl KeyValueStore,
         settings: EngineSettings,
         on_rollback: impl FnOnce() -> io::Result<()>,
+        amend_outdated: fn(&mut crate::state::VolumeRecord),
     ) -> Result<Rc<Self>, EngineError> {
-        let initial = load_state(&platform, &store, &settings, on_rollback).await?;
+        let initial = load_state(&platform, &store, &settings, on_rollback, amend_outdated).await?;
         let node = initial.node;
         let (metadata, writer) = MetadataStore::new(store, initial);
         platform.spawn(writer);

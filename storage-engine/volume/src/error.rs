@@ -176,7 +176,8 @@ pub enum RecoverError {
     #[error(
         "no node state found, and the backup on the devices of node {0} is outdated, because the state had outgrown \
          them. Restore the state directory, or start once with --accept-missing-devices; unless the control plane or \
-         another node has newer records, volumes and snapshots may then return old or wrong data"
+         another node has newer records, that deletes all snapshots, omits newer volumes, and can bring back deleted \
+         volumes with wrong data"
     )]
     Outdated(NodeId),
     /// A device that the operator named cannot be opened.

@@ -73,6 +73,7 @@ pub use history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use history::transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX};
 pub use node::report::{DeviceCounters, device_warnings};
 pub use node::roster::StoredCluster;
+pub use node::volume_records::amend_outdated_record;
 pub use reservation_client::{ReservationClient, ReservationServer};
 pub use state::slow_pools::LatencyLimits;
 pub use volume_statuses::VolumeSelection;

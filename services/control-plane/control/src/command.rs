@@ -95,9 +95,10 @@ impl Command {
             Self::Batch { commands } => {
                 commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
             }
-            Self::Host(HostCommand::PinHolder(_)) => FeatureLevel::V0_7,
-            Self::Integrity(IntegrityCommand::ReportRestoredNode { .. }) => FeatureLevel::V0_7,
-            Self::Recovery(RecoveryCommand::ReportLedger { .. }) => FeatureLevel::V0_7,
+            Self::Host(HostCommand::PinHolder(_))
+            | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })
+            | Self::Node(NodeCommand::SetMetadataCapacity { .. })
+            | Self::Recovery(RecoveryCommand::ReportLedger { .. }) => FeatureLevel::V0_7,
             _ => FeatureLevel::OLDEST,
         }
     }

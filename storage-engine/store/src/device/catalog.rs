@@ -2,10 +2,10 @@
 
 use std::cell::Cell;
 
-use ashlar_io::{DiskError, World};
+use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
-use super::block_io::BlockIo;
-use crate::format::catalog::CatalogTooLarge;
+use super::block_io::{BlockIo, chunks};
+use crate::format::catalog::{CatalogTooLarge, capacity_bytes};
 use crate::format::layout::COPIES;
 use crate::format::{BadBlock, CatalogHeader, CatalogImage, Layout, Slot, Superblock};
 use crate::lane::copies::{self, Copies, CopyWriter};
@@ -154,6 +154,39 @@ pub async fn extend_catalog<W: World>(
     }
     let writer = CopyWriter::only(is_usable).ok_or(CatalogError::Replaced(older.generation))?;
     write_image(&blocks, layout, &writer, &image).await
+}
+
+/// Writes the unused blocks of all copies once, so that a thin disk has allocated them by the time that it is full
+/// (SNAPSHOTS F11). The catalog is unchanged, and nothing else may write it meanwhile.
+///
+/// # Errors
+/// Fails on an I/O error. The next call then starts over with that copy.
+pub async fn allocate_catalog<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    superblock: &Superblock,
+) -> Result<(), DiskError> {
+    let blocks = BlockIo::new(world, disk);
+    let layout = &superblock.layout;
+    // A thin disk need not allocate zeroes. The ID tells this from the leftovers of an earlier format.
+    let id = superblock.device.0.as_bytes();
+    let filler = id.repeat(BLOCK_BYTES / id.len());
+    for slot in Slot::BOTH {
+        let area = layout.catalog(slot);
+        let body_blocks = capacity_bytes(area) / BLOCK_BYTES as u64;
+        for address in layout.copies(area.first) {
+            let last = blocks.read_metadata(address + body_blocks, 1).await?;
+            if last.is_ok_and(|last| last == filler) {
+                continue;
+            }
+            let header = read_header(&blocks, superblock, slot, address).await?;
+            let used = header.map_or(0, |header| header.body_blocks());
+            for (first, count) in chunks::<W>(address + 1 + used, body_blocks - used) {
+                blocks.write(first, &filler.repeat(count)).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn write_image<W: World>(

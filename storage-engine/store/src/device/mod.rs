@@ -24,7 +24,9 @@ pub mod open;
 pub mod salvage;
 pub mod signature;
 
-pub use catalog::{Catalog, CatalogError, WrittenCatalog, extend_catalog, read_catalog, write_catalog};
+pub use catalog::{
+    Catalog, CatalogError, WrittenCatalog, allocate_catalog, extend_catalog, read_catalog, write_catalog,
+};
 pub use check::{CheckReport, Component, Depth, Finding, Severity, check};
 pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, grow, is_copy_unwritable, restore};

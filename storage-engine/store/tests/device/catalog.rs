@@ -1,6 +1,6 @@
 //! Tests that catalog updates are atomic.
 
-use ashlar_store::device::{CatalogError, extend_catalog, read_catalog, write_catalog};
+use ashlar_store::device::{CatalogError, allocate_catalog, extend_catalog, read_catalog, write_catalog};
 use ashlar_store::format::Slot;
 
 use crate::device::disk::{Survivors, TestDisk, run, world};
@@ -8,6 +8,18 @@ use crate::device::format::formatted;
 
 fn bytes(length: usize, first: u8) -> Vec<u8> {
     (0..length).map(|index| (index as u8).wrapping_mul(31).wrapping_add(first)).collect()
+}
+
+#[test]
+fn allocation_keeps_a_catalog_of_any_size() {
+    for length in [0, 1, 4096, 4097, usize::MAX] {
+        let (disk, superblock) = formatted();
+        let capacity = (superblock.layout.catalog(Slot::Even).blocks - 2) as usize * 4096;
+        let content = bytes(length.min(capacity), 1);
+        run(write_catalog(&world(), &disk, &superblock, 1, &content)).expect("write catalog");
+        run(allocate_catalog(&world(), &disk, &superblock)).expect("allocate catalog");
+        assert_eq!(run(read_catalog(&world(), &disk, &superblock)).expect("read catalog").bytes, content);
+    }
 }
 
 #[test]

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use ashlar_io::CoreId;
-use ashlar_store::device::{CatalogError, WrittenCatalog, extend_catalog, read_catalog, write_catalog};
+use ashlar_io::{Bug, CoreId};
+use ashlar_store::device::{
+    CatalogError, WrittenCatalog, allocate_catalog, extend_catalog, read_catalog, write_catalog,
+};
 use ashlar_store::format::CatalogHeader;
 
 use crate::data_core::CorePlatform as _;
@@ -32,6 +34,23 @@ pub(super) enum UpdateError {
     Open(#[from] std::io::Error),
     #[error(transparent)]
     Catalog(#[from] CatalogError),
+}
+
+/// Has a thin disk allocate the catalog of a device that is about to be attached. If it cannot, the backups take the
+/// blocks as they need them.
+pub(crate) async fn allocate<P: Platform>(platform: &P, device: &Device<P>) {
+    if device.read_only.is_some() || platform.bug(Bug::AllocateCatalogLate) {
+        return;
+    }
+    let Device { superblock, handle, .. } = device.clone();
+    let allocated = platform.run_on(CoreId::FIRST, move |core| async move {
+        let disk = core.platform.open_disk(&handle)?;
+        let allocated = allocate_catalog(core.world(), &disk, &superblock).await;
+        allocated.map_err(|error| UpdateError::Catalog(error.into()))
+    });
+    if let Ok(Err(error)) = allocated.await {
+        tracing::warn!(device = %device.id(), %error, "failed to allocate the space for the backup of the node state");
+    }
 }
 
 /// Writes to a catalog whose newest generation is `generation`, if that is known. Returns `None` after a timeout.

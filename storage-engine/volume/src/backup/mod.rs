@@ -15,6 +15,7 @@ mod catalog;
 mod restore;
 mod writer;
 
+pub(crate) use catalog::allocate as allocate_catalog;
 pub use restore::DeviceBackup;
 pub(crate) use restore::{load_state, read_device};
 pub use writer::{BackupCoverage, Backups};

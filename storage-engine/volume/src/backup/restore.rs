@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ashlar_io::{CoreId, DeviceId, Instant, NodeId, PoolId};
+use ashlar_io::{Bug, CoreId, DeviceId, Instant, NodeId, PoolId};
 use ashlar_store::device::{open, read_catalog};
 
 use crate::data_core::CorePlatform as _;
@@ -14,7 +14,7 @@ use crate::platform::Platform;
 use crate::settings::{EngineSettings, MissingDevices};
 use crate::state;
 use crate::state::backup_format::{decode, split_mark};
-use crate::state::{KeyValueStore, Presence, State};
+use crate::state::{KeyValueStore, Presence, State, VolumeRecord};
 
 /// A revision increment larger than any revision reached in normal operation.
 const REVISION_JUMP: u64 = 1 << 40;
@@ -35,12 +35,13 @@ pub struct DeviceBackup {
 }
 
 /// Returns the state to start with, which is then durable in `store`. Calls `on_rollback` before it replaces a state
-/// that is older than its backup.
+/// that is older than its backup, and `amend_outdated` for each record of an outdated backup.
 pub(crate) async fn load_state<P: Platform>(
     platform: &P,
     store: &impl KeyValueStore,
     settings: &EngineSettings,
     on_rollback: impl FnOnce() -> io::Result<()>,
+    amend_outdated: fn(&mut VolumeRecord),
 ) -> Result<State, EngineError> {
     // A start at which no device was readable leaves an unused state, which must not prevent a later restore.
     let is_used = |state: &State| {
@@ -53,7 +54,9 @@ pub(crate) async fn load_state<P: Platform>(
                     "ignoring --restore-from, because the node has state; move the state directory aside to restore"
                 );
             }
-            let Some(newer) = find_newer(platform, settings, &current).await else { return Ok(current) };
+            let Some(newer) = find_newer(platform, settings, &current, amend_outdated).await else {
+                return Ok(current);
+            };
             tracing::error!(
                 revision = current.revision,
                 newer = newer.revision,
@@ -63,7 +66,7 @@ pub(crate) async fn load_state<P: Platform>(
             newer
         }
         unused => {
-            let restored = match recover(platform, settings).await {
+            let restored = match recover(platform, settings, amend_outdated).await {
                 // The first start was interrupted right after it claimed a device.
                 Err(RecoverError::NoBackup(node))
                     if unused.as_ref().is_some_and(|state| state.node == node) =>
@@ -127,9 +130,30 @@ pub(crate) async fn read_device<P: Platform>(
 
 /// Returns the newest backup if it is newer than `current`. That happens if the state directory was rolled back or its
 /// disk lost synced writes.
-async fn find_newer<P: Platform>(platform: &P, settings: &EngineSettings, current: &State) -> Option<State> {
+async fn find_newer<P: Platform>(
+    platform: &P,
+    settings: &EngineSettings,
+    current: &State,
+    amend_outdated: fn(&mut VolumeRecord),
+) -> Option<State> {
     let found = read_all(platform, settings, &Vec::from_iter(current.added_devices.keys())).await;
-    newest(&found, current.node).filter(|newest| newest.revision > current.revision).cloned()
+    let mut newer = newest(&found, current.node).filter(|newest| newest.revision > current.revision)?.clone();
+    if is_outdated(&found, &newer) {
+        amend_records(&mut newer, amend_outdated);
+        newer.revision += REVISION_JUMP;
+    }
+    Some(newer)
+}
+
+fn is_outdated(found: &[DeviceBackup], state: &State) -> bool {
+    found.iter().any(|backup| backup.node == state.node && backup.outdated_by > Some(state.revision))
+}
+
+fn amend_records(state: &mut State, amend: fn(&mut VolumeRecord)) {
+    for (id, mut record) in std::mem::take(&mut state.volume_records) {
+        amend(&mut record);
+        state.volume_records.insert(id, record);
+    }
 }
 
 fn newest(found: &[DeviceBackup], node: NodeId) -> Option<&State> {
@@ -162,6 +186,7 @@ fn record_paths(state: &mut State, settings: &EngineSettings, found: &[DeviceBac
 async fn recover<P: Platform>(
     platform: &P,
     settings: &EngineSettings,
+    amend_outdated: fn(&mut VolumeRecord),
 ) -> Result<Option<State>, RecoverError> {
     let named = Vec::from_iter(&settings.restore.devices);
     let mut found = read_all(platform, settings, &named).await;
@@ -194,13 +219,16 @@ async fn recover<P: Platform>(
             missing.push(format!("{id} ({})", device.path.display()));
         }
     }
-    let is_outdated = found.iter().any(|backup| backup.outdated_by > Some(state.revision));
+    let is_outdated = is_outdated(&found, &state);
     match settings.restore.missing_devices {
         _ if missing.is_empty() && !is_outdated => {}
         MissingDevices::Reject if is_outdated => return Err(RecoverError::Outdated(node)),
         MissingDevices::Reject => return Err(RecoverError::Missing(missing)),
         // Make future revisions outrank all marks, and the backup on a missing device, in case that device returns.
         MissingDevices::Accept => state.revision += REVISION_JUMP,
+    }
+    if is_outdated && !platform.bug(Bug::TrustOutdatedSnapshots) {
+        amend_records(&mut state, amend_outdated);
     }
     tracing::warn!(
         revision = state.revision,

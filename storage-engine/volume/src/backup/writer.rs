@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Bug, DeviceId, Instant};
+use ashlar_io::{BLOCK_BYTES, Bug, DeviceId, DiskErrorKind, Instant};
 use ashlar_store::device::{CatalogError, WrittenCatalog};
 use ashlar_store::format::CatalogHeader;
 use ashlar_store::format::catalog::CatalogTooLarge;
@@ -79,6 +79,8 @@ enum LastWrite {
         newer: Option<SlotContents>,
         older: Option<SlotContents>,
     },
+    /// A thin disk had no space for it. It is repeated at once.
+    Refused,
     Failed,
 }
 
@@ -121,6 +123,13 @@ impl<P: Platform> Backups<P> {
             wanted: Notify::new(),
             overflows: RefCell::default(),
         }
+    }
+
+    /// Returns the size of the largest backup that a writable device can store. One device suffices for a restore.
+    pub fn capacity_bytes(&self) -> Option<u64> {
+        let attached = self.devices.attached();
+        let writable = attached.values().filter(|device| device.read_only.is_none());
+        writable.map(|device| capacity(&device.superblock)).max()
     }
 
     /// Checks that the state fits the catalogs of all attached devices.
@@ -183,7 +192,7 @@ impl<P: Platform> Backups<P> {
             let is_outdated = |device: &&Device<P>| match written.get(&device.id()) {
                 _ if device.read_only.is_some() => false,
                 Some(LastWrite::Succeeded { revision, .. }) => *revision != state.revision,
-                Some(LastWrite::Failed) | None => true,
+                Some(LastWrite::Refused | LastWrite::Failed) | None => true,
             };
             let outdated: Vec<_> = self.devices.attached().values().filter(is_outdated).cloned().collect();
 
@@ -236,16 +245,19 @@ impl<P: Platform> Backups<P> {
         let revision = state.revision;
         let now = self.platform.now();
         let was_failing = matches!(last, Some(LastWrite::Failed));
+        let is_retry = matches!(last, Some(LastWrite::Refused | LastWrite::Failed));
         let (newer, older) = match last {
             Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
-            Some(LastWrite::Failed) | None => (None, None),
+            Some(LastWrite::Refused | LastWrite::Failed) | None => (None, None),
         };
         let (update, rewritten) = if let Some(older) = older
             && let Some(extension) = older.extension(state, capacity, now)
         {
             (extension, older.rewritten)
         } else {
-            let backup = encode(capacity)?;
+            // A thin disk may have been full before its catalog was allocated. A compressed backup then fits into the
+            // blocks of its predecessors (SNAPSHOTS F11).
+            let backup = encode(if is_retry { 0 } else { capacity })?;
             let bytes = backup.len() as u64;
             let update = if bytes > capacity { Update::Mark(revision) } else { Update::Rewrite(backup) };
             (update, Rewrite { at: now, bytes })
@@ -257,7 +269,7 @@ impl<P: Platform> Backups<P> {
             self.overflows.borrow_mut().remove(&id);
         }
         let generation = newer.as_ref().map(|newer| newer.header.generation);
-        let written = write_update(&self.platform, device, generation, update).await?;
+        let written = write_update(&self.platform, device.clone(), generation, update).await?;
         if let Ok(WrittenCatalog { unwritable: Some(block), .. }) = written {
             self.devices.update(id, |device| device.record_unwritable(block));
         }
@@ -270,6 +282,11 @@ impl<P: Platform> Backups<P> {
                 self.stored.set(revision);
                 let contents = SlotContents { state: Arc::clone(state), header, rewritten };
                 Some(LastWrite::Succeeded { revision, newer: Some(contents), older: newer })
+            }
+            Err(UpdateError::Catalog(CatalogError::Disk(error)))
+                if error.kind == DiskErrorKind::NoSpace && !is_retry =>
+            {
+                Box::pin(self.back_up(device, Some(LastWrite::Refused), state, encode)).await
             }
             Err(error) => {
                 if !was_failing {

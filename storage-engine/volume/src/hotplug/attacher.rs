@@ -9,6 +9,7 @@ use ashlar_store::format::Root;
 use futures_util::future::join_all;
 
 use super::recovery::Recovery;
+use crate::backup::allocate_catalog;
 use crate::devices::{ClaimRules, Device, Devices, InterruptedReplica, Pools};
 use crate::error::EngineError;
 use crate::ids::{LaneId, LaneIndex};
@@ -163,6 +164,7 @@ impl<P: Platform> Attacher<P> {
                 }
             }
         }
+        join_all(devices.iter().map(|device| allocate_catalog(&self.platform, device))).await;
         let opened = self.lanes.open(&devices).await;
         for (device, opened) in devices.into_iter().zip(opened) {
             let id = device.id();

@@ -92,9 +92,18 @@ impl Cluster {
             rows: Rc::clone(&machine.metadata),
             disk: Rc::clone(&machine.state_disk),
         };
-        let settings = self.settings.engine(machine.pools.borrow().clone());
-        let engine =
-            Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
+        let mut settings = self.settings.engine(machine.pools.borrow().clone());
+        if machine.accepts_outdated_backup.get() {
+            settings.restore.missing_devices = ashlar_volume::MissingDevices::Accept;
+        }
+        let on_rollback = || panic!("metadata was rolled back");
+        let engine = Engine::start(
+            process.platform.clone(),
+            store,
+            settings,
+            on_rollback,
+            ashlar_agent::amend_outdated_record,
+        );
         let agent = match engine.await {
             Err(EngineError::Recover(RecoverError::Outdated(_))) => {
                 machine.has_refused_restore.set(true);

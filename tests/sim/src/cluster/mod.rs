@@ -68,6 +68,8 @@ pub(crate) struct Machine {
     pub(crate) is_retired: Cell<bool>,
     /// Set once a process has failed to start because the state backups on the drives were outdated.
     pub(crate) has_refused_restore: Cell<bool>,
+    /// Whether the operator lets it start from such backups.
+    pub(crate) accepts_outdated_backup: Cell<bool>,
     pub(crate) identity: Cell<Option<Identity>>,
     pub(crate) state_disk: Rc<Cell<StateDisk>>,
     /// Set while the process gets only a small share of a CPU.
@@ -315,6 +317,7 @@ impl Cluster {
             drives: Drives::default(),
             inserted_drives: Cell::new(0),
             has_refused_restore: Cell::default(),
+            accepts_outdated_backup: Cell::default(),
             is_retired: Cell::new(false),
             identity: Cell::new(None),
             pools: RefCell::default(),

@@ -151,7 +151,13 @@ impl Backups {
         if state.revision >= newest.revision {
             *newest = state;
         }
-        if mark.is_some() { Err("the backup of the node's state is outdated") } else { Ok(()) }
+        if mark.is_some() {
+            Err(
+                "the backup of the node's state is outdated, so a snapshot that was deleted since has wrong contents",
+            )
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the newest record of each volume.

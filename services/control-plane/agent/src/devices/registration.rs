@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::FeatureLevel;
 use ashlar_control::ids::PoolId;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::state::State;
@@ -185,6 +186,13 @@ impl<E: Environment> Registration<E> {
                 addresses,
                 topology,
             }));
+        }
+        let known_capacity = state.nodes.get(&node).and_then(|known| known.metadata_capacity_bytes);
+        if state.feature_level >= FeatureLevel::V0_7
+            && let Some(bytes) = self.node.engine().backups().capacity_bytes()
+            && known_capacity != Some(bytes)
+        {
+            commands.push(Command::Node(NodeCommand::SetMetadataCapacity { node, bytes }));
         }
         commands.extend(self.plan_storage(state)?);
         Ok(commands)

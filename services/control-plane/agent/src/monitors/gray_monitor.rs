@@ -316,6 +316,7 @@ mod tests {
             impairment: None,
             stability: Default::default(),
             controller_slot: 0,
+            metadata_capacity_bytes: None,
         };
         state.nodes.insert(NodeId(id), peer);
         let session = SessionActivity { stalls: STALLS_MIN, ..SessionActivity::default() };

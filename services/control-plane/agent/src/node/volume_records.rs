@@ -53,6 +53,16 @@ fn is_newer(local: &NodeState, id: VolumeId, new: &VolumeRecord) -> bool {
     local.volume_records.get(&id).is_none_or(|old| old.as_of < new.as_of && old.spec != new.spec)
 }
 
+/// Makes a record from an outdated backup of the node state safe to recover from (SNAPSHOTS F8).
+pub fn amend_outdated_record(record: &mut VolumeRecord) {
+    // A record that cannot be decoded is not reported either.
+    let Ok(mut volume) = serde_json::from_str::<Volume>(&record.spec) else { return };
+    recovery::distrust_history(&mut volume);
+    record.spec = serde_json::to_string(&volume).expect("a decoded record can be encoded").into();
+    // Another node's record of the same age wins, and the control plane's replaces this one.
+    record.as_of.1 = record.as_of.1.saturating_sub(1);
+}
+
 fn report(local: &NodeState, id: VolumeId) -> Result<VolumeReport, AgentError> {
     let decode = |&VolumeRecord { as_of: (incarnation, revision), ref spec }| {
         let as_of = Revision { incarnation, revision: StateRevision(revision) };

@@ -83,7 +83,9 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
 /// Executes a command, and undoes it if a project then exceeds a limit.
 fn execute_within_limits(before: &State, state: &mut State, command: &Command) -> Result<Outcome, Rejection> {
     let outcome = execute(state, command)?;
-    if let Err(rejection) = projects::check_limits(before, state, command) {
+    let checked = projects::check_limits(before, state, command)
+        .and_then(|()| projects::check_metadata(before, state, command));
+    if let Err(rejection) = checked {
         // Only the time and the request cache outlast a rejection.
         *state =
             State { now_ms: state.now_ms, requests: std::mem::take(&mut state.requests), ..before.clone() };

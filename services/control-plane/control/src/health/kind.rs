@@ -87,9 +87,9 @@ kinds! {
     VolumeStalled: Critical,
     /// A host is connected to a volume, but has no working path to its primary, so its I/O is stalled.
     HostPathMissing: Critical,
-    /// In the last 15 s, a request failed because a pool is full or the last in-sync replica returned an error, or a
-    /// write waited for a read-only device, or 5 s for space or for its segment to be created. Or the last in-sync
-    /// replica is on a missing device.
+    /// In the last 15 s, a request failed or waited because a pool is full, or the last in-sync replica returned an
+    /// error, or a write waited for a read-only device, or 5 s for space or for its segment to be created. Or the last
+    /// in-sync replica is on a missing device.
     VolumeIoErrors: Critical,
     /// Blocks of a volume, of its snapshots or of those that it inherits from have no valid data on any in-sync
     /// replica. Clears when they are repaired, overwritten or accepted.
@@ -162,8 +162,8 @@ kinds! {
     /// Less than 10% of a pool or of its unreserved space is free, or too little for the next snapshot of a volume.
     /// While unreserved space is low, policies take no additional snapshots.
     PoolNearFull: Warning,
-    /// Less than 3% of a pool's unreserved space is free, so writes to thin volumes and overwrites after a snapshot are
-    /// about to fail. Or the pool is almost full, and has shrunk below its reservations.
+    /// Less than 3% of a pool's unreserved space is free, so writes to thin volumes are about to fail, and overwrites
+    /// after a snapshot to wait. Or the pool is almost full, and has shrunk below its reservations.
     PoolFull: Critical,
     /// The snapshot index on a node needs at least 80% of its memory limit.
     SnapshotIndexLarge: Warning,
@@ -172,7 +172,7 @@ kinds! {
     /// A project uses at least 90% of its quota.
     ProjectQuotaLow: Warning,
     /// A project has at least 90% of the volumes, snapshots, hosts, CSI node registrations or other objects that it may
-    /// have.
+    /// have, or of its share of a node's metadata.
     ProjectLimitNear: Warning,
     /// A backup cannot be started or uploaded, or has failed. Or deleted ones cannot be removed.
     BackupFailing: Warning,

@@ -12,7 +12,7 @@ use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
 use crate::backups::BACKUP_PREFIX;
-use crate::ids::{ReplicaId, SeriesId, SnapshotId, VolumeId};
+use crate::ids::{PoolId, ReplicaId, SeriesId, SnapshotId, VolumeId};
 use crate::projects::ProjectUsage;
 use crate::snapshots::Snapshot;
 use crate::volumes::Volume;
@@ -21,6 +21,9 @@ type Volumes = OrdMap<VolumeId, Volume>;
 
 /// The usage of each project that has any.
 type Usages = OrdMap<String, ProjectUsage>;
+
+/// The estimated bytes of the records that each project has in each pool.
+type MetadataSizes = OrdMap<(PoolId, String), u64>;
 
 /// What a snapshot is looked up by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,6 +148,28 @@ impl<'a> Change<'a> {
         differences
     }
 
+    fn update_metadata_sizes(&self, sizes: &mut MetadataSizes) {
+        let charge = |volume: &'a Volume| (volume.project(), volume.pools(), volume.metadata_bytes());
+        let old = self.old.map(charge);
+        let new = self.new.map(charge);
+        if old == new {
+            return;
+        }
+        if let Some((project, pools, bytes)) = new {
+            for pool in pools {
+                *sizes.entry((pool, project.to_owned())).or_default() += bytes;
+            }
+        }
+        if let Some((project, pools, bytes)) = old {
+            for key in pools.into_iter().map(|pool| (pool, project.to_owned())) {
+                match sizes[&key] - bytes {
+                    0 => sizes.remove(&key),
+                    left => sizes.insert(key, left),
+                };
+            }
+        }
+    }
+
     /// The arithmetic wraps, so that a subtraction always undoes an addition.
     fn update_usages(&self, usages: &mut Usages) {
         let old = self.old.map(|volume| (volume.project(), volume.usage()));
@@ -187,6 +212,7 @@ pub struct VolumeIndex {
     /// The number of keys with each hash in each volume.
     counts: OrdMap<(u32, VolumeId), i32>,
     usages: Usages,
+    metadata_sizes: MetadataSizes,
     /// The number of volumes in each project that has any. Unlike `usages`, it includes those that use nothing.
     project_sizes: OrdMap<String, i64>,
 }
@@ -203,9 +229,10 @@ impl Eq for VolumeIndex {}
 impl VolumeIndex {
     /// Catches up with the `current` volumes.
     pub(super) fn update(&mut self, current: &Volumes) {
-        let Self { volumes, counts, usages, project_sizes } = self;
+        let Self { volumes, counts, usages, metadata_sizes, project_sizes } = self;
         for change in changes(volumes, current) {
             change.update_usages(usages);
+            change.update_metadata_sizes(metadata_sizes);
             for (project, difference) in change.project_differences() {
                 let size = project_sizes.get(project).copied().unwrap_or(0) + difference;
                 if size == 0 {
@@ -271,6 +298,15 @@ impl VolumeIndex {
         usages.into_iter().collect()
     }
 
+    /// Returns the sums of [`Volume::metadata_bytes`] of the `current` volumes, by pool and project.
+    pub(crate) fn metadata_by_pool(&self, current: &Volumes) -> MetadataSizes {
+        let mut sizes = self.metadata_sizes.clone();
+        for change in changes(&self.volumes, current) {
+            change.update_metadata_sizes(&mut sizes);
+        }
+        sizes
+    }
+
     /// Returns whether the index has what a new one for the `current` volumes would.
     pub(super) fn is_accurate(&self, current: &Volumes) -> bool {
         let mut updated = self.clone();
@@ -279,6 +315,7 @@ impl VolumeIndex {
         rebuilt.update(current);
         updated.counts == rebuilt.counts
             && updated.usages == rebuilt.usages
+            && updated.metadata_sizes == rebuilt.metadata_sizes
             && updated.project_sizes == rebuilt.project_sizes
     }
 }

@@ -195,7 +195,7 @@ async fn start_engine(
     };
     let on_rollback =
         || ashlar_control_server::mark_rolled_back(&config.state_directory.join(CONTROL_DIRECTORY));
-    Ok(Engine::start(platform, database, settings, on_rollback).await?)
+    Ok(Engine::start(platform, database, settings, on_rollback, ashlar_agent::amend_outdated_record).await?)
 }
 
 fn check_preallocation(config: &Config) -> Result<(), ClusterError> {

@@ -51,6 +51,8 @@ pub enum NodeCommand {
     },
     /// Removes a node that no longer holds needed data.
     Remove { node: NodeId },
+    /// Records how much metadata a node's devices can store a copy of (CONTROL C90).
+    SetMetadataCapacity { node: NodeId, bytes: u64 },
     /// Creates or updates a pool.
     SetPool {
         pool: PoolId,
@@ -127,6 +129,7 @@ impl NodeCommand {
             | Self::SetDown { .. }
             | Self::Rebuild { .. }
             | Self::AnnounceShutdown { .. }
+            | Self::SetMetadataCapacity { .. }
             | Self::SetPool { .. }
             | Self::ReportCache { .. }
             | Self::SetDevice { .. }

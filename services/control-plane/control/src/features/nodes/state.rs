@@ -74,6 +74,9 @@ pub struct Node {
     pub stability: Stability,
     /// Index of the node's controller ID range. Unique in the cluster, and reused only after the node is removed.
     pub controller_slot: u16,
+    /// The most metadata of which one of its devices can store a copy, once the node has reported it (CONTROL C90).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_capacity_bytes: Option<u64>,
 }
 
 impl Node {

@@ -15,6 +15,7 @@ use std::fmt;
 
 use crate::ids::{NodeId, PoolId};
 use crate::nodes::{Node, Pool, SchedulingState};
+use crate::projects::{self, NodeMetadata};
 use crate::size::Size;
 use crate::snapshots::{self, DeviceLimits, FamilySize};
 use crate::state::State;
@@ -68,6 +69,8 @@ pub enum Reason {
     Probation,
     /// A device is missing or being drained.
     LosingDevice,
+    /// The node's metadata takes most of the space that its devices have for a copy (CONTROL C90).
+    MetadataFull,
     /// The pool has a replica of the segment that is being replaced.
     HasLeavingReplica,
     VolatileCache,
@@ -236,6 +239,7 @@ struct Survey<'a> {
     planned_drains: &'a BTreeSet<NodeId>,
     slow_pools: BTreeSet<PoolId>,
     pools_losing_devices: BTreeSet<PoolId>,
+    metadata: BTreeMap<NodeId, NodeMetadata>,
 }
 
 impl Survey<'_> {
@@ -259,6 +263,7 @@ impl Survey<'_> {
         let is_impaired = !is_slow && gray_failure::is_impaired(state, pool.node);
         let is_on_probation = node.stability.faults.is_on_probation();
         let is_losing_device = self.pools_losing_devices.contains(&id);
+        let is_crowded = self.metadata.get(&pool.node).is_some_and(NodeMetadata::is_crowded);
         #[rustfmt::skip]
         let rules = [
             //                                         New              Re-     Future   Optional
@@ -272,6 +277,7 @@ impl Survey<'_> {
             (Reason::Impaired,     is_impaired,       [Avoid,   Allow,  Avoid,  Avoid,   Refuse]),
             (Reason::Probation,    is_on_probation,   [Allow,   Allow,  Avoid,  Allow,   Refuse]),
             (Reason::LosingDevice, is_losing_device,  [Allow,   Allow,  Allow,  Allow,   Refuse]),
+            (Reason::MetadataFull, is_crowded,        [Avoid,   Avoid,  Avoid,  Allow,   Refuse]),
         ];
         let mut drawbacks = Drawbacks::NONE;
         for (reason, _, effects) in rules.into_iter().filter(|(_, applies, _)| *applies) {
@@ -315,6 +321,7 @@ impl<'a> Eligibility<'a> {
             planned_drains,
             slow_pools: gray_failure::slow_pools(state),
             pools_losing_devices: leaving.map(|device| device.pool).collect(),
+            metadata: projects::node_metadata(state),
         };
         let mut locations = Vec::with_capacity(state.pools.len());
         for (&id, pool) in &state.pools {
@@ -487,6 +494,7 @@ impl<'a> Eligibility<'a> {
             Reason::Impaired => of_node("is impaired or unstable"),
             Reason::Probation => of_node("is on probation after a fault"),
             Reason::LosingDevice => of_pool("has a device that is missing or being drained"),
+            Reason::MetadataFull => of_node("has little room for more metadata"),
             Reason::HasLeavingReplica => of_pool("has a replica that is being replaced"),
             Reason::VolatileCache => of_pool("has a volatile write cache"),
             Reason::DevicesTooSmall => {

@@ -1,5 +1,6 @@
-//! Projects that are close to their quota, or to their share of a table (CONTROL C66, C67).
+//! Projects that are close to their quota, or to their share of a table or of metadata (CONTROL C66, C67, C90).
 
+use super::metadata::{METADATA_REMEDY, node_metadata};
 use super::{Share, SharedTable, queries, shares};
 use crate::ClusterView;
 use crate::health::{Condition, Kind, Object};
@@ -16,6 +17,7 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
     let usages = queries::usage_by_project(state);
     let tables = SharedTable::ALL.map(|table| (table, shares::table_shares(state, table)));
+    let metadata = node_metadata(state);
     for (name, project) in queries::all_projects(state) {
         let used_bytes = usages.get(name).map_or(0, |usage| usage.bytes);
         if let Some(quota_bytes) = project.quota_bytes
@@ -30,8 +32,17 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
         let mut shares = tables.iter().map(|(table, shares)| (*table, shares.of(name)));
+        let mut on_nodes = metadata.iter().map(|(node, metadata)| (*node, metadata.share(name)));
         if let Some((table, share)) = shares.find(|(_, share)| is_near(share.used, share.limit)) {
             found.push(limit_near(name, table, share));
+        } else if let Some((node, share)) = on_nodes.find(|(_, share)| is_near(share.used, share.limit)) {
+            let cause = format!(
+                "it has {} of metadata on node {}, and may have {}; beyond that, policies take no additional snapshots",
+                Size(share.used),
+                state.node_name(node),
+                Size(share.limit)
+            );
+            found.push(Kind::ProjectLimitNear.on(Object::Project(name.to_owned()), cause, METADATA_REMEDY));
         }
     }
 }

@@ -4,6 +4,7 @@ mod apply;
 mod backup_file;
 mod command;
 mod ledger;
+mod outdated;
 mod queries;
 mod state;
 
@@ -13,6 +14,7 @@ pub use backup_file::{Backup, BackupError};
 pub use command::{RecoveryCommand, VolumeReport};
 pub(crate) use ledger::is_suspended;
 pub use ledger::{KnownLedger, Ledger, awaits_ledger};
+pub use outdated::distrust_history;
 pub(crate) use queries::awaited_nodes;
 pub use queries::{
     awaits_report, may_be_stale, pending_nodes, pending_nodes_for, reset_for_recovery, unreported_nodes,

@@ -43,6 +43,7 @@ pub(super) fn register(
     let is_stopping = before.is_some_and(|node| node.is_stopping && node.instance == instance);
     let impairment = before.and_then(|node| node.impairment);
     let stability = before.map(|node| node.stability).unwrap_or_default();
+    let metadata_capacity_bytes = before.and_then(|node| node.metadata_capacity_bytes);
     let shutdown =
         if before.is_some_and(|node| node.is_stopping) { Shutdown::Announced } else { Shutdown::Unannounced };
     // A restored control plane does not know the previous process.
@@ -72,6 +73,7 @@ pub(super) fn register(
             impairment,
             stability,
             controller_slot,
+            metadata_capacity_bytes,
         },
     );
     if let Some(change) = change {
@@ -88,6 +90,12 @@ pub(super) fn register(
 
 fn free_controller_slot(state: &State) -> Option<u16> {
     (0..NODES_MAX).find(|slot| state.nodes.values().all(|node| node.controller_slot != *slot))
+}
+
+pub(super) fn set_metadata_capacity(state: &mut State, id: NodeId, bytes: u64) -> Result<(), Rejection> {
+    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    node.metadata_capacity_bytes = Some(bytes);
+    Ok(())
 }
 
 pub(super) fn set_pool(

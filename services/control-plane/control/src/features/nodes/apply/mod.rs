@@ -25,6 +25,9 @@ pub(crate) fn apply(state: &mut State, command: &NodeCommand) -> Result<(), Reje
             lifecycle::announce_shutdown(state, *node, *instance)
         }
         NodeCommand::Remove { node } => lifecycle::remove(state, *node),
+        NodeCommand::SetMetadataCapacity { node, bytes } => {
+            lifecycle::set_metadata_capacity(state, *node, *bytes)
+        }
         NodeCommand::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
             lifecycle::set_pool(state, *pool, *node, name, class, *capacity_bytes, *is_volatile)
         }

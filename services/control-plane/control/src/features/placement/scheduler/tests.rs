@@ -44,6 +44,7 @@ fn cluster(nodes: &[(&str, u64)]) -> State {
                 impairment: None,
                 stability: Default::default(),
                 controller_slot: 0,
+                metadata_capacity_bytes: None,
             },
         );
         let pool = Pool {

@@ -148,7 +148,7 @@ impl<'a> Pass<'a> {
             return if group.members.len() > 1 { Err(obstacle) } else { Ok(()) };
         }
         if is_skipped(self.view, group) {
-            // The pool's condition explains that. The run stays due, and takes place once there is room.
+            // A condition of the pool or the project explains that. The run stays due until there is room.
             return Ok(());
         }
         if let Some((removed, cause)) = group.first().volume.history.last_removal
@@ -256,7 +256,8 @@ fn is_skipped(view: ClusterView<'_>, group: &Group<'_>) -> bool {
                 snapshot.policy.as_ref() == Some(&policy.name) && !snapshot.name.starts_with(BACKUP_PREFIX)
             });
             (own.count() as u64) < policy.retention.total()
-                && !snapshots::short_pools(view, member.volume).is_empty()
+                && (!snapshots::short_pools(view, member.volume).is_empty()
+                    || crate::projects::is_metadata_full(view.state, member.volume))
         })
 }
 

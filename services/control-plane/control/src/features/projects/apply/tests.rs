@@ -8,10 +8,13 @@ use super::*;
 use crate::backups::{PendingBackup, Series, SeriesKey, VolumeBackup};
 use crate::cluster::ControlMember;
 use crate::credentials::{Credential, CredentialCommand, CredentialRole, Secret};
-use crate::fixture::{SEGMENT_BYTES, apply_ok, cluster, id, new_volume, nodes, start, view};
+use crate::fixture::{
+    SEGMENT_BYTES, apply_ok, cluster, id, minutely_policy, new_volume, nodes, set_own_policy, start, view,
+};
 use crate::health::Kind;
 use crate::hosts::{self, GrantHost, HostChange, HostCommand, KeySet, KeyType, Keys};
 use crate::ids::{DiskId, IdGenerator, Instance, MemberId, NodeId, SeriesId, SnapshotId};
+use crate::nodes::NodeCommand;
 use crate::operator::{self, Request};
 use crate::projects::{ProjectCommand, health, queries};
 use crate::recovery::{self, Adoption, RecoveryCommand, Revision, VolumeRecord, VolumeReport};
@@ -362,6 +365,82 @@ fn share_of_grants_blocks_only_new_grants_of_that_project() {
     assert_over_limit(submit(grant(2, NQN)));
     submit(grant(3, NQN)).expect("grant in another project");
     submit(rename(2, "a/other")).expect("rename without a new grant");
+}
+
+fn set_metadata_capacity(state: &mut State, node: u128, bytes: u64) {
+    apply_ok(state, Command::Node(NodeCommand::SetMetadataCapacity { node: NodeId(id(node)), bytes }));
+}
+
+/// Grants a volume to hosts until that is refused, and returns their number.
+fn fill_metadata(state: &mut State, number: u128) -> usize {
+    (0..1000)
+        .take_while(|host| submit(state, grant(number, &format!("{NQN}{number}-{host:03}"))).is_ok())
+        .count()
+}
+
+#[test]
+fn each_project_gets_half_of_the_metadata_that_the_others_leave() {
+    let mut state = tenants(2);
+    for command in [rename(1, "a/v1"), rename(2, "b/v2")] {
+        apply_ok(&mut state, command);
+    }
+    set_metadata_capacity(&mut state, 1, 16_000);
+    let hosts = [1, 2].map(|number| fill_metadata(&mut state, number));
+    assert!((45..53).contains(&hosts[0]) && (20..27).contains(&hosts[1]), "{hosts:?}");
+    let mut found = Vec::new();
+    health::check_health(view(&state, &BTreeSet::new()), &mut found);
+    assert_eq!(Vec::from_iter(found.iter().map(|condition| condition.kind)), [Kind::ProjectLimitNear; 2]);
+
+    let mut alone = cluster(1);
+    set_metadata_capacity(&mut alone, 1, 16_000);
+    assert!(fill_metadata(&mut alone, 1) > 2 * hosts[0], "a single project may use everything");
+}
+
+#[test]
+fn node_beyond_its_metadata_limit_refuses_only_growth() {
+    let mut state = tenants(2);
+    for command in [rename(1, "a/v1"), rename(2, "a/v2")] {
+        apply_ok(&mut state, command);
+    }
+    promote(&mut state);
+    set_metadata_capacity(&mut state, 1, 100);
+    set_metadata_capacity(&mut state, 2, 100);
+    let grow = VolumePatch { bytes: Some(2 * SEGMENT_BYTES), ..VolumePatch::default() };
+    let labels =
+        SpecPatch { labels: Some([("k".to_owned(), "v".to_owned())].into()), ..SpecPatch::default() };
+    for command in [
+        create_volume(&state, "a/new"),
+        plan(&state, &Request::UpdateVolume { volume: volume(1), patch: grow }),
+        Command::update_volume(volume(1), labels),
+        snapshot(1, "manual"),
+        set_own_policy(volume(1), minutely_policy("often", None)),
+        rename(2, "b/v2"),
+    ] {
+        assert_over_limit(submit(&mut state, command));
+    }
+    let scheduled = SnapshotCommand::Create {
+        snapshot: SnapshotId(id(3)),
+        name: "hourly-1".to_owned(),
+        volumes: [volume(1)].into(),
+        policy: Some("hourly".to_owned()),
+    };
+    for command in
+        [grant(1, NQN), snapshot(2, "backup:1"), Command::Snapshot(scheduled), rename(2, "a/x"), trash(2)]
+    {
+        submit(&mut state.clone(), command).expect("request needs no room");
+    }
+}
+
+#[test]
+fn new_volumes_avoid_a_node_whose_metadata_is_full() {
+    for node in 1..=2 {
+        let mut state = cluster(1);
+        set_metadata_capacity(&mut state, node, 100);
+        for number in 0..3 {
+            let create = create_volume(&state, &format!("new{number}"));
+            submit(&mut state, create).expect("place the volume on the other nodes");
+        }
+    }
 }
 
 #[test]
