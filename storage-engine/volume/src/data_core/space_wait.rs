@@ -11,11 +11,12 @@ use ashlar_io::Instant;
 /// How long a write is held. Shorter than the host's 30 s command timeout.
 const HOLD_MAX: Duration = Duration::from_secs(20);
 
-/// How long a write is held in a full pool, if so many are waiting that other commands may be queued behind them.
-const CROWDED_HOLD_MAX: Duration = Duration::from_secs(1);
+/// If several writes wait in a full pool, other commands may be queued behind them for buffers (NVME N14). Each is then
+/// held this long per waiting write. However few buffers a queue has, its 128 commands thus pass in about 4 s.
+const HOLD_PER_WAITER: Duration = Duration::from_millis(30);
 
-/// The most writes that are not a crowd. They take at most a quarter of a queue's buffers (NVME N14).
-const UNCROWDED_MAX: usize = 8;
+/// The limit of that, since the writes may be those of several queues.
+const SHARED_HOLD_MAX: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
@@ -24,7 +25,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Counts the writes that are waiting for space in one gate.
 #[derive(Default)]
-pub(super) struct SpaceWaiters(Cell<usize>);
+pub(super) struct SpaceWaiters(Cell<u32>);
 
 impl SpaceWaiters {
     pub(super) fn enter(&self, now: Instant) -> SpaceWait<'_> {
@@ -53,9 +54,10 @@ impl SpaceWait<'_> {
     /// Like [`Self::while_freeing`], while only an operator can make room.
     pub(super) fn while_full(&self, now: Instant) -> Option<Duration> {
         let elapsed = self.elapsed(now);
-        let is_crowded = self.waiters.0.get() > UNCROWDED_MAX;
-        if is_crowded {
-            (elapsed < CROWDED_HOLD_MAX).then_some(CROWDED_HOLD_MAX)
+        let waiters = self.waiters.0.get();
+        if waiters > 1 {
+            let hold = (HOLD_PER_WAITER * waiters).min(SHARED_HOLD_MAX);
+            (elapsed < hold).then(|| hold - elapsed)
         } else {
             (elapsed < HOLD_MAX).then(|| elapsed.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX))
         }

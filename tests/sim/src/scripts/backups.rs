@@ -184,6 +184,7 @@ pub(super) async fn grants_cannot_overflow_the_backup(h: &Harness) {
     });
     h.ensure(fits.await, "the admitted grants do not fit (C90)").await;
     verify_recovery(h).await;
+    h.ensure(grant(0).await, "failed to revoke the grants").await;
 }
 
 /// Takes a snapshot, and restarts the secondary, which then does not know that its backup has it. Returns that node.

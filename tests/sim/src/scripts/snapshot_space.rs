@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_agent::{AgentError, ViewSpace};
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
+use ashlar_control::operator::Request;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_control::volumes::SpecPatch;
 use ashlar_io::{BLOCK_BYTES, World as _};
@@ -49,12 +50,17 @@ async fn make_thin(h: &Harness) {
 
 /// Makes the snapshots of the volume thin, and returns a new volume that takes nearly all the rest of its pools.
 async fn leave_one_extent(h: &Harness) -> VolumeId {
-    let thin = h.volume_id();
     make_thin(h).await;
-    let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
     // A snapshot reserves a margin for packs. One more extent is spare, but each shard needs one for its first pack.
     let margin_extents = 1 + u64::from(h.volume().shards);
-    let extents = (capacity - h.volume().bytes) / EXTENT_BYTES - margin_extents - 1;
+    leave_extents(h, margin_extents + 1).await
+}
+
+/// Returns a new volume that takes all of the pools but the selected volume's size and `spare` extents.
+async fn leave_extents(h: &Harness, spare: u64) -> VolumeId {
+    let thin = h.volume_id();
+    let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
+    let extents = (capacity - h.volume().bytes) / EXTENT_BYTES - spare;
     let neighbor = h.create_volume(Setup { extents, shard_extents: extents, ..PAIR }).await;
     h.settle().await;
     h.select(thin);
@@ -161,7 +167,10 @@ pub(super) async fn snapshots_grow_during_a_drain(h: &Harness) {
 /// A write that finds the pool full waits until the snapshot of the last backup has been released (BACKUP B16).
 pub(super) async fn backup_gives_way_to_writes(h: &Harness) {
     h.start_backups().await;
-    let neighbor = leave_one_extent(h).await;
+    // The writes of a reserved volume would wait in any case.
+    let thin = SpecPatch { is_thin: Some(true), has_thick_snapshots: Some(false), ..SpecPatch::default() };
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch: thin.into() }).await;
+    let neighbor = leave_extents(h, 1).await;
     h.overwrite().await;
     h.back_up(h.volume_id()).await;
     h.sleep_ms(3000).await;

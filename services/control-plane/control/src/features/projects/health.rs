@@ -37,10 +37,11 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push(limit_near(name, table, share));
         } else if let Some((node, share)) = on_nodes.find(|(_, share)| is_near(share.used, share.limit)) {
             let cause = format!(
-                "it has {} of metadata on node {}, and may have {}; beyond that, policies take no additional snapshots",
-                Size(share.used),
+                "it has {} KiB of metadata on node {}, and may have {} KiB; beyond that, policies take no additional \
+                 snapshots",
+                share.used.div_ceil(1024),
                 state.node_name(node),
-                Size(share.limit)
+                share.limit / 1024
             );
             found.push(Kind::ProjectLimitNear.on(Object::Project(name.to_owned()), cause, METADATA_REMEDY));
         }

@@ -14,7 +14,6 @@ use crate::command::Command;
 use crate::hosts::{HostBinding, HostCommand};
 use crate::ids::NodeId;
 use crate::policies::Timing;
-use crate::size::Size;
 use crate::snapshots::SnapshotCommand;
 use crate::state::{Rejection, State};
 use crate::volumes::{Volume, VolumeCommand};
@@ -175,10 +174,11 @@ pub(crate) fn check_metadata(before: &State, state: &mut State, command: &Comman
             || node_metadata(before).get(&node).is_some_and(|old| old.share(project).used < share.used);
         if share.used > share.limit && has_grown() {
             return Err(Rejection::QuotaExceeded(format!(
-                "project {project} would have {} of metadata on node {}, where it may have {}; {METADATA_REMEDY}",
-                Size(share.used),
+                "project {project} would have {} KiB of metadata on node {}, where it may have {} KiB; \
+                 {METADATA_REMEDY}",
+                share.used.div_ceil(1024),
                 state.node_name(node),
-                Size(share.limit)
+                share.limit / 1024
             )));
         }
     }
