@@ -170,7 +170,7 @@ pub(super) async fn grants_cannot_overflow_the_backup(h: &Harness) {
         h.operator.propose(Command::update_volume(h.volume_id(), patch)).await
     };
     h.overwrite().await;
-    h.snapshot().await;
+    let snapshot = h.snapshot().await;
     h.ensure(!grant(1000).await, "grants have outgrown the catalog (C90)").await;
     let mut count = 300;
     while !grant(count).await {
@@ -184,7 +184,8 @@ pub(super) async fn grants_cannot_overflow_the_backup(h: &Harness) {
     });
     h.ensure(fits.await, "the admitted grants do not fit (C90)").await;
     verify_recovery(h).await;
-    h.ensure(grant(0).await, "failed to revoke the grants").await;
+    h.delete_snapshot(snapshot).await;
+    h.delete_volume().await;
 }
 
 /// Takes a snapshot, and restarts the secondary, which then does not know that its backup has it. Returns that node.

@@ -39,7 +39,7 @@ pub(crate) fn check_health(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             let cause = format!(
                 "it has {} KiB of metadata on node {}, and may have {} KiB; beyond that, policies take no additional \
                  snapshots",
-                share.used.div_ceil(1024),
+                share.used / 1024,
                 state.node_name(node),
                 share.limit / 1024
             );
