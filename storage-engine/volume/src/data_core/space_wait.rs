@@ -11,8 +11,8 @@ use ashlar_io::Instant;
 /// How long a write is held. Shorter than the host's 30 s command timeout.
 const HOLD_MAX: Duration = Duration::from_secs(20);
 
-/// If several writes wait in a full pool, other commands may be queued behind them for buffers (NVME N14). Each is then
-/// held this long per waiting write. However few buffers a queue has, its 128 commands thus pass in about 4 s.
+/// While writes keep waiting in a full pool, other commands may be queued behind them for buffers (NVME N14). Each is
+/// then held this long per waiting write. However few buffers a queue has, its 128 commands thus pass in 4 to 8 s.
 const HOLD_PER_WAITER: Duration = Duration::from_millis(30);
 
 /// The limit of that, since the writes may be those of several queues.
@@ -25,11 +25,15 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Counts the writes that are waiting for space in one gate.
 #[derive(Default)]
-pub(super) struct SpaceWaiters(Cell<u32>);
+pub(super) struct SpaceWaiters {
+    count: Cell<u32>,
+    /// When a write was last handed back because of a full pool.
+    handed_back_at: Cell<Option<Instant>>,
+}
 
 impl SpaceWaiters {
     pub(super) fn enter(&self, now: Instant) -> SpaceWait<'_> {
-        self.0.update(|count| count + 1);
+        self.count.update(|count| count + 1);
         SpaceWait { waiters: self, since: now }
     }
 }
@@ -54,18 +58,21 @@ impl SpaceWait<'_> {
     /// Like [`Self::while_freeing`], while only an operator can make room.
     pub(super) fn while_full(&self, now: Instant) -> Option<Duration> {
         let elapsed = self.elapsed(now);
-        let waiters = self.waiters.0.get();
-        if waiters > 1 {
-            let hold = (HOLD_PER_WAITER * waiters).min(SHARED_HOLD_MAX);
-            (elapsed < hold).then(|| hold - elapsed)
-        } else {
-            (elapsed < HOLD_MAX).then(|| elapsed.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX))
+        let SpaceWaiters { count, handed_back_at } = self.waiters;
+        // A single write can take all buffers of its queue, so only the first is held for long.
+        let is_first = count.get() == 1 && handed_back_at.get().is_none_or(|at| now.since(at) >= HOLD_MAX);
+        let hold =
+            if is_first { HOLD_MAX } else { (HOLD_PER_WAITER * count.get().max(2)).min(SHARED_HOLD_MAX) };
+        if elapsed >= hold {
+            handed_back_at.set(Some(now));
+            return None;
         }
+        Some(if is_first { elapsed.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX) } else { hold - elapsed })
     }
 }
 
 impl Drop for SpaceWait<'_> {
     fn drop(&mut self) {
-        self.waiters.0.update(|count| count - 1);
+        self.waiters.count.update(|count| count - 1);
     }
 }
