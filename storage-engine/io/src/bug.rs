@@ -533,6 +533,12 @@ bugs! {
     AcceptBeforeResync = "R38",
     /// A recovery gives up replicas that nobody has declared lost.
     RecoverWithoutDeclaration = "R38",
+    /// A replica is removed on the strength of the records alone.
+    RemoveWithoutVerification = "R41",
+    /// The primary confirms a removal without reading the replicas that remain.
+    ConfirmWithoutReading = "R41",
+    /// A recovery does not know which stale replica has left the in-sync set last.
+    ForgetWhenReplicaLeft = "R32",
     /// A requested scrub of a clone omits what it inherits.
     ScrubWithoutAncestors = "C43",
     /// A primary's report is used regardless of its age.

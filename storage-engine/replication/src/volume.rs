@@ -3,6 +3,7 @@
 //! The node routes each [`Piece`] of a request to the core that owns its shard. In-sync set changes apply to whole
 //! segments, so the node broadcasts them to every core ([`Volume::apply_set`]).
 
+mod removal;
 mod resync;
 
 use std::cell::{OnceCell, RefCell};
@@ -18,6 +19,7 @@ use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
+pub use self::removal::PlannedRemoval;
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtyFlag;
 use crate::history::{ANCESTORS_MAX, Ancestry, History, HistoryState};

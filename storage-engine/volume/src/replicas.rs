@@ -204,14 +204,17 @@ impl<P: Platform> Replicas<P> {
         Ok(cores)
     }
 
-    /// Returns whether all `shards` shards of a segment's replica in `pool` are on usable devices, with ancestors.
-    pub async fn has_all_shards(&self, segment: SegmentId, pool: PoolId, shards: u32) -> bool {
+    /// Returns those of the `shards` shards of a segment's replica in `pool` that are on no usable device, or lack
+    /// their ancestors there.
+    pub async fn missing_shards(&self, segment: SegmentId, pool: PoolId, shards: u32) -> Vec<ShardIndex> {
         let map = self.placement.lock().await;
-        let Ok(state) = self.metadata.state() else { return false };
+        let Ok(state) = self.metadata.state() else { return ShardIndex::all(shards).collect() };
         let ancestors = Vec::from_iter(state.ancestors(segment, pool));
-        ShardIndex::all(shards).map(|index| ShardId { segment, index }).all(|shard| {
-            map.lane_in(shard, pool).is_some_and(|lane| map.has_ancestors(shard, &ancestors, lane))
-        })
+        let is_missing = |&index: &ShardIndex| {
+            let shard = ShardId { segment, index };
+            !map.lane_in(shard, pool).is_some_and(|lane| map.has_ancestors(shard, &ancestors, lane))
+        };
+        ShardIndex::all(shards).filter(is_missing).collect()
     }
 
     /// Lets flattened segments move independently of their former ancestors.

@@ -81,6 +81,7 @@ mod oracle;
 mod platform;
 mod raft;
 mod remedies;
+mod removal_checker;
 mod reservations;
 mod routes;
 mod rpc;

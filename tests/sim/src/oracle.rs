@@ -26,14 +26,16 @@
 //! intact copy, except on hardware that was declared lost. The model thus notices if it destroys one (PROTOCOL R38).
 //!
 //! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises
-//! that only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
+//! that only for a scrub, and before it gives up another copy (see `removal_checker`). The end of each run
+//! therefore scrubs, and then demands that every replica has every block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
 use CopyState::{Corrupt, Intact, Marked, Unverifiable};
-use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::ids::{self, DeviceId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::replicas::RemovedPart;
 use ashlar_control::snapshots::CopyStage;
 use ashlar_control::state::{EXTENT_BYTES, State};
 use ashlar_control::volumes::{Segment, Volume};
@@ -95,6 +97,9 @@ struct Versions {
     copies: BTreeMap<(u64, Value), Copies>,
     /// The blocks that have had a copy which was not intact.
     marked: BTreeSet<u64>,
+    /// Number of times that a copy was damaged, and its value at the last damage of each block.
+    damage_count: u64,
+    last_damaged: BTreeMap<u64, u64>,
     /// The blocks of the pending acceptance.
     accepting: Vec<Range<u64>>,
     /// The versions whose loss the operator has accepted. They may read as anything.
@@ -140,6 +145,8 @@ impl Versions {
             let worst = copies.entry(id).or_insert(state);
             *worst = state.max(*worst);
             self.marked.insert(block);
+            self.damage_count += 1;
+            self.last_damaged.insert(block, self.damage_count);
         }
     }
 
@@ -403,6 +410,37 @@ impl Oracle {
             && values().into_iter().any(|value| versions.accepted.contains(&(block, value)))
     }
 
+    /// Returns a number that grows with each damage to a copy of a volume's blocks.
+    pub(crate) fn damage_count(&self, volume: VolumeId) -> u64 {
+        self.volumes.get(&volume).map_or(0, |versions| versions.damage_count)
+    }
+
+    /// Records that the cluster has destroyed `part` of a replica. What that had intact must now be intact on the other
+    /// in-sync replicas, unless it was damaged after `damage_count` (PROTOCOL R41).
+    pub(crate) fn expect_preserved(
+        &mut self,
+        segment: ids::SegmentId,
+        replica: ReplicaId,
+        part: &RemovedPart,
+        damage_count: u64,
+    ) {
+        let Some(versions) = self.volumes.get_mut(&segment.volume) else { return };
+        let is_covered = |block: &u64| {
+            let (_, shard) = versions.locate(*block);
+            shard.segment.index.0 == segment.index
+                && versions.last_damaged[block] <= damage_count
+                && !matches!(part, RemovedPart::Shards(shards) if !shards.contains(&shard.index.0))
+        };
+        for block in Vec::from_iter(versions.marked.iter().copied().filter(is_covered)) {
+            let remaining = &versions.segments[segment.index as usize].in_sync;
+            for (_, copies) in versions.copies.range_mut(all_values(block)) {
+                if copies.get(&replica) == Some(&Intact) {
+                    copies.extend(remaining.iter().map(|id| (*id, Intact)));
+                }
+            }
+        }
+    }
+
     /// Records a committed cluster state.
     pub(crate) fn observe(&mut self, state: &State, histories: &Histories) {
         for (id, device) in &state.devices {
@@ -437,6 +475,8 @@ impl Oracle {
             segments: Vec::new(),
             copies: BTreeMap::new(),
             marked: BTreeSet::new(),
+            damage_count: 0,
+            last_damaged: BTreeMap::new(),
             accepting: Vec::new(),
             accepted: BTreeSet::new(),
             last_lost: BTreeMap::new(),

@@ -75,10 +75,13 @@ impl Operator {
 
     /// Declares the unreachable nodes and the missing drives lost that have in-sync replicas of a volume.
     pub(crate) async fn declare_absent_lost(&self, volume: VolumeId) {
+        self.declare_lost(volume, |replica| replica.in_sync.is_some()).await;
+    }
+
+    async fn declare_lost(&self, volume: VolumeId, is_selected: fn(&Replica) -> bool) {
         let state = self.cluster.state();
         let segments = state.volumes.get(&volume).into_iter().flat_map(|volume| &volume.segments);
-        let members =
-            segments.flat_map(|segment| segment.replicas.values()).filter(|item| item.in_sync.is_some());
+        let members = segments.flat_map(|segment| segment.replicas.values()).filter(|item| is_selected(item));
         for pool in BTreeSet::from_iter(members.map(|replica| replica.pool)) {
             if let Some(node) = state.node_of(pool)
                 && state.is_down(node)
@@ -231,7 +234,8 @@ impl Operator {
             history.flushes.forget();
             oracle.abandon_latest_data(volume, &mut history.model);
         }
-        self.declare_absent_lost(volume).await;
+        // A stale replica on dead hardware may be newer than the one that is left.
+        self.declare_lost(volume, |replica| replica.in_sync.is_some() || replica.left_at.is_some()).await;
         if self.execute(&Request::RecoverVolume { volume, from }).await {
             self.cluster.simulation.cover("volumes recovered from stale replicas");
         }

@@ -34,6 +34,7 @@ use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace, changed_ranges, view_usage};
 use crate::history::transfers::{DataRequest, transfer};
 use crate::holders::Holders;
+use crate::integrity::RemovalVerifier;
 use crate::monitors::blocked_links::BlockedLinks;
 use crate::monitors::corruption_log::CorruptionMonitor;
 use crate::monitors::damage_notices::send_damage_notices;
@@ -114,6 +115,7 @@ impl<E: Environment> Agent<E> {
             histories,
             calls: Rc::clone(&calls),
             reservations: Rc::clone(&reservations),
+            removals: RemovalVerifier::new(&locator),
             takeover: Takeover::new(&node, &locator, &calls, &reservations, &host_paths, &blocked_links),
             unlocker: Unlocker::new(&node, &keys, &reporter, &calls),
         });

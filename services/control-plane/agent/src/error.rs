@@ -116,6 +116,12 @@ pub enum AgentError {
          removed; check its node and devices"
     )]
     FirstWriteBlocked(SegmentIndex),
+    /// A replica cannot be given up, because another has not shown that it is complete.
+    #[error(
+        "an in-sync replica of segment {0} of the volume does not answer, so no other is removed; check its node and \
+         devices"
+    )]
+    RemainingReplicaSilent(SegmentIndex),
     /// The volume has a newer primary epoch.
     #[error("another primary was promoted")]
     Superseded,
@@ -190,6 +196,18 @@ pub enum RebuildBlocker {
         volume: String,
         /// The name of a node with another replica.
         node: String,
+    },
+    /// The primaries have yet to confirm that the device's data is intact elsewhere (PROTOCOL R41).
+    #[error("the other replicas of the device's data are being verified")]
+    Unverified,
+    /// The verification has found blocks that only the device may have.
+    #[error(
+        "device may have the only copy of lost blocks of volume {volume}, and no other pool has space to rebuild its \
+         replica; reattach the device or, if it is permanently lost, run `ashlar device remove`"
+    )]
+    LostBlocks {
+        /// The volume's name.
+        volume: String,
     },
     /// The control plane may still rely on the device's replicas.
     #[error("device has not yet been reported missing to the control plane")]

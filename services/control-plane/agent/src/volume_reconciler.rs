@@ -35,6 +35,7 @@ use crate::conversions::layout;
 use crate::encryption::unlock::{LockState, Unlocker};
 use crate::environment::{ControlError, Environment, Export};
 use crate::error::AgentError;
+use crate::integrity::RemovalVerifier;
 use crate::monitors::isolation::IsolationMonitor;
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
@@ -91,6 +92,7 @@ pub(crate) struct ReconcilerParts<E: Environment> {
     pub(crate) histories: Rc<HistoryStore<E>>,
     pub(crate) calls: Rc<AgentCalls<E>>,
     pub(crate) reservations: Rc<ReservationExecutor<E>>,
+    pub(crate) removals: RemovalVerifier<E>,
     pub(crate) takeover: Takeover<E>,
     pub(crate) unlocker: Unlocker<E>,
 }
@@ -378,7 +380,7 @@ impl<E: Environment> Reconciler<'_, E> {
             let session = Session::new(&parts.node, id, history);
             join(
                 history::run(&session, &parts.calls, &parts.failures),
-                integrity::run(&session, &parts.failures),
+                integrity::run(&session, &parts.removals, &parts.failures),
             )
             .await;
         });

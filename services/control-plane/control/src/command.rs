@@ -98,7 +98,12 @@ impl Command {
             Self::Host(HostCommand::PinHolder(_))
             | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })
             | Self::Node(NodeCommand::SetMetadataCapacity { .. })
-            | Self::Recovery(RecoveryCommand::ReportLedger { .. }) => FeatureLevel::V0_7,
+            | Self::Recovery(RecoveryCommand::ReportLedger { .. })
+            | Self::Replica(
+                ReplicaCommand::RequestRemovals { .. }
+                | ReplicaCommand::CancelRemovals { .. }
+                | ReplicaCommand::ConfirmRemovals { .. },
+            ) => FeatureLevel::V0_7,
             _ => FeatureLevel::OLDEST,
         }
     }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use crate::gray_failure::Faults;
-use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::nodes::{NodeCommand, SchedulingState};
 use crate::policies::{Policy, PolicyCommand, PolicyScope, Retention, Timing};
+use crate::replicas::{Removal, RemovedPart, ReplicaCommand};
 use crate::report::{DeviceReport, NodeReport, Reports};
+use crate::snapshots::Proposer;
 use crate::volumes::{
     CreateVolume, IndependentSource, NewVolume, Placement, Source, SpecPatch, VolumeCommand, VolumeSource,
     VolumeSpec,
@@ -41,6 +43,39 @@ pub(crate) fn start(state: &mut State, node: u128, instance: u128) {
 
 pub(crate) fn apply_ok(state: &mut State, command: Command) {
     apply(state, &Entry { now_ms: 0, request: None, command }).expect("apply command");
+}
+
+/// Returns the commands with which the primaries would confirm all requested removals.
+pub(crate) fn confirmations(state: &State) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for (&volume, record) in &state.volumes {
+        let Some(primary) = record.primary else { continue };
+        let proposer = Proposer { volume, primary, epoch: record.primary_epoch };
+        for removal in record.unverified_removals(volume) {
+            commands.push(Command::Replica(ReplicaCommand::ConfirmRemovals {
+                proposer,
+                removals: vec![removal],
+            }));
+        }
+    }
+    commands
+}
+
+/// Applies a command that must succeed, and confirms the removals that it requests.
+pub(crate) fn apply_confirmed(state: &mut State, command: Command) {
+    apply_ok(state, command);
+    for command in confirmations(state) {
+        // A removal can end the primary's epoch, and with it the later confirmations.
+        _ = apply(state, &Entry { now_ms: 0, request: None, command });
+    }
+}
+
+/// Records the proof that a command needs in order to destroy `part` of a replica.
+pub(crate) fn assume_verified(state: &mut State, id: SegmentId, replica: ReplicaId, part: RemovedPart) {
+    let segment =
+        state.volumes.get_mut(&id.volume).and_then(|volume| volume.segments.get_mut(id.index as usize));
+    let segment = segment.expect("segment exists");
+    segment.removals.push(Removal { replica, part, verified_at: Some(segment.membership_epoch) });
 }
 
 /// Builds three nodes with one pool each, and volumes with replicas on the first two.

@@ -19,6 +19,7 @@ use super::lost::mark;
 use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::member::Member;
+use crate::membership::ReplicaId;
 use crate::peer::Peer;
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{chunks, max_read_blocks, selected_runs};
@@ -46,14 +47,28 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         index: ExtentIndex,
         blocks: Blocks,
     ) -> bool {
+        self.is_identical_without(None, layer, index, blocks).await
+    }
+
+    /// Like [`Self::is_identical`], for the in-sync replicas other than `excluded`. False if there is none.
+    pub(super) async fn is_identical_without(
+        self: &Rc<Self>,
+        excluded: Option<ReplicaId>,
+        layer: Layer,
+        index: ExtentIndex,
+        blocks: Blocks,
+    ) -> bool {
         let lock = self.lock(index, blocks, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return true };
-        let members = self.members.in_sync();
+        let mut members = self.members.in_sync();
+        members.retain(|member| Some(member.replica) != excluded);
         let digests = members
             .iter()
             .map(|member| self.call(member, &lock, member.peer.digest(extent.scope(), index, blocks)));
         let digests: Result<Vec<_>, _> = join_all(digests).await.into_iter().collect();
-        if !digests.is_ok_and(|digests| digests.windows(2).all(|pair| pair[0] == pair[1])) {
+        if !digests
+            .is_ok_and(|digests| !digests.is_empty() && digests.windows(2).all(|pair| pair[0] == pair[1]))
+        {
             return false;
         }
         self.lost.remove(extent, blocks);

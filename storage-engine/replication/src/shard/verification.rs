@@ -8,7 +8,8 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use super::error::ShardError;
 use super::state::{Shard, ShardState};
-use crate::peer::Peer;
+use crate::membership::ReplicaId;
+use crate::peer::{Peer, PeerError};
 use crate::range_lock::LockMode;
 use crate::runs::{chunks, group_runs, max_read_blocks};
 
@@ -94,6 +95,49 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         self.flush().await?;
         outcome
+    }
+
+    /// Makes sure that each in-sync replica other than `leaving` has every block of an extent (PROTOCOL R41). They are
+    /// compared with `leaving` and repaired from it, if that is in sync. Stops at the first block that is lost.
+    pub(crate) async fn verify_without(
+        self: &Rc<Self>,
+        leaving: ReplicaId,
+        extent: ExtentIndex,
+    ) -> Result<(), ShardError> {
+        for layer in self.views() {
+            if self.damage.is_uncertain(extent) {
+                self.restore_holes(layer, extent).await;
+            }
+            let holes = self.chunks_with_differing_holes(layer, extent).await;
+            let mut chunks = self.chunks_to_verify(layer, extent).await;
+            chunks.retain(|chunk| !holes.contains(chunk));
+            for &chunk in chunks.iter().chain(&holes) {
+                for member in self.members.in_sync() {
+                    self.pace(&member, chunk.count(), Urgency::Resync).await;
+                }
+                if !holes.contains(&chunk) && self.is_identical(layer, extent, chunk).await {
+                    continue;
+                }
+                self.verify_blocks(layer, extent, chunk).await?;
+                self.resolve_divergence(layer, extent, chunk).await?;
+                // Both pass over a replica that fails. `leaving` need not be repaired, and may take no writes.
+                if !self.is_identical_without(Some(leaving), layer, extent, chunk).await {
+                    return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Has each in-sync replica other than `leaving` verify its metadata, and make all repairs durable.
+    pub(crate) async fn finish_verification(self: &Rc<Self>, leaving: ReplicaId) -> Result<(), ShardError> {
+        self.flush().await?;
+        for member in self.members.in_sync().iter().filter(|member| member.replica != leaving) {
+            let lock = self.watch_lock();
+            let scrubbed = self.call(member, &lock, member.peer.scrub_metadata()).await;
+            scrubbed.map_err(|cause| ShardError::Failed { shard: self.id, cause })?;
+        }
+        self.check_primary()
     }
 }
 

@@ -38,6 +38,7 @@ use crate::move_checker::MoveChecker;
 use crate::oracle::{Histories, Oracle};
 use crate::platform::{Drives, OpenedCaches, SimPlatform};
 use crate::raft::{SimMember, revision};
+use crate::removal_checker::RemovalChecker;
 use crate::rpc::{address, address_on, new_id, run_in, timeout, wait_until};
 use crate::settings::ClusterSettings;
 use crate::snapshot_model::SnapshotModel;
@@ -160,6 +161,7 @@ pub(crate) struct Cluster {
     pub(crate) full_periods: Cell<FullPeriods>,
     pub(crate) settings: ClusterSettings,
     move_checker: RefCell<MoveChecker>,
+    removal_checker: RefCell<RemovalChecker>,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
     latest: RefCell<VersionedState>,
@@ -195,6 +197,7 @@ impl Cluster {
             full_periods: Cell::default(),
             settings,
             move_checker: RefCell::default(),
+            removal_checker: RefCell::default(),
             machines: RefCell::default(),
             latest: RefCell::new(latest),
             ended: RefCell::default(),
@@ -455,6 +458,7 @@ impl Cluster {
         if let Err(violation) = self.move_checker.borrow_mut().observe(&previous.state, member) {
             self.simulation.fail(violation);
         }
+        self.check_removals(&previous.state, state);
         let replica_wait = self.settings.replica_wait.get();
         self.wait_checker.observe(&self.world, replica_wait, &previous.state, state, &self.ended.borrow());
         for id in state.changed_volumes(&previous.state) {
@@ -464,6 +468,17 @@ impl Cluster {
         self.latest.replace(VersionedState { revision, state: state.clone() });
         self.observe_backups();
         self.update_histories();
+    }
+
+    fn check_removals(&self, previous: &State, state: &State) {
+        let ended = self.ended.borrow().keys().copied().collect();
+        let mut checker = self.removal_checker.borrow_mut();
+        let outcome = self
+            .with_oracle(|oracle, _| checker.observe(previous, state, &ended, Some(oracle)))
+            .unwrap_or_else(|| checker.observe(previous, state, &ended, None));
+        if let Err(violation) = outcome {
+            self.simulation.fail(violation);
+        }
     }
 
     /// Returns the incarnation of the control plane that has the latest state.

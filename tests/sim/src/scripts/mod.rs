@@ -32,6 +32,7 @@ mod qos;
 mod recovery;
 mod refused_writes;
 mod remedies;
+mod removals;
 mod reservations;
 mod restored_node;
 mod resync;
@@ -262,6 +263,13 @@ scripts! {
     integrity::acceptance_waits_for_absent_replica: DURABLE_PAIR,
     integrity::acceptance_ends_when_lost_node_returns: Setup { nodes: FIVE_NODES.nodes, ..DURABLE_PAIR },
     integrity::acceptance_follows_declared_loss: DURABLE_PAIR,
+    removals::fewer_replicas_after_a_death: SPARSE,
+    removals::fewer_replicas_repair_the_survivor: DURABLE_PAIR,
+    removals::drain_repairs_the_new_replica: Setup { nodes: &[ONE_DRIVE; 2], replicas: 1, ..DURABLE_PAIR },
+    removals::rebuild_keeps_the_only_good_copy: Setup { rebuild_after_s: Some(5), ..DURABLE_PAIR },
+    removals::missing_drive_keeps_the_only_good_copy:
+        Setup { nodes: &[TWO_DRIVES; 2], rebuild_after_s: Some(2), ..DURABLE_PAIR },
+    removals::recovery_keeps_the_newer_replica: Setup { nodes: &[ONE_DRIVE; 7], replicas: 3, ..DURABLE_PAIR },
     integrity::scrub_sends_no_data: DURABLE_PAIR,
     integrity::clone_inherits_lost_block: Setup { cache: Cache::Durable, ..FAMILY },
     integrity::scrub_resumes_on_new_primary:

@@ -133,7 +133,7 @@ pub(crate) struct RecoverArgs {
     /// Volume name or ID
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// Node whose replica becomes authoritative
+    /// Node whose replica becomes authoritative, unless another is known to be newer
     #[arg(long, value_name = "NODE")]
     from: String,
     /// Confirm that recent writes will be lost. No node with newer data may still be serving hosts
@@ -332,7 +332,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Outcome {
         accept_data_loss: *accept_data_loss,
     };
     node.call(&action, async |channel| VolumeServiceClient::new(channel).recover_volume(request).await)?;
-    output::print_success(&format!("volume {name} recovered from node {from}"))
+    output::print_success(&format!("volume {name} recovered"))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
 use ashlar_control::nodes::{self, NodeCommand, ReplicaLoss};
 use ashlar_control::operator::{self, Request};
+use ashlar_control::replicas::{self, RemovalRef, RemovedPart, ReplicaCommand};
 use ashlar_control::state::State;
 use ashlar_control::trash::{self, Relief};
 use ashlar_control::{ClusterView, Command, integrity, recovery};
@@ -78,7 +79,9 @@ struct RebuildPlan {
     lost: Vec<SegmentReplica>,
     /// Those of them to invalidate first.
     invalid: Vec<SegmentReplica>,
-    /// Set if a segment still needs the device for an in-sync replica.
+    /// The removals to request, for replicas that wait for a verification (PROTOCOL R41).
+    requests: Vec<RemovalRef>,
+    /// Set if a segment still needs the device.
     blocker: Option<RebuildBlocker>,
 }
 
@@ -106,6 +109,25 @@ fn explain_blocker(state: &State, id: SegmentId, pool: PoolId) -> RebuildBlocker
         }
         _ => RebuildBlocker::LastReplica { volume, deletion: integrity::describe_deletion(state, id.volume) },
     }
+}
+
+/// Explains why some replicas of a missing device are not rebuilt. Verifications that are making progress come first,
+/// because any other reason moves all remaining replicas to other pools.
+fn choose_blocker(
+    state: &State,
+    unverified: &[RemovalRef],
+    needed: Option<RebuildBlocker>,
+) -> Option<RebuildBlocker> {
+    let mut blocker = needed;
+    for RemovalRef { segment, .. } in unverified {
+        let Some(volume) = state.volumes.get(&segment.volume) else { continue };
+        if volume.has_lost_blocks_in(segment.index) {
+            blocker.get_or_insert(RebuildBlocker::LostBlocks { volume: state.volume_name(segment.volume) });
+        } else if volume.primary.is_some() {
+            return Some(RebuildBlocker::Unverified);
+        }
+    }
+    blocker.or((!unverified.is_empty()).then_some(RebuildBlocker::Unverified))
 }
 
 /// Returns the replicas that are assigned to a pool, including those that its node has not created yet.
@@ -348,10 +370,11 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Plans to rebuild `lost`, the replicas on a missing device, except every family that needs that device for an
-    /// in-sync replica (SNAPSHOTS F3).
+    /// in-sync replica (SNAPSHOTS F3), or whose other replicas have yet to be verified (PROTOCOL R41).
     async fn select_rebuildable(
         &self,
         state: &State,
+        device: DeviceId,
         pool: PoolId,
         mut lost: Vec<SegmentReplica>,
     ) -> Result<RebuildPlan, AgentError> {
@@ -361,31 +384,53 @@ impl<E: Environment> DeviceAdmin<E> {
         let root = |id: SegmentId| local.family_root(stored(id), pool);
         let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
         let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
+        let needs_verification = replicas::verifies_removals(state)
+            && !state.devices.get(&device).is_some_and(|known| known.is_lost);
         let mut invalid = Vec::new();
         let mut kept = BTreeMap::new();
+        let mut unverified = Vec::new();
         for &(segment, id) in &lost {
             let Some(volume) = state.volumes.get(&segment.volume) else { continue };
-            let Some(replica) = state.replica(segment, id) else { continue };
-            let user = if replica.in_sync.is_some() {
-                segment.volume
-            } else if let Some(clone) = clones.get(&id).and_then(|clones| clones.in_sync) {
-                clone
-            } else {
-                invalid.push((segment, id));
+            let (Some(record), Some(replica)) = (state.segment(segment), state.replica(segment, id)) else {
                 continue;
             };
-            // A replica is recorded on all devices of its pool, but may have no shard on this one.
-            if !self.node.engine().replicas().has_all_shards(stored(segment), pool, volume.shards).await {
-                kept.insert(root(segment), SegmentId { volume: user, ..segment });
+            let missing =
+                self.node.engine().replicas().missing_shards(stored(segment), pool, volume.shards).await;
+            let clone = clones.get(&id).and_then(|clones| clones.in_sync);
+            match replica.in_sync.map(|_| segment.volume).or(clone) {
+                // A replica is recorded on all devices of its pool, but may have no shard on this one.
+                Some(_) if missing.is_empty() => {}
+                Some(user) => {
+                    kept.insert(root(segment), SegmentId { volume: user, ..segment });
+                }
+                None => {
+                    invalid.push((segment, id));
+                    let part = RemovedPart::Shards(missing.iter().map(|shard| shard.0).collect());
+                    let is_verified =
+                        record.removal(id, &part).is_some_and(|found| record.is_verified(found));
+                    if needs_verification && !is_verified {
+                        unverified.push(RemovalRef::new(segment, record, id, part));
+                    }
+                }
             }
         }
+        unverified.retain(|request| !kept.contains_key(&root(request.segment)));
+        let waiting = BTreeSet::from_iter(unverified.iter().map(|request| root(request.segment)));
         lost.retain(|(segment, _)| match kept.get(&root(*segment)) {
             Some(user) => self.node.bug(Bug::RecreateNeededAncestor) && user.volume != segment.volume,
-            None => true,
+            None => !waiting.contains(&root(*segment)),
         });
-        invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
-        let blocker = kept.into_values().next().map(|user| explain_blocker(state, user, pool));
-        Ok(RebuildPlan { lost, invalid, blocker })
+        invalid
+            .retain(|(segment, _)| !kept.contains_key(&root(*segment)) && !waiting.contains(&root(*segment)));
+        let needed = kept.into_values().next().map(|user| explain_blocker(state, user, pool));
+        let blocker = choose_blocker(state, &unverified, needed);
+        let is_requested = |request: &RemovalRef| {
+            state
+                .segment(request.segment)
+                .is_some_and(|it| it.removal(request.replica, &request.part).is_some())
+        };
+        unverified.retain(|request| !is_requested(request));
+        Ok(RebuildPlan { lost, invalid, requests: unverified, blocker })
     }
 
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
@@ -396,7 +441,8 @@ impl<E: Environment> DeviceAdmin<E> {
             .filter(|record| !record.presence.is_removed())
             .ok_or(EngineError::UnknownDevice(device))?;
         let stored = self.stored_on(device)?;
-        let RebuildPlan { lost, invalid, blocker } = self.plan_rebuild(device, record.pool, stored).await?;
+        let RebuildPlan { lost, invalid, blocker, .. } =
+            self.plan_rebuild(device, record.pool, stored).await?;
         self.invalidate(&invalid).await?;
         if !self.withdraw_capacity(device).await? {
             return Err(RebuildBlocker::NoCapacity.into());
@@ -411,7 +457,7 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Decides which of the replicas that are `stored` on a missing device to rebuild. Fails if there are some, but
-    /// none can be rebuilt now.
+    /// none can be rebuilt now. Requests the verifications that the others wait for.
     async fn plan_rebuild(
         &self,
         device: DeviceId,
@@ -427,9 +473,17 @@ impl<E: Environment> DeviceAdmin<E> {
         if is_assigned && !self.node.engine().placement().has_usable_device(pool).await {
             return Err(RebuildBlocker::NoCapacity.into());
         }
-        let plan = self.select_rebuildable(&state, pool, stored).await?;
+        let plan = self.select_rebuildable(&state, device, pool, stored).await?;
         if is_assigned && let Err(shortage) = check_capacity(&state, device, pool) {
-            return Err(plan.blocker.unwrap_or(shortage).into());
+            let needed = plan.blocker.filter(|blocker| {
+                matches!(blocker, RebuildBlocker::LastReplica { .. } | RebuildBlocker::NewestReplica { .. })
+            });
+            return Err(needed.unwrap_or(shortage).into());
+        }
+        for batch in plan.requests.chunks(ITEMS_MAX) {
+            let command = ReplicaCommand::RequestRemovals { removals: batch.to_vec() };
+            // The next pass repeats a request that has met a change of its segment.
+            self.node.env().propose(Command::Replica(command)).await??;
         }
         if plan.lost.is_empty() {
             return Err(plan.blocker.expect("only a needed replica is left out of a rebuild").into());
@@ -461,7 +515,7 @@ impl<E: Environment> DeviceAdmin<E> {
                 loss: ReplicaLoss::Data,
             });
             let verdict = self.node.env().propose(command).await?;
-            // A rejection means that a replica rejoined its in-sync set after the check.
+            // A rejection means that an in-sync set has changed since the check.
             verdict.map_err(|_| RebuildBlocker::NotReported)?;
         }
         Ok(())
@@ -562,10 +616,12 @@ impl<E: Environment> DeviceAdmin<E> {
             return Ok(());
         }
         match self.rebuild_in_pool(device).await {
-            // The device may return with the last in-sync replica, so drain it instead.
+            // The device may return with the only copy of some data, so drain it instead.
             Err(
                 error @ AgentError::Rebuild(
-                    RebuildBlocker::LastReplica { .. } | RebuildBlocker::NewestReplica { .. },
+                    RebuildBlocker::LastReplica { .. }
+                    | RebuildBlocker::NewestReplica { .. }
+                    | RebuildBlocker::LostBlocks { .. },
                 ),
             ) => {
                 let state = self.node.env().read_local().await?.state;
@@ -577,6 +633,7 @@ impl<E: Environment> DeviceAdmin<E> {
             }
             // The control plane rebuilds the replicas elsewhere, and the old data is freed if the device returns.
             Err(AgentError::Rebuild(RebuildBlocker::NoCapacity | RebuildBlocker::NotReported)) => Ok(()),
+            Err(AgentError::Rebuild(RebuildBlocker::Unverified)) => Ok(()),
             result => result,
         }
     }

@@ -38,6 +38,7 @@ pub(crate) enum Task {
     Revert(VolumeId),
     LostBlocks(VolumeId),
     Scrub(VolumeId),
+    Removal(VolumeId),
     Devices,
     DeviceGrowth,
     ShardMoves,
@@ -62,6 +63,7 @@ impl Task {
             Task::Revert(_) => "revert volume",
             Task::LostBlocks(_) => "verify or accept lost blocks",
             Task::Scrub(_) => "scrub volume",
+            Task::Removal(_) => "verify replicas before removing one",
             Task::Devices => "drain or rebuild device",
             Task::DeviceGrowth => "grow device",
             Task::ShardMoves => "move shards",
@@ -81,7 +83,8 @@ impl Task {
             | Task::Flatten(id)
             | Task::Revert(id)
             | Task::LostBlocks(id)
-            | Task::Scrub(id) => Some(id),
+            | Task::Scrub(id)
+            | Task::Removal(id) => Some(id),
             _ => None,
         }
     }

@@ -196,6 +196,7 @@ mod tests {
         let mut segments = List::default();
         segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
+            removals: Vec::new(),
             replicas: [(ReplicaId(id), replica(1, true))].into(),
             history: Default::default(),
         });
@@ -215,6 +216,7 @@ mod tests {
             pool: PoolId(Uuid::from_u128(pool)),
             in_sync: is_in_sync.then_some(ids::Instance(Uuid::from_u128(9))),
             is_blank: false,
+            left_at: None,
         }
     }
 
@@ -281,6 +283,7 @@ mod tests {
             .map(|(pool, is_in_sync)| (ReplicaId(id(pool)), replica(pool, is_in_sync)));
         segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
+            removals: Vec::new(),
             replicas: replicas.into(),
             history: Default::default(),
         });
@@ -303,6 +306,7 @@ mod tests {
             let replicas = replicas.map(|(number, replica)| (ReplicaId(id(number)), replica)).into();
             segments.push(Segment {
                 membership_epoch: MembershipEpoch::FIRST,
+                removals: Vec::new(),
                 replicas,
                 history: Default::default(),
             });

@@ -12,7 +12,7 @@
 //! | `write_loss` | finding and reporting a loss of unflushed writes |
 //! | `shard_owners` | assigning shards to cores |
 
-mod in_sync_set;
+pub(crate) mod in_sync_set;
 pub(crate) mod missing_devices;
 pub(crate) mod open_volume;
 pub(crate) mod primary_volume;

@@ -18,7 +18,7 @@ use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
 use crate::primary::missing_devices::{MissingDevices, MissingStorage};
 use crate::primary::open_volume::{Convergence, OpenVolume};
-use crate::primary::resync::start_resyncs;
+use crate::primary::resync::{start_resyncs, suspend_unwanted};
 use crate::primary::slow_replicas::{SlowReplicas, drop_replicas};
 use crate::primary::unwritten::UnwrittenSegments;
 use crate::primary::write_loss::ClosedVolume;
@@ -97,8 +97,9 @@ impl<E: Environment> PrimaryVolume<E> {
         slow_replicas.measure(node, open, slow, limits).await?;
         let delaying = slow_replicas.delaying_pools(volume);
         reporter.update(|report| report.update_volume(open.id(), |volume| volume.delaying_pools = delaying));
-        let avoided = slow_replicas.avoided(state, volume, slow);
+        let mut avoided = slow_replicas.avoided(state, volume, slow);
         drop_replicas(node, locator, open, unwritten, state, slow, &avoided).await?;
+        avoided.extend(suspend_unwanted(node, open).await?);
         let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
             start_resyncs(node, locator, open, unwritten, state, &avoided).await?;

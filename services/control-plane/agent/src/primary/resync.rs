@@ -82,6 +82,30 @@ async fn find_idle<E: Environment>(
     Ok(idle)
 }
 
+/// Stops the resyncs of the replicas that are about to be removed, and returns those replicas.
+pub(crate) async fn suspend_unwanted<E: Environment>(
+    node: &LocalNode<E>,
+    primary: &OpenVolume<E>,
+) -> Result<Vec<ReplicaId>, AgentError> {
+    let volume = primary.record();
+    let segments = (0..).map(SegmentIndex).zip(&volume.segments);
+    let unwanted = Vec::from_iter(
+        segments.filter_map(|(index, segment)| Some((index, volume.unwanted_replica(segment)?))),
+    );
+    let replicas = Vec::from_iter(unwanted.iter().map(|(_, replica)| *replica));
+    if !unwanted.is_empty() {
+        let id = primary.id();
+        let suspended = node.engine().on_all_cores(move |core| async move {
+            let Some(volume) = core.volume(id) else { return };
+            for (segment, replica) in unwanted {
+                volume.suspend_replica(segment, replica, "replica is being removed");
+            }
+        });
+        suspended.await?;
+    }
+    Ok(replicas)
+}
+
 /// Starts resyncing all available out-of-sync replicas. One replica's failure does not block the others.
 pub(crate) async fn start_resyncs<E: Environment>(
     node: &LocalNode<E>,

@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn pause_at_a_dropout_does_not_reduce_a_mirror_to_one_copy() {
-        let replica = Replica { pool: PoolId(uuid::Uuid::nil()), in_sync: None, is_blank: false };
+        let replica = Replica::blank(PoolId(uuid::Uuid::nil()));
         let mut effect = Effect::default();
         add_window(&mut effect, WINDOW, &[1_500]);
         assert!(effect.calls_for_drop(&replica, Avoidance::WhenDelaying, 1));

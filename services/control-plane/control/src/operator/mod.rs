@@ -92,7 +92,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
             if !state.is_draining(node) {
                 nodes::check_drain(view, node).map_err(|blocker| match blocker {
                     DrainBlocker::NoPlacement(error) => PlanError::NoPlacement(error),
-                    DrainBlocker::Pinned(_) => {
+                    DrainBlocker::Pinned(_) | DrainBlocker::LostBlocks(_) => {
                         let name = state.node_name(node);
                         PlanError::Rejected(Rejection::InUse(format!("cannot drain node {name}: {blocker}")))
                     }

@@ -5,7 +5,7 @@ use crate::ids::{DiskId, MemberId, NodeId};
 use crate::raft::{Member, Role, Storage};
 use crate::state::State;
 use crate::volumes::Volume;
-use crate::{ClusterView, Command, Rejection, failover, integrity, pki};
+use crate::{ClusterView, Command, Rejection, failover, pki, replicas};
 
 /// A node's request to become a member.
 #[derive(Debug, Clone)]
@@ -129,7 +129,7 @@ pub fn check_join_key(state: &State, disk: DiskId, fingerprint: &str) -> Result<
 /// Checks that the removal of a node's member may start.
 ///
 /// # Errors
-/// Fails if the node is reachable, and holds replicas that are in sync or may repair lost blocks (PROTOCOL R38).
+/// Fails if the node is reachable, and holds replicas. A drain gives those up safely (PROTOCOL R41).
 pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), MembershipError> {
     let state = view.state;
     if !view.is_live(node) {
@@ -150,13 +150,10 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
     Ok(())
 }
 
-/// Whether `node` has an in-sync replica of the volume, or one that may still repair its lost blocks.
+/// Whether `node` has a replica of the volume, other than on devices that are declared lost.
 fn has_data_on(state: &State, volume: &Volume, node: NodeId) -> bool {
-    let mut replicas = volume.all_replicas();
-    let mut sources =
-        volume.integrity.lost.iter().flat_map(|range| integrity::repair_sources(state, volume, *range));
-    replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
-        || sources.any(|pool| state.node_of(pool) == Some(node))
+    let mut local = volume.all_replicas().filter(|replica| state.node_of(replica.pool) == Some(node));
+    local.any(|replica| !replicas::is_gone(state, replica))
 }
 
 /// A step in removing a member.

@@ -13,7 +13,7 @@ pub use command::IntegrityCommand;
 pub(crate) use health::check_health;
 pub(crate) use overdue_scrubs::check_scrubs;
 pub use queries::{LostData, data_holders, describe_deletion, lost_data, repair_sources};
-pub(crate) use queries::{describe_wait, may_return, stranded_volumes};
+pub(crate) use queries::{describe_wait, stranded_volumes};
 pub use state::{
     Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts,
     ScrubStage, merge_lost_ranges,

@@ -58,7 +58,7 @@ pub fn repair_sources(state: &State, volume: &Volume, range: LostRange) -> BTree
 }
 
 /// Returns whether a replica is out of sync, and no operator has declared its node or all its devices lost.
-pub(crate) fn may_return(state: &State, replica: &Replica) -> bool {
+fn may_return(state: &State, replica: &Replica) -> bool {
     if replica.in_sync.is_some() {
         return false;
     }

@@ -5,7 +5,8 @@
 use super::{PinnedVolumes, queries};
 use crate::ids::{NodeId, SegmentId};
 use crate::rebuild::{Classifier, DrainBacklog, DrainSet, PlacementError, parents_first};
-use crate::volumes::Volume;
+use crate::state::State;
+use crate::volumes::{Replica, Volume};
 use crate::{ClusterView, MissingPath, failover, replicas, trash};
 
 /// The reason that the replicas of a node cannot move.
@@ -16,6 +17,9 @@ pub enum DrainBlocker {
     Pinned(PinnedVolumes),
     #[error(transparent)]
     NoPlacement(#[from] PlacementError),
+    /// The node's replica of this volume is copied, but not removed (PROTOCOL R41).
+    #[error("volume {0} has lost blocks, of which the node may have the only copy")]
+    LostBlocks(String),
 }
 
 /// Says how to let a drain move pinned volumes, which may belong to any project.
@@ -119,12 +123,24 @@ pub fn drain_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
-        blocked: check_drain(view, node).err(),
+        blocked: check_drain(view, node).and_then(|()| check_lost_blocks(state, node)).err(),
         missing_key,
         throttled_volume,
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
     }
+}
+
+fn check_lost_blocks(state: &State, node: NodeId) -> Result<(), DrainBlocker> {
+    let is_kept =
+        |replica: &Replica| state.node_of(replica.pool) == Some(node) && !replicas::is_gone(state, replica);
+    for (&id, volume) in &state.volumes {
+        let mut segments = volume.integrity.lost.iter().flat_map(|range| volume.segments_in(*range));
+        if segments.any(|segment| segment.replicas.values().any(is_kept)) {
+            return Err(DrainBlocker::LostBlocks(volume.display_name(id)));
+        }
+    }
+    Ok(())
 }
 
 /// Whether the volume has replicas on other nodes, all of which are known to lack its master key.

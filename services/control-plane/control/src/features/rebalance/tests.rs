@@ -14,7 +14,7 @@ use super::reconcile::replicas::progress;
 use super::{Blocker, PrimaryBalancer, Progress, RebalanceUpdate, ReplicaBalancer, SETTLE_TIME};
 use crate::cluster::{ClusterCommand, ClusterUpdate};
 use crate::failover::{Failover, PathPolicy};
-use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, id, set_scheduling, start};
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_confirmed, apply_ok, id, set_scheduling, start};
 use crate::gray_failure::GrayFailureCommand;
 use crate::ids::{IdGenerator, NodeId, PoolId, SegmentId, VolumeId};
 use crate::nodes::{NodeCommand, Pool, SchedulingState};
@@ -130,7 +130,7 @@ impl Model {
             if let Command::Replica(ReplicaCommand::Place { segment, .. }) = &command {
                 self.copied_bytes += self.state.volumes[&segment.volume].segment_space(segment.index.into());
             }
-            apply_ok(&mut self.state, command);
+            apply_confirmed(&mut self.state, command);
         }
         self.ids = ids;
         reconciler

@@ -15,9 +15,9 @@ use crate::placement::{
 };
 use crate::rebalance::{self, MoveStage};
 use crate::snapshots::{self, FamilySize};
-use crate::state::{BLOCK_BYTES, State};
+use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume, WriteCache};
-use crate::{ClusterView, gray_failure, integrity, nodes, replicas};
+use crate::{ClusterView, gray_failure, nodes, replicas};
 
 /// No pool can take an additional replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -105,7 +105,7 @@ pub(crate) struct ClassifiedSegment<'a> {
     /// Replicas that are being drained, rebalanced or replaced for being slow, that violate the pool class, the
     /// node or the failure domain, or whose parent is leaving their pool.
     pub(crate) evict: Vec<(ReplicaId, Replica)>,
-    /// Out-of-sync replicas that are not expected to return.
+    /// Out-of-sync replicas that are not expected to return. They stay until their replacements are in sync.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
     /// Whether a replica is evicted only because its pool is slow.
     replaces_slow: bool,
@@ -214,9 +214,7 @@ impl ClassifiedSegment<'_> {
         } else {
             Role::Addition
         };
-        // A new replica can take the place of a lost one in the same pool, unless a clone depends on that one.
-        let needed = self.lost.iter().filter(|(_, lost)| self.is_pinned(lost.pool));
-        let leaving = Vec::from_iter(self.evict.iter().chain(needed).map(|(_, replica)| replica.pool));
+        let leaving = Vec::from_iter(self.evict.iter().chain(&self.lost).map(|(_, replica)| replica.pool));
         let others = Vec::from_iter(self.keep.iter().map(|(_, replica)| replica.pool));
         let bytes = self.volume.segment_space(self.id.index.into());
         let request = ReplicaRequest { requirements, role, bytes, family, source_pools, leaving: &leaving };
@@ -257,7 +255,7 @@ impl ClassifiedSegment<'_> {
             if !self.dependents.is_empty() {
                 capacity.planned.entry(self.id).or_default().push(pool);
             }
-            self.keep.push((ReplicaId(Uuid::nil()), Replica { pool, in_sync: None, is_blank: true }));
+            self.keep.push((ReplicaId(Uuid::nil()), Replica::blank(pool)));
         }
         Ok(())
     }
@@ -349,23 +347,6 @@ impl<'a> Classifier<'a> {
             || node.is_some_and(|node| self.expired.nodes.contains(&node))
     }
 
-    /// Returns whether an absent replica may have the only valid copy of a block that the in-sync replicas have lost.
-    /// It then stays beside its replacement, unless its node or device is declared lost. A drain does not
-    /// declare that (CONTROL C11, PROTOCOL R38).
-    pub(super) fn may_have_lost_blocks(&self, segment: &ClassifiedSegment<'_>, id: ReplicaId) -> bool {
-        let volume = segment.volume;
-        let index = u64::from(segment.id.index);
-        let blocks = volume.segment_bytes / BLOCK_BYTES;
-        let is_absent = |replica: &Replica| {
-            !replica.is_blank
-                && integrity::may_return(self.view.state, replica)
-                && !self.on_missing_devices.contains(&id)
-        };
-        let segment_blocks = index * blocks..(index + 1) * blocks;
-        let has_lost_blocks = volume.integrity.lost.iter().any(|range| range.clip(&segment_blocks).is_some());
-        has_lost_blocks && segment.all.replicas.get(&id).is_some_and(is_absent)
-    }
-
     /// Returns whether a segment's replica in `pool` is replaced for being slow.
     ///
     /// With fewer than two replicas elsewhere, a primary can only choose between waiting for this one and keeping a
@@ -407,6 +388,7 @@ impl<'a> Classifier<'a> {
                 is_moving(*id),
                 is_slow(replica),
                 replica.in_sync.is_none(),
+                replica.in_sync.is_none() && replica.is_blank,
                 Reverse(users(replica.pool)),
                 !replicas::is_on_primary(state, volume, replica),
             )

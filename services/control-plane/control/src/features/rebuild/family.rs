@@ -11,8 +11,6 @@
 //! dependents then agree on the pool to leave, because it is the one that is not a target. They can always leave it:
 //! they have at most as many replicas as there are targets, and may use a target that is itself being drained.
 
-use std::collections::BTreeSet;
-
 use super::ClassifiedSegment;
 use super::dependents::{Destination, Target};
 use crate::ids::{PoolId, ReplicaId};
@@ -45,32 +43,29 @@ impl ClassifiedSegment<'_> {
         targets
     }
 
-    /// Returns whether a dependent is in sync in a pool, so that the segment cannot leave it.
-    pub(super) fn is_pinned(&self, pool: PoolId) -> bool {
-        self.dependents.iter().any(|(_, segment)| segment.is_in_sync_in(pool))
+    /// Returns whether a dependent has a replica in a pool, so that the segment cannot leave it.
+    fn is_pinned(&self, pool: PoolId) -> bool {
+        self.dependents.iter().any(|(_, segment)| segment.replica_in(pool).is_some())
     }
 
     /// Returns the replicas that can be removed now, or `None` if the segment is not part of a family.
-    pub(super) fn surplus(&self, slow_pools: &BTreeSet<PoolId>) -> Option<Vec<ReplicaId>> {
+    pub(super) fn surplus(&self) -> Option<Vec<ReplicaId>> {
         if self.parent.is_none() && self.dependents.is_empty() {
             return None;
         }
         let ranked = self.ranked();
         let Some((targets, rest)) = ranked.split_at_checked(self.desired()) else { return Some(Vec::new()) };
         let is_replaced = targets.iter().all(|(_, replica)| replica.in_sync.is_some());
-        // A replica in a slow pool stays until it is replaced, or the pool would be chosen again as a last resort.
-        let lost =
-            self.lost.iter().filter(|(_, lost)| !(self.needs_replica() && slow_pools.contains(&lost.pool)));
-        let removable = lost.chain(rest).filter(|(_, replica)| {
-            (replica.in_sync.is_none() || is_replaced) && !self.is_pinned(replica.pool)
-        });
+        // A new replica in a slow pool counts as lost too. Removing it would only have it placed there again.
+        let lost = if is_replaced && !self.needs_replica() { self.lost.as_slice() } else { &[] };
+        let rest = rest.iter().filter(|(_, replica)| replica.in_sync.is_none() || is_replaced);
+        let removable = lost.iter().chain(rest).filter(|(_, replica)| !self.is_pinned(replica.pool));
         Some(removable.map(|(id, _)| *id).collect())
     }
 
-    /// Returns the parent's targets in which the segment has no replica, or only a lost one.
+    /// Returns the parent's targets in which the segment has no replica.
     pub(super) fn unused_targets(&self) -> impl Iterator<Item = Target> {
-        let is_used = |pool| self.keep.iter().chain(&self.evict).any(|(_, replica)| replica.pool == pool);
-        self.parent.iter().flatten().copied().filter(move |target| !is_used(target.pool))
+        self.parent.iter().flatten().copied().filter(|target| self.all.replica_in(target.pool).is_none())
     }
 
     /// Returns where a clone can add a replica now.
@@ -88,11 +83,8 @@ impl ClassifiedSegment<'_> {
         let bytes = self.volume.segment_space(self.id.index.into());
         // The placement rules do not apply: the parent is leaving an interim pool because they refuse it, and the
         // family could not move at all without one.
-        let fits = |pool: &PoolId| {
-            view.is_pool_live(*pool)
-                && placement::available_bytes(view, *pool) >= bytes
-                && self.all.replica_in(*pool).is_none()
-        };
+        let fits =
+            |pool: &PoolId| view.is_pool_live(*pool) && placement::available_bytes(view, *pool) >= bytes;
         if kept.is_empty()
             && needs_displaced
             && let Some(interim) = ready(&leaving).into_iter().find(fits)

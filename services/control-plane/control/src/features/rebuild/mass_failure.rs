@@ -32,7 +32,7 @@ pub(super) fn set_limits(view: ClusterView<'_>, capacity: &mut CapacityTracker<'
 }
 
 /// Returns whether a pool's node is down or flapping, and no operator has drained it or given it up.
-pub(super) fn is_awaited(view: ClusterView<'_>, pool: PoolId) -> bool {
+fn is_awaited(view: ClusterView<'_>, pool: PoolId) -> bool {
     let state = view.state;
     state.node_of(pool).is_some_and(|node| {
         has_failed(view, node) && !state.is_draining(node) && !nodes::is_given_up(state, node)

@@ -1,8 +1,8 @@
 //! The replica reconciler (design §7, CONTROL C11).
 //!
 //! It replaces lost and evicted replicas and applies replica count changes. The volume's primary copies the data. A
-//! lost replica is replaced in one step; an evicted one is removed only after its replacement is in sync. Removed
-//! replicas stay provisioned until their node frees them (PROTOCOL R10).
+//! replica is removed only after its replacement is in sync, and the primary has verified what remains (PROTOCOL R41).
+//! Removed replicas stay provisioned until their node frees them (R10).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,11 +12,13 @@ use ashlar_io::Bug;
 use super::classifier::ExpiredOutages;
 use super::outage_ages::{OutageAges, OutageTimers};
 use super::slots::{Need, Slots, has_source, rebuilds_max};
+use super::surplus::{cancel_requests, describe_kept, removal_step};
 use super::{ClassifiedSegment, Classifier, PlacementError, RebuildOutlook, RebuildStart, mass_failure};
 use crate::failover::Candidates;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::rebalance::{self, MoveStage};
 use crate::reconcile::{Plan, Reconciler};
-use crate::replicas::{self, ReplicaCommand};
+use crate::replicas::{self, RemovalRef, ReplicaCommand};
 use crate::snapshots::FlattenSlots;
 use crate::state::State;
 use crate::trash::{self, PurgeCause, Relief};
@@ -112,7 +114,7 @@ impl Reconciler for Rebuild {
         for command in &plan.commands {
             log(view.state, command);
         }
-        plan.commands = merge_unwritten(view, plan.commands);
+        plan.commands = merge(view, plan.commands);
         let ages = OutageAges {
             nodes: self.failing_nodes.to_commit(self.delay),
             pools: self.unusable_pools.to_commit(self.delay),
@@ -155,13 +157,16 @@ fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) 
     }
 }
 
-/// Puts the commands for the unwritten segments of each volume into one. Every command copies and stores the record of
-/// the whole volume, so one per segment would take quadratic time (PROTOCOL R39).
-fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command> {
+/// Puts the requests for removals into one command, and likewise the commands for the unwritten segments of each volume.
+/// Every command copies and stores the record of the whole volume, so one per segment would take quadratic time
+/// (PROTOCOL R39).
+fn merge(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command> {
     let mut merged = Vec::new();
+    let mut requests = Vec::new();
     let mut by_volume = BTreeMap::<VolumeId, Vec<Command>>::new();
     for command in commands {
         match command {
+            Command::Replica(ReplicaCommand::RequestRemovals { removals }) => requests.extend(removals),
             Command::Replica(ReplicaCommand::Place { segment, .. })
             | Command::Replica(ReplicaCommand::Remove { segment, .. })
                 if is_unwritten(view, segment) =>
@@ -171,6 +176,9 @@ fn merge_unwritten(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command
             _ => merged.push(command),
         }
     }
+    if !requests.is_empty() {
+        merged.push(Command::Replica(ReplicaCommand::RequestRemovals { removals: requests }));
+    }
     merged.extend(by_volume.into_values().map(|commands| Command::Batch { commands }));
     merged
 }
@@ -179,6 +187,11 @@ fn log(state: &State, command: &Command) {
     match command {
         Command::Replica(ReplicaCommand::Remove { segment, replica, .. }) => {
             tracing::info!(%segment, %replica, "removing surplus replica");
+        }
+        Command::Replica(ReplicaCommand::RequestRemovals { removals }) => {
+            for RemovalRef { segment, replica, .. } in removals {
+                tracing::info!(%segment, %replica, "requesting removal of surplus replica");
+            }
         }
         Command::Replica(ReplicaCommand::Place { segment, new: Placement { replica, pool }, .. }) => {
             tracing::info!(%segment, %replica, pool = state.pool_name(*pool), "placing new replica");
@@ -248,7 +261,7 @@ fn plan_removals<'a>(
     let state = view.state;
     let mut incomplete = Vec::new();
     let mut switchovers = BTreeMap::new();
-    let slow = gray_failure::slow_pools(state);
+    let mut with_surplus = BTreeSet::new();
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -257,8 +270,9 @@ fn plan_removals<'a>(
         // At the replica limit, one replica must be removed before the next is added.
         let can_grow =
             segment.needs_replica() && segment.keep.len() + segment.evict.len() < ACTIVE_REPLICAS_MAX;
-        let surplus = segment.surplus(&slow);
-        if can_grow && surplus.as_ref().is_none_or(Vec::is_empty) {
+        let surplus = segment.surplus();
+        let has_lost_blocks = segment.volume.has_lost_blocks_in(segment.id.index);
+        if can_grow && (has_lost_blocks || surplus.as_ref().is_none_or(Vec::is_empty)) {
             incomplete.push(segment);
             continue;
         }
@@ -267,25 +281,50 @@ fn plan_removals<'a>(
             switchover.is_some_and(|(_, nodes)| !nodes.is_empty())
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
-        let must_wait = |id| {
-            (can_switch_over && replicas::is_needed_by_primary(state, segment.volume, segment.all, id))
-                || classifier.may_have_lost_blocks(&segment, id)
+        let must_wait =
+            |id| can_switch_over && replicas::is_needed_by_primary(state, segment.volume, segment.all, id);
+        let may_have_lost_blocks =
+            |id| has_lost_blocks && !replicas::is_gone(state, &segment.all.replicas[&id]);
+        let pick = |is_excluded: &dyn Fn(ReplicaId) -> bool| match &surplus {
+            Some(surplus) => surplus.iter().copied().find(|id| !is_excluded(*id)),
+            None => removable_replica(state, &segment, is_excluded),
         };
-        let removable = match surplus {
-            Some(surplus) => surplus.into_iter().find(|id| !must_wait(*id)),
-            None => removable_replica(state, &segment, must_wait),
+        // Rebalancing cancels a copy with such a request, although its move is still planned.
+        let canceled =
+            segment.volume.unwanted_replica(segment.all).filter(|id| is_move_copy(state, &segment, *id));
+        let Some(replica) = canceled
+            .filter(|id| !may_have_lost_blocks(*id))
+            .or_else(|| pick(&|id| must_wait(id) || may_have_lost_blocks(id)))
+        else {
+            if let Some(kept) = pick(&must_wait).filter(|id| holds_up_work(classifier, &segment, *id))
+                && let Some(reason) = describe_kept(state, segment.id, kept)
+            {
+                plan.blocked.entry(segment.id.volume).or_insert(reason);
+            }
+            continue;
         };
-        if let Some(replica) = removable
+        with_surplus.insert(segment.id);
+        if let Some(command) = removal_step(state, segment.id, segment.all, replica)
             && (plan.commands.len() < REMOVALS_MAX || budget.spend_on(view, &segment))
         {
-            plan.commands.push(Command::Replica(ReplicaCommand::Remove {
-                segment: segment.id,
-                epoch: segment.all.membership_epoch,
-                replica,
-            }));
+            plan.commands.push(command);
         }
     }
+    plan.commands.extend(cancel_requests(state, |id| with_surplus.contains(&id)));
     incomplete
+}
+
+/// Returns whether a replica is the unfinished copy of a move.
+fn is_move_copy(state: &State, segment: &ClassifiedSegment<'_>, copy: ReplicaId) -> bool {
+    let mut moves = segment.all.replicas.keys().filter_map(|id| rebalance::move_status(state, *id));
+    moves.any(|status| status.stage == MoveStage::Copying(copy))
+}
+
+/// Returns whether anything waits for the removal of a replica. An absent one that has been replaced just stays, and
+/// the condition of the lost blocks asks for its return.
+fn holds_up_work(classifier: &Classifier<'_>, segment: &ClassifiedSegment<'_>, id: ReplicaId) -> bool {
+    let replica = &segment.all.replicas[&id];
+    !classifier.is_lost(id, replica) || classifier.draining.contains(classifier.view.state, id, replica)
 }
 
 /// Adds new replicas to `plan`: repairs before other copies, the least redundant first, and those in the trash last.
@@ -341,14 +380,13 @@ fn plan_placements<'a>(
             Ok(Some(pool)) if slots.admits(&segment, pool) || budget.spend_on(view, &segment) => {
                 slots.take(&segment);
                 let replica = ReplicaId(ids.generate());
-                let old = replaced_replica(classifier, &segment, pool);
                 let epoch = segment.all.membership_epoch;
                 let new = Placement { replica, pool };
                 plan.commands.push(Command::Replica(ReplicaCommand::Place {
                     segment: segment.id,
                     epoch,
                     new,
-                    old,
+                    old: None,
                 }));
             }
             Ok(_) => {}
@@ -361,23 +399,6 @@ fn plan_placements<'a>(
         }
     }
     unplaced
-}
-
-/// Picks the lost replica that a new one in `pool` replaces.
-fn replaced_replica(
-    classifier: &Classifier<'_>,
-    segment: &ClassifiedSegment<'_>,
-    pool: PoolId,
-) -> Option<ReplicaId> {
-    // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first. One that may
-    // return goes last, or the replacement of the others would escape the limit for mass failures.
-    segment
-        .lost
-        .iter()
-        .filter(|(_, lost)| !segment.is_pinned(lost.pool))
-        .filter(|(id, lost)| lost.pool == pool || !classifier.may_have_lost_blocks(segment, *id))
-        .min_by_key(|(_, lost)| (lost.pool != pool, mass_failure::is_awaited(classifier.view, lost.pool)))
-        .map(|(id, _)| *id)
 }
 
 /// Starts flattening the `stranded` clones, which are then rebuilt like any other volume.
@@ -429,11 +450,8 @@ fn removable_replica(
         return pick(&segment.evict, kept + usable(&segment.evict) > desired);
     }
     let is_replaced = kept >= desired && !state.has_bug(Bug::KeepDrainedReplica);
-    if let Some(lost) = pick(&segment.lost, false) {
-        return Some(lost);
-    }
-    if is_replaced && let Some(evicted) = pick(&segment.evict, true) {
-        return Some(evicted);
+    if is_replaced && let Some(replaced) = pick(&segment.lost, false).or_else(|| pick(&segment.evict, true)) {
+        return Some(replaced);
     }
     if segment.keep.len() > desired { pick(&segment.keep, kept > desired) } else { None }
 }

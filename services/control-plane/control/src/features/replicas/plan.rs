@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use ashlar_io::Bug;
 
 use super::ReplicaCommand;
-use super::apply::data_loss::{Recovery, select_recovery};
+use super::apply::data_loss::{Recovery, newest_stale_replica, select_recovery};
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
@@ -18,7 +18,7 @@ use crate::{ClusterView, Command, Rejection, integrity, nodes};
 pub(crate) enum Assessment {
     /// The replicas that are available have the latest data.
     Unneeded,
-    /// It would give up in-sync replicas that may still return. The text says what to do about them first.
+    /// It would give up newer replicas that may still return. The text says what to do about them first.
     Premature(String),
     /// Everything that it gives up has been declared lost.
     Permitted(Source),
@@ -26,9 +26,9 @@ pub(crate) enum Assessment {
 
 /// Where a recovery can take the affected segments from.
 pub(crate) enum Source {
-    /// This node has a replica of each.
+    /// Each has a usable replica, and this node has the most of those that the recovery would keep.
     Node(NodeId),
-    /// Each has another replica, but no reachable node has all of them.
+    /// Each has another replica, but not all of those are reachable.
     Unreachable,
     /// Some segment has no other replica that may return.
     Lost,
@@ -55,6 +55,7 @@ pub(crate) fn assess_recovery(
     let replicas = affected.iter().flat_map(|segment| segment.replicas.values());
     let given_up = replicas.filter(|replica| replica.in_sync.is_some() && !is_usable(replica));
     let mut awaited = BTreeSet::from_iter(given_up.map(|replica| replica.pool));
+    awaited.extend(affected.iter().flat_map(|segment| newer_than_usable(state, volume, segment, is_usable)));
     awaited.retain(|pool| !is_declared_lost(view, *pool));
     if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
         return Assessment::Premature(integrity::describe_wait(state, &awaited, |node| view.is_live(node)));
@@ -62,7 +63,26 @@ pub(crate) fn assess_recovery(
     Assessment::Permitted(choose_source(view, volume, &affected, is_usable))
 }
 
-/// Chooses the live node that can recover all `affected` segments and has replicas of the most of them.
+/// Returns the pools of the stale replicas that were in sync for longer than any replica that is usable.
+fn newer_than_usable(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    is_usable: impl Fn(&Replica) -> bool + Copy,
+) -> Vec<PoolId> {
+    let has_source = segment.replicas.values().any(|replica| is_usable(replica) && is_complete(replica));
+    if !has_source || select_recovery(state, volume, segment, is_usable) != Recovery::UseStaleReplica {
+        return Vec::new();
+    }
+    let kept =
+        newest_stale_replica(state, volume, segment, None, is_usable).and_then(|(_, kept)| kept.left_at);
+    let newer = segment.replicas.iter().filter(|(id, replica)| {
+        replica.left_at > kept && !replica.is_blank && !volume.would_expose_partial(segment, **id)
+    });
+    newer.map(|(_, replica)| replica.pool).collect()
+}
+
+/// Chooses the live node that can recover all `affected` segments and has the most of the replicas that they keep.
 fn choose_source(
     view: ClusterView<'_>,
     volume: &Volume,
@@ -74,11 +94,13 @@ fn choose_source(
         // A segment that only stops waiting keeps its usable members, wherever they are.
         affected.iter().all(|segment| {
             has_source_on(state, segment, *node, is_usable)
+                || newest_stale_replica(state, volume, segment, None, is_usable).is_some()
                 || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
         })
     });
     let best = sources.min_by_key(|node| {
-        Reverse(affected.iter().filter(|segment| has_source_on(state, segment, *node, is_usable)).count())
+        let kept = affected.iter().filter(|segment| is_kept_on(state, volume, segment, *node, is_usable));
+        Reverse(kept.count())
     });
     if let Some(node) = best {
         return Source::Node(node);
@@ -89,6 +111,24 @@ fn choose_source(
         })
     });
     if may_return { Source::Unreachable } else { Source::Lost }
+}
+
+/// Returns whether a recovery from `node` would keep that node's replica of a segment.
+fn is_kept_on(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    node: NodeId,
+    is_usable: impl Fn(&Replica) -> bool + Copy,
+) -> bool {
+    match newest_stale_replica(state, volume, segment, Some(node), is_usable) {
+        Some((_, newest))
+            if select_recovery(state, volume, segment, is_usable) == Recovery::UseStaleReplica =>
+        {
+            state.node_of(newest.pool) == Some(node)
+        }
+        _ => has_source_on(state, segment, node, is_usable),
+    }
 }
 
 fn has_source_on(

@@ -175,6 +175,12 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
         "the replica is in sync"
     );
     assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
+    crate::fixture::assume_verified(
+        &mut state,
+        segment,
+        second,
+        crate::replicas::RemovedPart::Shards([0].into()),
+    );
     assert_eq!(apply(&mut state, &invalidate(second)), Ok(Outcome::Done));
     let current = Instance(uuid(5, 1));
     let late = change(&mut state, primary, volume, 2, second, Some(current));

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::hosts::{GrantHost, HostCommand};
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::nodes::{self, NodeCommand, ReplicaLoss, SchedulingState};
-use crate::replicas::{self, InSyncChange, PrimaryChange, ReplicaCommand};
+use crate::replicas::{self, InSyncChange, PrimaryChange, RemovalRef, RemovedPart, ReplicaCommand};
 use crate::state::{Outcome, PrimaryChangeCause, Rejection};
 use crate::volumes::{
     CreateVolume, Deletion, Format, IndependentSource, Placement, Primary, SpecPatch, UpdateVolume,
@@ -172,11 +172,23 @@ fn replica_command() -> impl Strategy<Value = ReplicaCommand> {
         ),
         3 => (segment(), membership_epoch(), replica())
             .prop_map(|(segment, epoch, replica)| ReplicaCommand::Remove { segment, epoch, replica }),
+        3 => removal().prop_map(|removal| ReplicaCommand::RequestRemovals { removals: vec![removal] }),
+        1 => removal().prop_map(|removal| ReplicaCommand::CancelRemovals { removals: vec![removal] }),
         1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
             .prop_map(|(volume, epoch, from, lost)| {
                 ReplicaCommand::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
             }),
     ]
+}
+
+fn removal() -> impl Strategy<Value = RemovalRef> {
+    let part = prop_oneof![Just(RemovedPart::Replica), Just(RemovedPart::Shards([0].into()))];
+    (segment(), membership_epoch(), replica(), part).prop_map(|(segment, epoch, replica, part)| RemovalRef {
+        segment,
+        epoch,
+        replica,
+        part,
+    })
 }
 
 fn command() -> impl Strategy<Value = Command> {

@@ -101,9 +101,10 @@ fn make_stale(state: &mut State, id: SegmentId, replica: ReplicaId) -> Result<()
         segment.history.missed.insert(replica, Layer::default());
     }
     segment.membership_epoch.advance();
-    if let Some(record) = segment.replicas.get_mut(&replica)
-        && record.in_sync.take().is_some()
-    {
+    let Some(record) = segment.replicas.get_mut(&replica) else { return Ok(()) };
+    // The age of the image is unknown, so a recovery prefers any other stale replica.
+    record.left_at = None;
+    if record.in_sync.take().is_some() {
         let pool = record.pool;
         backups::on_out_of_sync(state, id, replica);
         state.record_replica_event(id.volume, pool, ReplicaChange::OutOfSync);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::apply::check_count;
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId, SegmentId};
 use crate::nodes::{Device, ReplicaLoss};
+use crate::replicas::Destroyed;
 use crate::state::{DeviceChange, Rejection, State};
 use crate::{gray_failure, replicas, snapshots};
 
@@ -132,16 +133,19 @@ pub(super) fn record_loss(
     if loss == ReplicaLoss::Data {
         release_data(state, replicas)?;
     }
-    for (id, replica) in replicas {
+    for (id, replica_id) in replicas {
         let volume = state.volumes.get_mut(&id.volume);
         let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));
         // A replica that no longer exists has already been replaced.
         if let Some(segment) = segment
-            && let Some(replica) = segment.replicas.get_mut(replica)
+            && let Some(replica) = segment.replicas.get_mut(replica_id)
         {
             match loss {
                 ReplicaLoss::Cache => replica.in_sync = replica.in_sync.and(Some(Instance::REOPENED)),
                 ReplicaLoss::Data => replica.is_blank = true,
+            }
+            if loss == ReplicaLoss::Data {
+                segment.cancel_removals(*replica_id);
             }
             // This rejects an addition to the in-sync set that was proposed before the device failed.
             segment.membership_epoch.advance();
@@ -159,8 +163,8 @@ fn release_data(state: &mut State, replicas: &[(SegmentId, ReplicaId)]) -> Resul
     }
     let pools = replicas.iter().filter_map(|(id, replica)| Some((*id, state.replica(*id, *replica)?.pool)));
     let pools = Vec::from_iter(pools);
-    for &(id, pool) in &pools {
-        snapshots::check_unused(state, id, pool)?;
+    for &(id, replica) in replicas {
+        replicas::check_expendable(state, id, replica, Destroyed::MissingShards)?;
     }
     for (id, pool) in pools {
         snapshots::invalidate_dependents(state, id, pool);

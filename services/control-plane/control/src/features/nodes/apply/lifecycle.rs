@@ -239,6 +239,9 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
         let Some(segment) = info.segments.get_mut(index) else { continue };
         let removed: Vec<_> = segment.replicas.extract_if(.., |_, replica| is_on_node(replica)).collect();
         segment.membership_epoch.advance();
+        for (replica, _) in &removed {
+            segment.cancel_removals(*replica);
+        }
         for (replica, info) in removed {
             volumes::add_tombstone(state, volume, info.pool, replica, bytes);
         }

@@ -162,6 +162,10 @@ pub(crate) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagn
     } else if let Some(DrainBlocker::Pinned(volumes)) = &drain.blocked {
         let remedy = format!("{}, or {uncordon} to cancel the drain", unpin_remedy(volumes));
         Diagnosis { cause: format!("drain is blocked by {volumes}"), remedy }
+    } else if let Some(error @ DrainBlocker::LostBlocks(volume)) = &drain.blocked {
+        let remedy =
+            format!("follow the remedy in `ashlar volume show {volume}`, or {uncordon} to cancel the drain");
+        Diagnosis { cause: format!("drain is blocked: {error}"), remedy }
     } else if let Some(error) = &drain.blocked {
         let remedy = format!("provide capacity on other nodes, or {uncordon} to cancel the drain");
         Diagnosis { cause: format!("drain is blocked: {error}"), remedy }

@@ -13,7 +13,7 @@ use crate::ids::{IdGenerator, PoolId, ReplicaId, VolumeId};
 use crate::placement::{Eligibility, Location, Purpose};
 use crate::rebalance::queries::moves;
 use crate::rebalance::{Localities, MoveCause, MoveStage, MoveStatus, RebalanceCommand, ReplicaMove};
-use crate::rebuild::{ClassifiedSegment, Classifier, Dependents, has_source};
+use crate::rebuild::{ClassifiedSegment, Classifier, Dependents, has_source, removal_step};
 use crate::reconcile::{Plan, Reconciler};
 use crate::replicas::ReplicaCommand;
 use crate::revision::StateRevision;
@@ -250,7 +250,7 @@ impl Reconciler for ReplicaBalancer {
                 || !self.pools.contains_key(&to)
                 || is_filling(view, to)
                 || localities.opposes(status);
-            if must_stop && let Some(command) = cancel(status) {
+            if must_stop && let Some(command) = cancel(state, status) {
                 plan.commands.push(command);
             }
         }
@@ -374,13 +374,13 @@ fn start(state: &State, status: &MoveStatus<'_>, ids: &mut IdGenerator) -> Comma
     Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None })
 }
 
-/// Returns the command that discards an unfinished copy, unless the segment now needs it to regain its redundancy.
-fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
+/// Returns the command that discards an unfinished copy, unless the segment needs it for redundancy or lost blocks.
+fn cancel(state: &State, status: &MoveStatus<'_>) -> Option<Command> {
     let MoveStage::Copying(replica) = status.stage else { return None };
-    let segment = status.plan.segment;
-    let epoch = status.segment.membership_epoch;
-    (status.segment.in_sync().count() >= status.volume.spec.replica_count as usize)
-        .then_some(Command::Replica(ReplicaCommand::Remove { segment, epoch, replica }))
+    let id = status.plan.segment;
+    let is_needed = status.segment.in_sync().count() < status.volume.spec.replica_count as usize
+        || status.volume.has_lost_blocks_in(id.index);
+    if is_needed { None } else { removal_step(state, id, status.segment, replica) }
 }
 
 /// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations. Those for

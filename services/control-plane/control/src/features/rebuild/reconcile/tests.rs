@@ -10,7 +10,10 @@ use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::failover::reconcile::tests::reconcile_at;
-use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
+use crate::fixture::{
+    SEGMENT_BYTES, add_pool, apply_confirmed, apply_ok, cluster, confirmations, id, nodes, set_scheduling,
+    start, view,
+};
 use crate::gray_failure::{GrayFailureCommand, Impairment};
 use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::nodes::{self, NodeCommand, SchedulingState};
@@ -24,7 +27,7 @@ use crate::volumes::{
     CreateVolume, FailureDomain, IndependentSource, Primary, SpecPatch, VolumeCommand, VolumePatch,
     VolumeSource,
 };
-use crate::{Entry, apply, cluster};
+use crate::{Entry, FeatureLevel, apply, cluster};
 
 fn set_primary(state: &mut State, volume: u128, node: u128) {
     let primary = Primary { node: NodeId(id(node)), instance: Instance(id(node)) };
@@ -63,7 +66,7 @@ fn converge(state: &mut State) -> BTreeSet<u128> {
     for _ in 0..10 {
         reconcile_at(state, 0, &[]);
         for command in steps(state) {
-            apply_ok(state, command.clone());
+            apply_confirmed(state, command.clone());
             if let Command::Replica(ReplicaCommand::Place { new, .. }) = command {
                 change(state, 1, new.replica, Some(replica_node(state, new.replica)));
             }
@@ -101,8 +104,7 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
     assert_eq!(commands.len(), REBUILDS_MAX);
     for command in commands {
         match &command {
-            Command::Replica(ReplicaCommand::Place { new, old: Some(_), .. })
-                if new.pool == PoolId(id(3)) => {}
+            Command::Replica(ReplicaCommand::Place { new, old: None, .. }) if new.pool == PoolId(id(3)) => {}
             other => panic!("{other:?}"),
         }
         apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("place replica");
@@ -145,7 +147,7 @@ fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
         (plan.commands.len(), rebuild.outlook().withheld_bytes / SEGMENT_BYTES)
     };
     assert_eq!(plan(&state), (10, 0), "node 4 is empty, so only one node counts");
-    place_replica(&mut state, 1, 4, None);
+    place_replica(&mut state, 1, 4);
     assert_eq!(plan(&state), (8, 2), "the survivors are filled (C11)");
     give_up(&mut state, 2);
     give_up(&mut state, 4);
@@ -166,7 +168,9 @@ fn rebuilds_without_a_limit_count_toward_that_of_the_others() {
         set_primary(&mut state, volume, 1);
         change(&mut state, volume, old, None);
         if volume <= 4 {
-            place_replica(&mut state, volume, 4, Some(old));
+            place_replica(&mut state, volume, 4);
+            let segment = state.volumes.get_mut(&VolumeId(id(volume))).and_then(|it| it.segments.get_mut(0));
+            segment.expect("segment exists").replicas.remove(&old);
         }
     }
     give_up(&mut state, 4);
@@ -175,31 +179,62 @@ fn rebuilds_without_a_limit_count_toward_that_of_the_others() {
 }
 
 #[test]
-fn replica_on_a_node_that_is_given_up_is_replaced_before_one_that_may_return() {
-    for given_up in [2, 4] {
-        let mut state = cluster(1);
-        start(&mut state, 4, 4);
-        add_pool(&mut state, 4, 4);
-        set_primary(&mut state, 1, 1);
-        change(&mut state, 1, ReplicaId(id(12)), None);
-        place_replica(&mut state, 1, 4, None);
-        state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").spec.replica_count = 3;
-        give_up(&mut state, given_up);
-        let expired = ExpiredOutages { nodes: nodes([2, 4]), ..ExpiredOutages::default() };
-        let commands = plan_pass(&state, &nodes([1, 3]), &expired);
-        let [Command::Replica(ReplicaCommand::Place { old, .. })] = &commands[..] else {
-            panic!("unexpected {commands:?}")
-        };
-        assert_eq!(*old, Some(ReplicaId(id(10 + given_up))));
+fn absent_replica_stays_until_its_replacement_is_in_sync_and_verified() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    place_replica(&mut state, 1, 3);
+    let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
+    let plan = |state: &State| plan_pass(state, &nodes([1, 3]), &expired);
+    assert_eq!(plan(&state), []);
+    change(&mut state, 1, ReplicaId(id(13)), Some(3));
+    for command in plan(&state) {
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(plan(&state), [], "the primary has yet to confirm the request");
+    assert_eq!(pools(&state), [1, 2, 3].into());
+    for command in confirmations(&state) {
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(pools(&state), [1, 3].into());
+}
+
+#[test]
+fn request_is_canceled_when_the_replica_is_needed_again() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    for (count, leaving) in [(1, Some(ReplicaId(id(12)))), (2, None)] {
+        let patch = SpecPatch { replica_count: Some(count), ..SpecPatch::default() };
+        apply_ok(&mut state, Command::update_volume(VolumeId(id(1)), patch));
+        for command in steps(&state) {
+            apply_ok(&mut state, command);
+        }
+        assert_eq!(state.volumes[&VolumeId(id(1))].segments[0].leaving_replica(), leaving);
     }
 }
 
+#[test]
+fn nothing_new_is_proposed_before_an_upgrade_is_finalized() {
+    let mut state = State { feature_level: FeatureLevel::OLDEST, ..cluster(1) };
+    set_primary(&mut state, 1, 1);
+    set_scheduling(&mut state, 2, SchedulingState::Draining);
+    place_replica(&mut state, 1, 3);
+    change(&mut state, 1, ReplicaId(id(13)), Some(3));
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    assert!(state.volumes[&VolumeId(id(1))].all_replicas().all(|replica| replica.left_at.is_none()));
+    for command in steps(&state) {
+        assert_eq!(command.feature_level(), FeatureLevel::OLDEST);
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(pools(&state), [1, 3].into());
+}
+
 /// Adds a blank replica to a volume. Its ID follows the pattern of the fixture.
-fn place_replica(state: &mut State, volume: u128, pool: u128, old: Option<ReplicaId>) {
+fn place_replica(state: &mut State, volume: u128, pool: u128) {
     let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
     let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
     let new = Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
-    apply_ok(state, Command::Replica(ReplicaCommand::Place { segment, epoch, new, old }));
+    apply_ok(state, Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None }));
 }
 
 fn give_up(state: &mut State, node: u128) {
@@ -219,16 +254,18 @@ fn absent_replica_stays_until_lost_blocks_are_gone() {
     let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
     let run_pass = |state: &mut State| {
         for command in plan_pass(state, &nodes([1, 3]), &expired) {
-            apply_ok(state, command);
+            apply_confirmed(state, command);
         }
         pools(state)
     };
     set_lost(&mut state, vec![(Layer(0), 7, 8, 1).into()]);
-    for _ in 0..2 {
-        assert_eq!(run_pass(&mut state), [1, 2, 3].into());
-    }
+    place_replica(&mut state, 1, 3);
+    change(&mut state, 1, ReplicaId(id(13)), Some(3));
+    assert_eq!(run_pass(&mut state), [1, 2, 3].into());
     set_scheduling(&mut state, 2, SchedulingState::Draining);
     assert_eq!(run_pass(&mut state), [1, 2, 3].into(), "a drained node may return");
+    let blocked = nodes::drain_progress(view(&state, &nodes([1, 3])), NodeId(id(2))).blocked;
+    assert!(matches!(blocked, Some(nodes::DrainBlocker::LostBlocks(_))), "{blocked:?}");
     assert!(cluster::check_removal(view(&state, &nodes([1, 2, 3])), NodeId(id(2))).is_err());
     set_lost(&mut state, Vec::new());
     assert_eq!(run_pass(&mut state), [1, 3].into());
@@ -244,7 +281,7 @@ fn rebuilds_in_a_slow_pool_do_not_block_others() {
     }
     let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
     for command in plan_pass(&state, &nodes([1, 3]), &expired) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     start(&mut state, 4, 4);
     add_pool(&mut state, 4, 4);
@@ -276,7 +313,7 @@ fn rebuilds_without_source_do_not_block_others() {
         if let Command::Replica(ReplicaCommand::Place { new, .. }) = &command {
             started.insert(new.replica);
         }
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(started.len(), REBUILDS_MAX);
     // The source of all running rebuilds goes down, and another volume loses a replica.
@@ -356,7 +393,7 @@ fn replicas_in_undersized_pool_move_to_another_node() {
         apply_ok(&mut state, command);
     }
     assert_eq!(plan(&state), []);
-    assert_eq!(pools(&state), [1, 3].into());
+    assert_eq!(pools(&state), [1, 2, 3].into());
 }
 
 #[test]
@@ -369,17 +406,13 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
     let Command::Replica(ReplicaCommand::Place { new, old: None, .. }) = command else {
         panic!("{command:?}")
     };
-    apply_ok(&mut state, command);
+    apply_confirmed(&mut state, command);
     assert_eq!(steps(&state), [], "the new replica is not in sync yet");
     assert_eq!(pools(&state), [1, 2, 3].into(), "the new replica is not in sync yet");
     change(&mut state, 1, new.replica, Some(3));
     let commands = steps(&state);
-    let [Command::Replica(ReplicaCommand::Remove { replica, .. })] = commands[..] else {
-        panic!("{commands:?}")
-    };
-    assert_eq!(replica, ReplicaId(id(12)));
     for command in commands {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(steps(&state), []);
     assert_eq!(pools(&state), [1, 3].into());
@@ -396,7 +429,7 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     );
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     let Command::Replica(ReplicaCommand::Place { new, .. }) = command else { panic!("{command:?}") };
-    apply_ok(&mut state, command);
+    apply_confirmed(&mut state, command);
     change(&mut state, 1, new.replica, Some(3));
     change(&mut state, 1, ReplicaId(id(11)), None);
     let live_nodes = nodes([1, 2, 3]);
@@ -408,7 +441,7 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     assert_ne!(reconcile_at(&mut state, 0, &[]), [] as [u128; 0]);
     let commands = plan_pass(&state, &live_nodes, &expired);
     for command in commands {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(pools(&state), [2, 3].into());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
@@ -442,7 +475,7 @@ fn concurrent_drains_respect_replica_limit() {
                 Command::Replica(ReplicaCommand::Place { new, .. }) => Some(new.replica),
                 _ => None,
             };
-            apply_ok(&mut state, command);
+            apply_confirmed(&mut state, command);
             assert!(pools(&state).len() <= 4, "{:?}", pools(&state));
             if let Some(replica) = new {
                 let instance = replica_node(&state, replica);
@@ -464,16 +497,14 @@ fn replica_on_primary_waits_for_switchover() {
     set_scheduling(&mut state, 1, SchedulingState::Draining);
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     let Command::Replica(ReplicaCommand::Place { new, .. }) = command else { panic!("{command:?}") };
-    apply_ok(&mut state, command);
+    apply_confirmed(&mut state, command);
     change(&mut state, 1, new.replica, Some(3));
     assert_eq!(steps(&state), []);
-    let remove = Command::Replica(ReplicaCommand::Remove {
-        segment: SegmentId { volume: VolumeId(id(1)), index: 0 },
-        epoch: state.volumes[&VolumeId(id(1))].segments[0].membership_epoch,
-        replica: ReplicaId(id(11)),
-    });
+    let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
+    let request =
+        removal_step(&state, segment, &state.volumes[&segment.volume].segments[0], ReplicaId(id(11)));
     let mut raced = state.clone();
-    apply_ok(&mut raced, remove);
+    apply_confirmed(&mut raced, request.expect("nothing is requested yet"));
     assert_eq!(
         raced.volumes[&VolumeId(id(1))].primary_epoch,
         PrimaryEpoch(2),
@@ -481,7 +512,7 @@ fn replica_on_primary_waits_for_switchover() {
     );
     set_primary(&mut state, 1, 2);
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(pools(&state), [2, 3].into());
 }
@@ -514,11 +545,7 @@ fn device_drain_moves_replicas() {
     // The device fails before the drain completes.
     change(&mut state, 1, ReplicaId(id(12)), None);
     apply_ok(&mut state, set_device(true));
-    for command in steps(&state) {
-        apply_ok(&mut state, command);
-    }
-    assert_eq!(steps(&state), []);
-    assert_eq!(pools(&state), [1, 3].into());
+    assert_eq!(converge(&mut state), [1, 3].into());
 }
 
 #[test]
@@ -527,11 +554,11 @@ fn canceled_drain_restores_replica_count() {
     set_primary(&mut state, 1, 1);
     set_scheduling(&mut state, 2, SchedulingState::Draining);
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     set_scheduling(&mut state, 2, SchedulingState::Ready);
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(steps(&state), [], "the blank replica is removed");
     assert_eq!(pools(&state), [1, 2].into(), "the blank replica is removed");
@@ -553,7 +580,7 @@ fn replica_count_changes_are_reconciled() {
         Command::update_volume(volume, SpecPatch { replica_count: Some(3), ..SpecPatch::default() }),
     );
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
-    apply_ok(&mut state, command);
+    apply_confirmed(&mut state, command);
     assert_eq!(steps(&state), []);
     assert_eq!(pools(&state), [1, 2, 3].into());
     apply_ok(
@@ -561,7 +588,7 @@ fn replica_count_changes_are_reconciled() {
         Command::update_volume(volume, SpecPatch { replica_count: Some(2), ..SpecPatch::default() }),
     );
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(steps(&state), [], "the blank replica is removed");
     assert_eq!(pools(&state), [1, 2].into(), "the blank replica is removed");
@@ -570,7 +597,7 @@ fn replica_count_changes_are_reconciled() {
         Command::update_volume(volume, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
     );
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(steps(&state), [], "the primary's replica is kept");
     assert_eq!(pools(&state), [1].into(), "the primary's replica is kept");
@@ -625,7 +652,7 @@ fn sole_replica_moves_within_primary_node() {
         Command::update_volume(volume, SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
     );
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(pools(&state), [1].into());
     for (pool, node) in [(11, 1), (13, 3)] {
@@ -664,14 +691,14 @@ fn sole_remote_replica_can_move_to_primary_node() {
         Command::update_volume(VolumeId(id(1)), SpecPatch { replica_count: Some(1), ..SpecPatch::default() }),
     );
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     // A primary without a local replica, as in a volume with several segments.
     set_primary(&mut state, 1, 3);
     set_scheduling(&mut state, 2, SchedulingState::Cordoned);
     set_scheduling(&mut state, 1, SchedulingState::Draining);
     for command in steps(&state) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(pools(&state), [1, 3].into());
 }

@@ -253,7 +253,12 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
             membership_epoch.advance();
         }
         let history = segment.history.clone();
-        resolved.volume.segments.push(Segment { membership_epoch, replicas: retained, history });
+        resolved.volume.segments.push(Segment {
+            membership_epoch,
+            replicas: retained,
+            history,
+            removals: Vec::new(),
+        });
     }
 
     // Keep a primary that is still running. Had another been promoted, a node would have reported a higher epoch.

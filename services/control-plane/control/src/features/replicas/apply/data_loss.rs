@@ -5,17 +5,19 @@
 //! - If a usable in-sync replica can be served as it is, the segment does not change.
 //! - If usable in-sync replicas are waiting for absent ones (R31), those leave the in-sync set. Only unflushed writes
 //!   can be lost.
-//! - Otherwise a stale replica becomes authoritative. All others are discarded, because their history diverges from the
-//!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37). A replica that has only a part
-//!   of a finished import, restore or revert is refused, because the volume has never had its contents.
+//! - Otherwise the usable stale replica that was in sync last becomes authoritative. All others are discarded, because
+//!   their history diverges from the new one (R5). So are the snapshots that the stale replica has missed (CONTROL
+//!   C37). A replica that has only a part of a finished import, restore or revert is refused, because the volume has
+//!   never had its contents.
 //!
 //! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen. So it
 //! does to a segment that was restored from an image (R40), if the chosen node has a replica of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 
+use super::membership::records_departures;
 use super::unflushed;
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::integrity::{self, Integrity};
@@ -84,19 +86,41 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
 fn evict_unusable(
     segment_id: SegmentId,
     segment: &mut Segment,
+    left_at: Option<MembershipEpoch>,
     is_usable: impl Fn(&Replica) -> bool,
 ) -> Vec<EvictedReplica> {
     let mut evicted = Vec::new();
     for (id, replica) in segment.replicas.iter_mut().filter(|(_, replica)| !is_usable(replica)) {
         if replica.in_sync.take().is_some() {
             replica.is_blank = false;
+            replica.left_at = left_at;
             evicted.push(EvictedReplica { segment: segment_id, pool: replica.pool, id: *id });
         }
     }
     evicted
 }
 
-/// Returns the complete, usable replica on node `from` that becomes authoritative. A newer one is preferred.
+/// Returns the stale replica that was in sync last, among those that `is_candidate` admits and that a recovery could
+/// use. Of several, it is the one on node `from`. Returns `None` if none is known to have been in sync.
+pub(crate) fn newest_stale_replica(
+    state: &State,
+    volume: &Volume,
+    segment: &Segment,
+    from: Option<NodeId>,
+    is_candidate: impl Fn(&Replica) -> bool,
+) -> Option<(ReplicaId, Replica)> {
+    let candidates = segment.replicas.iter().filter(|(id, replica)| {
+        replica.left_at.is_some()
+            && !replica.is_blank
+            && is_candidate(replica)
+            && !volume.would_expose_partial(segment, **id)
+    });
+    let newest = candidates.max_by_key(|(_, replica)| (replica.left_at, state.node_of(replica.pool) == from));
+    newest.map(|(id, replica)| (*id, *replica))
+}
+
+/// Returns the complete, usable replica that becomes authoritative. Node `from` decides after a rollback, and wherever
+/// the order of the stale replicas is unknown.
 fn select_replica(
     state: &State,
     volume: &Volume,
@@ -105,6 +129,12 @@ fn select_replica(
     is_usable: impl Fn(&Replica) -> bool,
 ) -> Result<(ReplicaId, Replica), Rejection> {
     let segment = &volume.segments[index];
+    if !is_rolled_back(state, segment, &volume.integrity, from)
+        && !volume.integrity.restored_segments.contains(&(index as u32))
+        && let Some(newest) = newest_stale_replica(state, volume, segment, Some(from), &is_usable)
+    {
+        return Ok(newest);
+    }
     let name = state.node_name(from);
     let candidates = segment.replicas.iter().filter(|(_, replica)| {
         (!replica.is_blank || replica.in_sync.is_some())
@@ -126,7 +156,7 @@ fn select_replica(
     }
 }
 
-/// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
+/// Recovers a volume without the `lost` nodes and the `failed` pools.
 pub(crate) fn accept_data_loss(
     state: &mut State,
     id: VolumeId,
@@ -141,10 +171,9 @@ pub(crate) fn accept_data_loss(
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     let name = state.node_name(from);
-    let instance = match state.nodes.get(&from) {
-        Some(node) if !lost.contains(&from) => node.instance,
-        _ => return Err(Rejection::NotFound(format!("reachable node {name}"))),
-    };
+    if !state.nodes.contains_key(&from) || lost.contains(&from) {
+        return Err(Rejection::NotFound(format!("reachable node {name}")));
+    }
     let is_usable = |replica: &Replica| {
         !failed.contains(&replica.pool)
             && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))
@@ -163,7 +192,10 @@ pub(crate) fn accept_data_loss(
         };
         match recovery {
             Recovery::Unneeded => continue,
-            Recovery::StopWaiting => losses.evicted.extend(evict_unusable(segment_id, segment, is_usable)),
+            Recovery::StopWaiting => {
+                let left_at = records_departures(state).then_some(segment.membership_epoch);
+                losses.evicted.extend(evict_unusable(segment_id, segment, left_at, is_usable));
+            }
             Recovery::UseStaleReplica => {
                 let (kept, replica) = select_replica(state, &before, index, from, is_usable)?;
                 snapshots::check_recovery(state, segment_id, replica.pool)?;
@@ -179,7 +211,10 @@ pub(crate) fn accept_data_loss(
                     id: *other,
                     bytes,
                 }));
-                segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
+                let node = state.node_of(replica.pool).and_then(|node| state.nodes.get(&node));
+                let in_sync = node.map(|node| node.instance);
+                segment.replicas = BTreeMap::from([(kept, Replica { in_sync, left_at: None, ..replica })]);
+                segment.removals.clear();
             }
         }
         segment.membership_epoch.advance();

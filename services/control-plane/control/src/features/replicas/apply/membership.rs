@@ -8,10 +8,10 @@ use super::unflushed;
 use crate::apply::apply_batch;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::replicas::state::latest_data;
-use crate::replicas::{InSyncChange, PrimaryChange, Standing, queries};
+use crate::replicas::{Destroyed, InSyncChange, PrimaryChange, Standing, check_expendable, queries};
 use crate::state::{EventKind, Outcome, PrimaryChangeCause, Rejection, ReplicaChange, State};
 use crate::volumes::{self, CapacityDemand, Placement, Primary, Replica, Segment, Volume, add_tombstone};
-use crate::{backups, failover, gray_failure, snapshots};
+use crate::{FeatureLevel, backups, failover, gray_failure, rebalance, snapshots};
 
 /// Checks that `instance` is the node's current instance.
 pub(crate) fn check_instance(state: &State, node: NodeId, instance: Instance) -> Result<(), Rejection> {
@@ -23,7 +23,7 @@ pub(crate) fn check_instance(state: &State, node: NodeId, instance: Instance) ->
 }
 
 /// Returns the segment if its membership epoch is still `epoch`.
-fn segment_at_epoch(
+pub(super) fn segment_at_epoch(
     state: &mut State,
     id: SegmentId,
     epoch: MembershipEpoch,
@@ -36,6 +36,11 @@ fn segment_at_epoch(
         current if current == epoch || skips_check => Ok(segment),
         current => Err(Rejection::StaleEpoch { epoch: current.0 }),
     }
+}
+
+/// Returns whether a replica that leaves its in-sync set records when. Members of 0.6 could not read that.
+pub(super) fn records_departures(state: &State) -> bool {
+    state.feature_level >= FeatureLevel::V0_7 && !state.has_bug(Bug::ForgetWhenReplicaLeft)
 }
 
 /// Checks that a volume is not waiting for an operator to choose between its replicas (PROTOCOL R33).
@@ -175,9 +180,20 @@ fn change_in_sync(
     if leaves {
         check_removal(state, request)?;
     }
+    let left_at = match request.joins {
+        Some(_) => None,
+        None if leaves && records_departures(state) => Some(request.epoch),
+        None => replica.left_at,
+    };
     let segment = segment_at_epoch(state, id, request.epoch)?;
     let is_blank = replica.is_blank && replica.in_sync.is_none() && request.joins.is_none();
-    segment.replicas.insert(request.replica, Replica { in_sync: request.joins, is_blank, ..replica });
+    segment
+        .replicas
+        .insert(request.replica, Replica { in_sync: request.joins, is_blank, left_at, ..replica });
+    if request.joins.is_some() && replica.in_sync.is_none() {
+        // The reason for its removal was probably that it was out of sync.
+        segment.cancel_removals(request.replica);
+    }
     if request.joins.is_some() {
         segment.history.missed.remove(&request.replica);
         segment.history.partial.remove(&request.replica);
@@ -233,17 +249,17 @@ pub(super) fn place(
     }
     volumes::check_new_replicas(state, &BTreeSet::from([new.replica]))?;
     snapshots::check_placement(state, id, new.pool)?;
-    if let Some((_, pool)) = replaced {
-        snapshots::check_unused(state, id, pool)?;
+    if let Some((old, _)) = replaced {
+        check_expendable(state, id, old, Destroyed::Replica)?;
     }
     let mut demand = CapacityDemand::default();
     demand.add(new.pool, bytes);
     demand.provision(state)?;
     let segment = segment_at_epoch(state, id, epoch)?;
-    segment.replicas.insert(new.replica, Replica { pool: new.pool, in_sync: None, is_blank: true });
+    segment.replicas.insert(new.replica, Replica::blank(new.pool));
     segment.membership_epoch.advance();
     if let Some((old, pool)) = replaced {
-        segment.replicas.remove(&old);
+        segment.take_replica(old);
         add_tombstone(state, id.volume, pool, old, bytes);
         state.record_replica_event(id.volume, pool, ReplicaChange::Removed);
         snapshots::remove_dependents(state, id, pool);
@@ -280,9 +296,9 @@ pub(super) fn remove(
         );
         return Err(Rejection::InUse(text));
     }
-    snapshots::check_unused(state, id, known.pool)?;
+    check_expendable(state, id, replica, Destroyed::Replica)?;
     let segment = segment_at_epoch(state, id, epoch)?;
-    segment.replicas.remove(&replica);
+    segment.take_replica(replica);
     segment.membership_epoch.advance();
     add_tombstone(state, id.volume, known.pool, replica, bytes);
     state.record_replica_event(id.volume, known.pool, ReplicaChange::Removed);
@@ -292,6 +308,7 @@ pub(super) fn remove(
         snapshots::on_new_epoch(state, id.volume);
     }
     snapshots::remove_dependents(state, id, known.pool);
+    rebalance::complete_move(state, replica);
     Ok(())
 }
 

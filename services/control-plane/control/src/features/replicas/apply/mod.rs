@@ -2,14 +2,14 @@
 
 pub(super) mod data_loss;
 pub(super) mod membership;
+mod removals;
 mod unflushed;
 mod unwritten;
 
 use super::ReplicaCommand;
-use crate::rebalance;
 use crate::state::{Outcome, Rejection, State};
 
-/// Applies a command. A rejected one has no effect. Primary and in-sync changes succeed or fail per item.
+/// Applies a command. A rejected one has no effect. Those with a list succeed or fail per item.
 pub(crate) fn apply(state: &mut State, command: &ReplicaCommand) -> Result<Outcome, Rejection> {
     match command {
         ReplicaCommand::ChangePrimaries { moves } => return membership::change_primaries(state, moves),
@@ -24,7 +24,11 @@ pub(crate) fn apply(state: &mut State, command: &ReplicaCommand) -> Result<Outco
         }
         ReplicaCommand::Remove { segment, epoch, replica } => {
             membership::remove(state, *segment, *epoch, *replica)?;
-            rebalance::complete_move(state, *replica);
+        }
+        ReplicaCommand::RequestRemovals { removals } => return removals::request(state, removals),
+        ReplicaCommand::CancelRemovals { removals } => return removals::cancel(state, removals),
+        ReplicaCommand::ConfirmRemovals { proposer, removals } => {
+            return removals::confirm(state, *proposer, removals);
         }
         ReplicaCommand::AcceptDataLoss { volume, epoch, from, lost, failed_pools } => {
             data_loss::accept_data_loss(state, *volume, *epoch, *from, lost, failed_pools)?;

@@ -66,6 +66,8 @@ pub(super) fn replace_sets(
                 }
                 if in_sync.is_some() || replica.in_sync.is_some() {
                     replica.is_blank = false;
+                    // A replica that leaves an unwritten segment has nothing, so it is older than any other.
+                    replica.left_at = None;
                 }
                 replica.in_sync = in_sync;
             }

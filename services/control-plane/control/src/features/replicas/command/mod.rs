@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::UnflushedChange;
+use super::{RemovalRef, UnflushedChange};
 use crate::ids::{Instance, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::snapshots::Proposer;
 use crate::state::PrimaryChangeCause;
 use crate::volumes::{Placement, Primary};
 
@@ -38,30 +39,37 @@ pub enum ReplicaCommand {
         primary_epoch: PrimaryEpoch,
         sets: Vec<UnwrittenSet>,
     },
-    /// Adds a blank replica to a segment, optionally replacing an out-of-sync one.
+    /// Adds a blank replica to a segment.
     Place {
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
         epoch: MembershipEpoch,
         /// The new replica.
         new: Placement,
-        /// The out-of-sync replica to replace.
+        /// The out-of-sync replica to replace. Only a leader of 0.6 sets it.
         old: Option<ReplicaId>,
     },
-    /// Removes a surplus replica. The remaining replicas must satisfy the desired count. Removing one from the
-    /// primary's node raises the primary epoch, so that the primary reopens the volume without it.
+    /// Removes a surplus replica that needs no verification (PROTOCOL R41). The remaining replicas must satisfy the
+    /// desired count. Removing one from the primary's node raises the primary epoch, so that the primary reopens the
+    /// volume without it.
     Remove {
         segment: SegmentId,
         /// The expected membership epoch (compare-and-set).
         epoch: MembershipEpoch,
         replica: ReplicaId,
     },
+    /// Has the primaries verify the replicas that would remain after these removals (PROTOCOL R41).
+    RequestRemovals { removals: Vec<RemovalRef> },
+    /// Withdraws such requests.
+    CancelRemovals { removals: Vec<RemovalRef> },
+    /// Reports that the primary has just verified the remaining replicas. Whole replicas are removed as by `Remove`.
+    ConfirmRemovals { proposer: Proposer, removals: Vec<RemovalRef> },
     /// Recovers a volume without the nodes and pools that may have its latest data (PROTOCOL R32).
     AcceptDataLoss {
         volume: VolumeId,
         /// The expected primary epoch (compare-and-set).
         epoch: PrimaryEpoch,
-        /// The node whose replicas become authoritative for the affected segments.
+        /// The node whose replicas become authoritative for the affected segments, unless newer ones are usable.
         from: NodeId,
         /// The unreachable nodes.
         lost: BTreeSet<NodeId>,
@@ -81,7 +89,10 @@ impl ReplicaCommand {
             | Self::ChangeInSyncSets { .. }
             | Self::ReplaceUnwrittenSets { .. }
             | Self::Place { .. }
-            | Self::Remove { .. } => true,
+            | Self::Remove { .. }
+            | Self::RequestRemovals { .. }
+            | Self::CancelRemovals { .. }
+            | Self::ConfirmRemovals { .. } => true,
             Self::AcceptDataLoss { .. } | Self::ChangeUnflushed { .. } => false,
         }
     }

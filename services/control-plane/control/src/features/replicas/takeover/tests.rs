@@ -3,7 +3,7 @@
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
-use crate::fixture::{apply_ok, cluster, id, nodes, start, view};
+use crate::fixture::{apply_ok, assume_verified, cluster, id, nodes, start, view};
 use crate::hosts::{ANY_HOST, Grants};
 use crate::ids::{DeviceId, IdGenerator, NodeId, PoolId};
 use crate::nodes::{NodeCommand, ReplicaLoss};
@@ -11,7 +11,9 @@ use crate::operator::{self, PlanError, Request};
 use crate::reconcile::{FailureKey, VOLUME_TASK};
 use crate::recovery::RecoveryCommand;
 use crate::replicas::state::latest_data;
-use crate::replicas::{CacheReport, CacheUse, LeftInCache, PrimaryChange, ReplicaCommand, WaitStage};
+use crate::replicas::{
+    CacheReport, CacheUse, LeftInCache, PrimaryChange, RemovedPart, ReplicaCommand, WaitStage,
+};
 use crate::state::{EventKind, PrimaryChangeCause, VolumeChange};
 use crate::volumes::{Primary, SpecPatch, VolumePatch, WriteCache};
 use crate::{Command, Entry, Outcome, Rejection, apply};
@@ -166,6 +168,7 @@ fn surplus_replica_stays_while_it_may_have_the_only_cache() {
         let epoch = state.volumes[&VOLUME].segments[0].membership_epoch;
         let segment = SegmentId { volume: VOLUME, index: 0 };
         let replica = ReplicaId(id(12));
+        assume_verified(&mut state, segment, replica, RemovedPart::Replica);
         let command = Command::Replica(ReplicaCommand::Remove { segment, epoch, replica });
         let outcome = apply(&mut state, &Entry { now_ms: 0, request: None, command });
         assert_eq!(outcome.err(), (!is_removed).then_some(Rejection::LastInSyncReplica), "{cache}");

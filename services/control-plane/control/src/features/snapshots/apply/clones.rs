@@ -66,6 +66,7 @@ pub(crate) fn draft_clone(
         let history = SegmentHistory { ancestors, ..SegmentHistory::default() };
         segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
+            removals: Vec::new(),
             replicas: BTreeMap::new(),
             history,
         });
@@ -155,7 +156,7 @@ fn insert(
             let instance = node.ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?.instance;
             let is_blank = parent.is_some_and(|parent| !parent.is_in_sync_in(pool));
             let in_sync = if is_blank { None } else { Some(instance) };
-            segment.replicas.insert(replica, Replica { pool, in_sync, is_blank });
+            segment.replicas.insert(replica, Replica { pool, in_sync, is_blank, left_at: None });
             demand.add(pool, bytes);
         }
     }

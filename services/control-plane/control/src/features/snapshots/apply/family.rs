@@ -64,7 +64,7 @@ pub(crate) fn remove_dependents(state: &mut State, id: SegmentId, pool: PoolId) 
         let Some(volume) = state.volumes.get_mut(&id.volume) else { continue };
         let bytes = volume.segment_space(id.index.into());
         if let Some(segment) = volume.segments.get_mut(id.index as usize) {
-            segment.replicas.remove(&replica);
+            segment.take_replica(replica);
             segment.membership_epoch.advance();
         }
         // The primary uses local and in-sync replicas until it closes the volume.

@@ -291,6 +291,9 @@ impl Model {
         for command in plan.commands {
             _ = self.apply(command);
         }
+        for confirmation in crate::fixture::confirmations(&self.state) {
+            _ = self.apply(confirmation);
+        }
         reconciler
     }
 

@@ -202,13 +202,12 @@ fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
 }
 
 #[test]
-fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
+fn lost_device_is_rebuilt_in_its_pool_for_the_whole_family() {
     let (mut model, root) = cluster(&[20, 20], 2);
     let source = model.snapshot(root);
     let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     model.fail_over();
     let pool = PoolId(id(2));
-    let device = DeviceId(id(2));
     let [parent, child] = [root, clone].map(|volume| SegmentId { volume, index: 0 });
     let replica =
         |model: &Model, segment| model.state.segment(segment).and_then(|item| item.replica_in(pool));
@@ -220,6 +219,12 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
     model.set_in_sync(parent, pool, false).expect("evict source");
     assert!(matches!(refusal(model.apply(invalidate.clone())), SnapshotError::ReplicaHasClone { .. }));
     model.set_in_sync(child, pool, false).expect("evict clone");
+    crate::fixture::assume_verified(
+        &mut model.state,
+        parent,
+        old[0],
+        crate::replicas::RemovedPart::Shards([0].into()),
+    );
     model.apply(invalidate).expect("invalidate replica");
     assert!(replica(&model, child).is_some_and(|(_, replica)| replica.is_blank));
     assert!(matches!(refusal(model.set_in_sync(child, pool, true)), SnapshotError::SourceNotInSync { .. }));
@@ -235,25 +240,9 @@ fn lost_device_is_replaced_in_its_pool_for_the_whole_family() {
         sets,
     });
     assert!(matches!(refusal(model.apply(replace)), SnapshotError::SourceNotInSync { .. }));
-    let missing = Command::Node(NodeCommand::SetDevice {
-        device,
-        pool,
-        path: String::new(),
-        is_missing: true,
-        is_read_only: false,
-        is_volatile: false,
-        capacity_bytes: 0,
-    });
-    for command in
-        [missing, Command::Node(NodeCommand::DrainDevice { device, replicas: Some([old[0]].into()) })]
-    {
-        model.apply(command).expect("remove device");
-    }
     assert!(model.settle());
     for segment in [parent, child] {
-        assert!(
-            replica(&model, segment).is_some_and(|(id, new)| !old.contains(&id) && new.in_sync.is_some())
-        );
+        assert!(replica(&model, segment).is_some_and(|(id, new)| old.contains(&id) && new.in_sync.is_some()));
     }
 }
 

@@ -193,14 +193,12 @@ impl Run {
                 .apply(Command::Node(NodeCommand::SetScheduling { node, scheduling: SchedulingState::Ready }))
                 .ok(),
             6 => self.model.execute(&Request::MoveVolume { volume, to: node, paths: PathPolicy::Force }).ok(),
-            7 => self
-                .model
-                .apply(Command::Replica(ReplicaCommand::Remove {
-                    segment,
-                    epoch: record.membership_epoch,
-                    replica,
-                }))
-                .ok(),
+            7 => {
+                let request = crate::rebuild::removal_step(&self.model.state, segment, &record, replica)?;
+                self.model.apply(request).ok()?;
+                let confirmation = crate::fixture::confirmations(&self.model.state).pop()?;
+                self.model.apply(confirmation).ok()
+            }
             8 | 12 => {
                 // A device is lost. The primaries of the clones may notice that first.
                 self.model.set_in_sync(segment, info.pool, false).ok()?;
@@ -211,6 +209,8 @@ impl Run {
                 for &volume in &clones {
                     self.model.set_in_sync(SegmentId { volume, ..segment }, info.pool, false).ok()?;
                 }
+                let part = crate::replicas::RemovedPart::Shards([0].into());
+                crate::fixture::assume_verified(&mut self.model.state, segment, replica, part);
                 let replicas = vec![(segment, replica)];
                 self.model
                     .apply(Command::Node(NodeCommand::ReportReplicaLoss {

@@ -115,7 +115,8 @@ pub(super) fn add_segments(
             let node = state.pools.get(pool).ok_or_else(|| Rejection::NotFound(format!("pool {pool}")))?.node;
             let is_online = !demand.offline_pools.contains_key(pool);
             let in_sync = if is_online { state.nodes.get(&node).map(|node| node.instance) } else { None };
-            replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0 });
+            replicas
+                .insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0, left_at: None });
             demand.add(*pool, volume.segment_space(index));
         }
         // The last online pool may have failed since the command was planned.
@@ -126,6 +127,7 @@ pub(super) fn add_segments(
         }
         volume.segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
+            removals: Vec::new(),
             replicas,
             history: Default::default(),
         });

@@ -10,7 +10,7 @@ use crate::hosts::Grants;
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::integrity::Integrity;
 use crate::policies::Assignment;
-use crate::replicas::Unflushed;
+use crate::replicas::{Removal, Unflushed};
 use crate::snapshots::{History, Origin, SegmentHistory, SnapshotState};
 use crate::state::{List, is_default};
 use crate::volumes::{Contents, Format, PlacementSettings, Presence, ReservationRecord, VolumeSpec};
@@ -107,6 +107,9 @@ pub struct Segment {
     /// The ancestors, and the space that snapshots use.
     #[serde(default, skip_serializing_if = "is_default")]
     pub history: SegmentHistory,
+    /// The requests to give up replicas, or parts of them (PROTOCOL R41).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removals: Vec<Removal>,
 }
 
 /// One replica of a segment.
@@ -121,6 +124,17 @@ pub struct Replica {
     /// this means that a resize added the segment and no primary has served it yet (PROTOCOL R10).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_blank: bool,
+    /// The membership epoch that an out-of-sync replica was last in sync in. Of two stale replicas, the one that left
+    /// later has more of the volume's writes. `None` is older than any epoch (PROTOCOL R32).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_at: Option<MembershipEpoch>,
+}
+
+impl Replica {
+    /// Returns an empty replica that has yet to be built.
+    pub fn blank(pool: PoolId) -> Self {
+        Self { pool, in_sync: None, is_blank: true, left_at: None }
+    }
 }
 
 /// A deleted or replaced replica that its node has not freed yet (PROTOCOL R10).

@@ -42,7 +42,7 @@ fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
     let expired = ExpiredOutages { pools: [PoolId(id(2))].into(), ..ExpiredOutages::default() };
     let run_pass = |state: &mut State, expired: &ExpiredOutages| {
         for command in plan_pass(state, &live_nodes, expired) {
-            apply_ok(state, command);
+            apply_confirmed(state, command);
         }
         pools(state)
     };
@@ -130,9 +130,9 @@ fn last_copy_is_rebuilt_on_a_flapping_node_if_there_is_no_other() {
     let live_nodes = nodes([1, 3]);
     let expired = ExpiredOutages { nodes: nodes([2]), pools: [PoolId(id(3))].into(), allows_early: true };
     for command in plan_pass(&state, &live_nodes, &expired) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
-    assert_eq!(pools(&state), [1, 3].into());
+    assert_eq!(pools(&state), [1, 2, 3].into());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
 }
 
@@ -147,9 +147,9 @@ fn rebuild_uses_a_node_on_probation_only_if_no_other_is_eligible() {
         change(&mut state, 1, ReplicaId(id(12)), None);
         let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
         for command in plan_pass(&state, &live_nodes, &expired) {
-            apply_ok(&mut state, command);
+            apply_confirmed(&mut state, command);
         }
-        assert_eq!(pools(&state), [1, expected].into());
+        assert_eq!(pools(&state), [1, 2, expected].into());
     }
 }
 
@@ -160,7 +160,7 @@ fn lead(state: &mut State, live_nodes: &BTreeSet<NodeId>, seconds: u64) {
         let plan =
             rebuild.plan(view(state, live_nodes), Duration::from_secs(second), &mut IdGenerator::new(0));
         for command in plan.commands {
-            apply_ok(state, command);
+            apply_confirmed(state, command);
         }
     }
 }
@@ -179,9 +179,9 @@ fn rebuild_delay_survives_a_change_of_leader_and_the_brief_return_of_an_unstable
         lead(&mut state, &nodes([1, 3]), 25);
         assert_eq!(pools(&state), [1, 2].into());
         lead(&mut state, &nodes([1, 3]), 25);
-        assert_eq!(pools(&state), [1, expected].into());
+        assert_eq!(pools(&state), [1, 2, expected].into());
         lead(&mut state, &nodes([1, 3]), 50);
-        assert_eq!(pools(&state), [1, 3].into());
+        assert_eq!(pools(&state), [1, 2, 3].into());
         let revision = state.revision;
         lead(&mut state, &nodes([1, 3]), 50);
         assert_eq!(state.revision, revision, "the age stops at the delay");
@@ -208,13 +208,13 @@ fn drain_ends_although_only_a_slow_pool_can_take_the_replica() {
     let live_nodes = nodes([1, 2, 3]);
     let expired = ExpiredOutages { pools: [PoolId(id(3))].into(), ..ExpiredOutages::default() };
     for command in plan_pass(&state, &live_nodes, &expired) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     let segment = &state.volumes[&VolumeId(id(1))].segments[0];
     let (&new, _) = segment.replicas.iter().find(|(_, item)| item.in_sync.is_none()).expect("new replica");
     change(&mut state, 1, new, Some(3));
     for command in plan_pass(&state, &live_nodes, &expired) {
-        apply_ok(&mut state, command);
+        apply_confirmed(&mut state, command);
     }
     assert_eq!(pools(&state), [1, 3].into());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);

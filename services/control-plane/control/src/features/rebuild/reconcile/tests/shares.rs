@@ -58,7 +58,7 @@ fn start_copies(state: &mut State) -> [usize; 2] {
         if let Command::Replica(ReplicaCommand::Place { segment, .. }) = &command {
             started[usize::from(SECOND.contains(&segment.volume.0.as_u128()))] += 1;
         }
-        apply_ok(state, command);
+        apply_confirmed(state, command);
     }
     started
 }
