@@ -14,7 +14,7 @@ use std::time::Duration;
 use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
 use ashlar_io::{
-    BLOCK_BYTES, Buffer, Bug, CoreId, HostIdentity, Instant, PrimaryEpoch, SegmentIndex, VolumeId, World,
+    BLOCK_BYTES, Buffer, Bug, CoreId, HostIdentity, PrimaryEpoch, SegmentIndex, VolumeId, World,
 };
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
