@@ -26,9 +26,9 @@ pub(crate) enum Assessment {
 
 /// Where a recovery can take the affected segments from.
 pub(crate) enum Source {
-    /// Each has a usable replica, and this node has the most of those that the recovery would keep.
+    /// This node has a replica of each.
     Node(NodeId),
-    /// Each has another replica, but not all of those are reachable.
+    /// Each has another replica, but no reachable node has all of them.
     Unreachable,
     /// Some segment has no other replica that may return.
     Lost,
@@ -94,7 +94,6 @@ fn choose_source(
         // A segment that only stops waiting keeps its usable members, wherever they are.
         affected.iter().all(|segment| {
             has_source_on(state, segment, *node, is_usable)
-                || newest_stale_replica(state, volume, segment, None, is_usable).is_some()
                 || select_recovery(state, volume, segment, is_usable) == Recovery::StopWaiting
         })
     });

@@ -119,8 +119,8 @@ pub(crate) fn newest_stale_replica(
     newest.map(|(id, replica)| (*id, *replica))
 }
 
-/// Returns the complete, usable replica that becomes authoritative. Node `from` decides after a rollback, and wherever
-/// the order of the stale replicas is unknown.
+/// Returns the complete, usable replica that becomes authoritative. Node `from` must have one, which is used after a
+/// rollback, and unless another is known to be newer.
 fn select_replica(
     state: &State,
     volume: &Volume,
@@ -129,12 +129,8 @@ fn select_replica(
     is_usable: impl Fn(&Replica) -> bool,
 ) -> Result<(ReplicaId, Replica), Rejection> {
     let segment = &volume.segments[index];
-    if !is_rolled_back(state, segment, &volume.integrity, from)
-        && !volume.integrity.restored_segments.contains(&(index as u32))
-        && let Some(newest) = newest_stale_replica(state, volume, segment, Some(from), &is_usable)
-    {
-        return Ok(newest);
-    }
+    let is_operators_choice = is_rolled_back(state, segment, &volume.integrity, from)
+        || volume.integrity.restored_segments.contains(&(index as u32));
     let name = state.node_name(from);
     let candidates = segment.replicas.iter().filter(|(_, replica)| {
         (!replica.is_blank || replica.in_sync.is_some())
@@ -147,6 +143,13 @@ fn select_replica(
             "node {name} has no complete replica of segment {index} of the volume; `ashlar cluster check` says what \
              else can be done"
         ))),
+        Some(_)
+            if !is_operators_choice
+                && let Some(newest) =
+                    newest_stale_replica(state, volume, segment, Some(from), &is_usable) =>
+        {
+            Ok(newest)
+        }
         Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
             "the replica on node {name} has missed a part of an import, restore or revert; bring \
              back another replica, restore or import the volume again, or revert it to an earlier snapshot and then \
