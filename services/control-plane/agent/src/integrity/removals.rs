@@ -40,7 +40,7 @@ fn segment_if_pending<'a>(volume: &'a Volume, request: &RemovalRef) -> Option<&'
     (segment.membership_epoch == request.epoch && !segment.is_verified(removal)).then_some(segment)
 }
 
-/// Returns whether each in-sync replica that remains is complete in `locations`, and in the process that has its writes.
+/// Returns whether each in-sync replica that remains is complete in `locations`, in the process that has its writes.
 fn has_answered(volume: &Volume, segment: &Segment, request: &RemovalRef, locations: &Locations) -> bool {
     let index = SegmentIndex(request.segment.index);
     segment.replicas.iter().filter(|(id, _)| **id != request.replica).all(|(id, replica)| {

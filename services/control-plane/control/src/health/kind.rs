@@ -130,7 +130,7 @@ kinds! {
     DeviceMissing: Warning,
     /// A drive reports a defect, or refuses writes. It is drained and removed if its data fits elsewhere.
     DeviceFailing: Warning,
-    /// A drive is too hot or too cold, or has used up its rated endurance.
+    /// A drive is too hot or too cold, or has used up its rated endurance. Or a device is too full for its write log.
     DeviceAtRisk: Warning,
     /// A device has lost both copies of some metadata, or has returned with older contents. The affected blocks are
     /// being repaired from other replicas, or are lost if there are none.

@@ -40,7 +40,8 @@ async fn fill(fixture: &Fixture, lanes: &[(Lane<SimWorld>, ShardSlot); 2]) {
     }
 }
 
-async fn overwrite(fixture: &Fixture, (lane, shard): &(Lane<SimWorld>, ShardSlot), value: u8) {
+async fn overwrite(fixture: &Fixture, opened: &(Lane<SimWorld>, ShardSlot), value: u8) {
+    let (lane, shard) = opened;
     let writes =
         (0..DEPTH).map(|index| fixture.write(lane, *shard, extent(0), blocks(32 * index, 32), value));
     for written in join_all(writes).await {

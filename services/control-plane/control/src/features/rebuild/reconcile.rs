@@ -157,7 +157,7 @@ fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) 
     }
 }
 
-/// Puts the requests for removals into one command, and likewise the commands for the unwritten segments of each volume.
+/// Puts the requests for removals into one command, and likewise those for the unwritten segments of each volume.
 /// Every command copies and stores the record of the whole volume, so one per segment would take quadratic time
 /// (PROTOCOL R39).
 fn merge(view: ClusterView<'_>, commands: Vec<Command>) -> Vec<Command> {

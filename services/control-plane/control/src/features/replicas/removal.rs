@@ -24,7 +24,7 @@ use crate::{FeatureLevel, nodes, snapshots};
 pub enum RemovedPart {
     /// The whole replica. The confirmation removes it from its segment.
     Replica,
-    /// The shards on a missing device, by index. After the confirmation, their node creates them again on other devices.
+    /// The shards on a missing device, by index. After the confirmation, their node recreates them on other devices.
     Shards(BTreeSet<u32>),
 }
 
