@@ -44,6 +44,8 @@ fn corrupt(drive: &Drive, block: u64, value: Value) {
 }
 
 async fn read_all(h: &Harness) {
+    // Until the primary has dropped a removed replica, that could still repair a read.
+    h.settle().await;
     for block in BLOCKS {
         h.read(h.primary().await, block).await;
     }
@@ -140,7 +142,6 @@ pub(super) async fn missing_drive_keeps_the_only_good_copy(h: &Harness) {
     missing.device.fail();
     h.wait("the report of the loss", || !h.volume().integrity.lost.is_empty()).await;
     ensure_kept(h, 2..4).await;
-    h.settle().await;
     read_all(h).await;
 }
 
