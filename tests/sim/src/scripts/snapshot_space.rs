@@ -135,7 +135,8 @@ pub(super) async fn reserved_writes_wait_for_space(h: &Harness) {
     let (attempts, ()) = join(writes, operate).await;
     let attempts = attempts.into_iter().max().unwrap_or(0);
     let mean_hold = h.cluster.world.now().since(started) / attempts as u32;
-    let is_paced = (Duration::from_millis(500)..Duration::from_secs(21)).contains(&mean_hold);
+    // The hold shrinks with the number of writes on a core, to no less than this.
+    let is_paced = (Duration::from_millis(60)..Duration::from_secs(21)).contains(&mean_hold);
     h.ensure(is_paced, &format!("a write was handed back every {mean_hold:?} (F10)")).await;
     h.verify().await;
     h.select(neighbor);
