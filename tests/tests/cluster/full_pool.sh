@@ -1,4 +1,5 @@
 # Commits to SQLite on ext4 after another writer has filled the pool by overwriting the extents of a snapshot.
+# shellcheck shell=sh
 ROWS=64
 
 # After the snapshot, a write to any extent needs unreserved space.
