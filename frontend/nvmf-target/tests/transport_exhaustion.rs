@@ -300,6 +300,10 @@ fn commands_complete_after_receive_buffer_exhaustion() {
     let host = fixture.host();
     let mut io = host.io(1, 1023, 0);
     let mut other = host.io(2, 31, 0);
+    // The first command of a controller takes a slower path, which need not keep its buffer.
+    let first = io.capsule(&rw(nvm::WRITE, 0, 0, 1, Sgl::Capsule(512)), &[0; 512]);
+    io.send(&first);
+    assert_eq!(io.pdu().status(), 0);
     fixture.disk.hold(true);
     // Send one at a time, so that each write pins its own receive buffer.
     let writes = RECEIVE_BUFFERS + 60;
