@@ -9,11 +9,11 @@ use ashlar_auth::{DhchapKey, DhchapKeys};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::units::parse_duration;
 use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
-use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::pdu::DigestUse;
 use ashlar_nvme::{Nqn, Status};
 use clap::{Args, ValueEnum};
 
+use crate::earlier_loss::reports_lost_writes;
 use crate::identity::IdentityFiles;
 
 /// Default NVMe/TCP port (NVMe-TCP 1.0 §3.1.1).
@@ -192,16 +192,12 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
         }
         HostError::ConcatenationRequired => (Exit::Precondition, Some("add --concat")),
         HostError::ConcatenationUnavailable | HostError::Limit { .. } => (Exit::Precondition, None),
-        HostError::Command(error)
-            if error.opcode == NvmOpcode::Flush.code() && error.status() == Status::UNRECOVERED_WRITE =>
-        {
-            (
-                Exit::Failed,
-                Some(
-                    "writes since the last flush may have been lost; run `ashlar events` for the cause, and repeat them",
-                ),
-            )
-        }
+        _ if reports_lost_writes(error) => (
+            Exit::Failed,
+            Some(
+                "writes since the last flush may have been lost; run `ashlar events` for the cause, and repeat them",
+            ),
+        ),
         HostError::Command(error) => classify_status(error.status()),
         _ => (Exit::Failed, None),
     }
@@ -239,6 +235,7 @@ fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
 #[cfg(test)]
 mod tests {
     use ashlar_initiator::CommandError;
+    use ashlar_nvme::opcode::NvmOpcode;
     use ashlar_nvme::status::{Retry, StatusField};
 
     use super::*;

@@ -7,11 +7,13 @@
 //! | [`nvme`] | discovery, Identify data and log pages |
 //! | [`attachment`] | the host's NQN and discovery, for `ashlar volume attach` |
 //! | `connect`, `identity` | connection options, and the host's NQN |
+//! | `earlier_loss` | a loss of writes that precedes a command |
 //! | `data_cores` | the threads that do the I/O |
 
 pub mod attachment;
 mod connect;
 mod data_cores;
+mod earlier_loss;
 mod identity;
 pub mod io;
 pub mod nvme;

@@ -232,6 +232,7 @@ fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStat
         let reason = "the range contains data, which would be destroyed".to_owned();
         return Err(refuse(reason).hint("use --yes to overwrite it"));
     }
+    attached.start_writing()?;
     // If the input length is unknown, read one extra byte to detect input that does not fit.
     let mut source = source.take(if requested.is_some() { capacity } else { capacity.saturating_add(1) });
     let fua = if args.fua { Fua::Yes } else { Fua::No };

@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::target::{Target, TargetArgs};
 use crate::connect::{ConnectionArgs, ErrorContext};
 use crate::data_cores::DataCores;
+use crate::earlier_loss;
 
 /// Maximum queue depth. Deeper queues use more memory without improving throughput.
 const DEPTH_MAX: u16 = 1024;
@@ -187,6 +188,18 @@ impl SessionHandle {
             Ok(PathStats { reconnects: session.reconnects(), path_changes: session.path_changes() })
         };
         self.run(path_stats).unwrap_or_default()
+    }
+
+    /// Must precede the first write, so that a failure of [`Self::flush`] concerns this session's writes.
+    pub(crate) fn start_writing(&self) -> Outcome {
+        let action = self.error_context("flushing");
+        let name = self.name.clone();
+        self.run(|| async move {
+            let session = current()?;
+            earlier_loss::collect(&name, async || session.flush().await)
+                .await
+                .map_err(|error| action.failed(&error))
+        })
     }
 
     /// Flushes the namespace.

@@ -25,9 +25,9 @@ use ashlar_client::units::{parse_count, parse_duration, parse_size};
 use ashlar_initiator::{
     Controller, FlowControl, HostConfig, IoQueue, MissingNamespace, Namespace, QueueConnector,
 };
-use ashlar_nvme::Qid;
 use ashlar_nvme::identify::controller::vwc;
 use ashlar_nvme::log::AnaState;
+use ashlar_nvme::{Nsid, Qid};
 use ashlar_reactor::{CoreId, CoresHandle, ThreadCounters, core_local, now, sleep, spawn_join};
 use clap::Args;
 
@@ -37,6 +37,7 @@ use self::report::{CoreReport, QueueStats, Report, RunInfo, TargetInfo};
 use self::worker::{ConnectedQueue, LbaRange, QueueFailure, QueueResult, StopFlag, Window};
 use crate::connect::{ConnectionArgs, ErrorContext, Switch};
 use crate::data_cores::{DataCores, core_failure};
+use crate::earlier_loss;
 use crate::io::target::{Target, TargetArgs};
 
 /// Delay before the first command, so that every core has spawned its tasks.
@@ -239,6 +240,9 @@ fn measure(args: &PerfArgs, data_cores: &DataCores, plan: &Plan, cpus: &[Option<
             .hint("lower --queues or --depth, or raise the target's limits"));
     }
     let flow_control = connect_queues(data_cores, plan, &setup.connector, cpus.len())?;
+    if plan.groups.iter().any(|group| group.load.rw == Rw::Commit) {
+        start_committing(data_cores, plan, range.nsid, &subsystem)?;
+    }
 
     let start = ashlar_reactor::clock::read() + START_DELAY;
     let window = Window { start, measure: start + args.warmup, end: start + args.warmup + args.time };
@@ -388,6 +392,18 @@ fn connect_queues(
         }
     }
     Ok(flow_control)
+}
+
+/// Keeps a loss of writes that precedes the run from failing its first commit.
+fn start_committing(data_cores: &DataCores, plan: &Plan, nsid: Nsid, subsystem: &str) -> Outcome {
+    let name = format!("namespace {nsid} of {subsystem}");
+    data_cores.run_on(plan.queues[0].core as u16, move || async move {
+        let connections = core_local::<CoreConnections>();
+        let queues = connections.queues.take();
+        let collected = earlier_loss::collect(&name, async || queues[0].queue.flush(nsid).await).await;
+        connections.queues.replace(queues);
+        collected.map_err(|error| ErrorContext::new(format!("flushing {name}")).failed(&error))
+    })
 }
 
 /// The counters of each core's thread at the start and end of the measurement.

@@ -255,6 +255,7 @@ fn verify(args: &VerifyArgs, attached: &SessionHandle, seed: u64) -> Outcome<Ver
     let write = match args.phase {
         Phase::Write | Phase::Both => {
             run.check_unused()?;
+            attached.start_writing()?;
             Some(run.write()?)
         }
         Phase::Check => None,
