@@ -133,3 +133,25 @@ pub(super) async fn start_reloading(agent: &Rc<Agent<NodeEnvironment>>, config: 
     // Dropping the sender is the signal.
     let _ = has_started.await;
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use ashlar_cipher::{MasterKey, SystemEntropy};
+    use ashlar_tests::command::succeed;
+
+    use super::*;
+
+    /// ext4, XFS and Btrfs give a new file its blocks only when they write it.
+    #[test]
+    fn keys_are_on_the_disk_once_they_have_been_read() {
+        let directory = tempfile::tempdir_in(ashlar_tests::target_directory()).expect("create directory");
+        let path = directory.path().join("keyring");
+        let key = MasterKey::generate(&SystemEntropy).expect("generate key");
+        fs::write(&path, key.expose_line()).expect("write keyring");
+        read(&path, &directory.path().join("state"), None).expect("read keyring");
+        let extents = succeed(Command::new("/sbin/filefrag").arg("-v").arg(&path));
+        assert!(extents.contains("1 extent found") && !extents.contains("delalloc"), "{extents}");
+    }
+}
