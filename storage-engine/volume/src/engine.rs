@@ -15,7 +15,7 @@ use crate::devices::{Devices, Discovery, Pools, Prober};
 use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
 use crate::hotplug::{Attacher, DevicePoller, Recovery};
-use crate::lanes::{CacheFailures, Lanes, PositionRecorder};
+use crate::lanes::{CacheFailures, JournalPositions, Lanes, PositionRecorder};
 use crate::moves::{MoveTracker, Mover};
 use crate::placement::{Placement, SharedSpace};
 use crate::platform::{CoreStopped, Platform};
@@ -35,6 +35,7 @@ pub struct Engine<P: Platform> {
     node: NodeId,
     metadata: MetadataStore,
     replica_wait: Option<Duration>,
+    restored_positions: JournalPositions,
     pools: Rc<Pools>,
     devices: Rc<Devices<P>>,
     prober: Prober<P>,
@@ -72,6 +73,7 @@ impl<P: Platform> Engine<P> {
     ) -> Result<Rc<Self>, EngineError> {
         let initial = load_state(&platform, &store, &settings, on_rollback, amend_outdated).await?;
         let node = initial.node;
+        let is_restored = initial.is_restored;
         let (metadata, writer) = MetadataStore::new(store, initial);
         platform.spawn(writer);
 
@@ -120,6 +122,17 @@ impl<P: Platform> Engine<P> {
             attacher.clone(),
             reporter.clone(),
         );
+        for name in settings.pools.keys() {
+            pools.register(name, PoolId(platform.new_id())).await?;
+        }
+        let discovered = discovery.discover().await?;
+        let mut restored_positions = JournalPositions::default();
+        if is_restored {
+            for device in &discovered {
+                // The attachment reports a device that cannot be read.
+                let _ = restored_positions.read(&platform, device.handle.clone()).await;
+            }
+        }
         let engine = Rc::new(Self {
             prober: Prober::new(platform.clone(), devices.clone()),
             shared_space: SharedSpace::new(platform.clone(), placement.clone()),
@@ -155,6 +168,7 @@ impl<P: Platform> Engine<P> {
             ),
             replica_wait: settings.replica_wait,
             stopped: CancelSignal::default(),
+            restored_positions,
             platform,
             node,
             metadata,
@@ -169,10 +183,7 @@ impl<P: Platform> Engine<P> {
             attacher,
         });
 
-        for name in settings.pools.keys() {
-            engine.pools.register(name, PoolId(engine.platform.new_id())).await?;
-        }
-        engine.attacher.attach_devices(discovery.discover().await?).await?;
+        engine.attacher.attach_devices(discovered).await?;
         if let Some(interval) = settings.scrub.interval {
             engine.spawn(engine.scrubber.clone().run(interval));
             engine.spawn(engine.scrubber.clone().count_delays(interval));
@@ -245,6 +256,11 @@ impl<P: Platform> Engine<P> {
     /// Fails if the node is shutting down.
     pub fn state(&self) -> Result<Arc<State>, StateError> {
         self.metadata.state()
+    }
+
+    /// Returns where the lanes were before this process opened them, if the node state came from the devices.
+    pub fn restored_positions(&self) -> &JournalPositions {
+        &self.restored_positions
     }
 
     /// Returns [`EngineSettings::replica_wait`].

@@ -126,7 +126,7 @@ impl<E: Environment> Agent<E> {
         node.spawn(SymptomMonitor::new(&node, &dispatched, &volumes, &reporter, &isolation).run());
         node.spawn(Rc::clone(&host_paths).run(Rc::clone(&failures)));
         node.spawn(WriterMonitor::new(&node, &dispatched, &volumes, &calls).run(Rc::clone(&host_paths)));
-        node.spawn(rollback.run(Rc::clone(&failures)));
+        node.spawn(Rc::clone(&rollback).run(Rc::clone(&failures)));
         node.spawn(holders.run());
         node.spawn(forward_refused_boots(Rc::clone(&node), Rc::clone(&dispatched), Rc::clone(&calls)));
         node.spawn(isolation.run());
@@ -136,7 +136,7 @@ impl<E: Environment> Agent<E> {
         let agent = Rc::new(Self {
             devices: Rc::new(DeviceAdmin::new(&node, &registration)),
             corruption: Rc::new(CorruptionMonitor::new(&node, &dispatched)),
-            importer: PoolImporter::new(&node, &registration, &locator),
+            importer: PoolImporter::new(&node, &registration, &locator, &rollback),
             shutdown: Shutdown::new(&node, &dispatched, &volumes, &locator),
             node,
             dispatched,

@@ -10,6 +10,7 @@ use ashlar_control::snapshots::AbortCause;
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_nvme::holder::Boot;
 use ashlar_store::ExtentIndex;
+use ashlar_volume::JournalPositions;
 use serde::{Deserialize, Serialize};
 
 /// How long a cut waits for a volume to open and for its history to be persisted. Covers the removal of a dead replica.
@@ -35,7 +36,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How far a node has come, which other nodes remember to notice that it was restored from an image (PROTOCOL R40).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// Numbers the node's processes. After a rollback, a number is used again by another instance.
     pub(crate) run: u64,
@@ -45,6 +46,9 @@ pub struct Mark {
     /// The node's Raft storage, and the revision that it has applied.
     pub(crate) disk: DiskId,
     pub(crate) revision: StateRevision,
+    /// The latest change of each device, with which it can be compared if the state directory is lost.
+    #[serde(default, skip_serializing_if = "JournalPositions::is_empty")]
+    pub(crate) changes: JournalPositions,
 }
 
 /// A request from one agent to another. The [`Environment`] transports it without interpreting it.

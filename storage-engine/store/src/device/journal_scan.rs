@@ -3,9 +3,9 @@
 use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
-use crate::format::{JournalBlock, Root, Superblock};
+use crate::format::{JournalBlock, Root, Slot, Superblock};
 use crate::lane::recovery::scan;
-use crate::lane::{JournalPosition, LaneLocation};
+use crate::lane::{JournalPosition, LaneLocation, copies};
 
 /// Bounds and watermarks of the live part of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,21 @@ pub struct JournalSummary {
     pub gap: Option<u64>,
     /// Sequence numbers of the durable blocks of which only a copy in a later block is left.
     pub restored: Vec<u64>,
+}
+
+/// Returns how far a lane that is not open has come (PROTOCOL S25), or `None` if it has no valid root.
+///
+/// # Errors
+/// Fails if the disk does.
+pub async fn read_position<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    site: &LaneLocation,
+) -> Result<Option<JournalPosition>, DiskError> {
+    let even = copies::read_root(world, disk, site, Slot::Even).await?;
+    let roots = [even, copies::read_root(world, disk, site, Slot::Odd).await?];
+    let Some((root, _)) = copies::newest(&roots, |root| root.generation) else { return Ok(None) };
+    Ok(Some(scan::journal(world, disk, site, root, JournalPosition::default(), |_| {}).await?.found))
 }
 
 /// Calls `visit` for each live block, or for its copy if it is missing, exactly as recovery does.

@@ -31,6 +31,7 @@ pub use check::{CheckReport, Component, Depth, Finding, Severity, check};
 pub use format::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 pub use grow::{GrowError, grow, is_copy_unwritable, restore};
 pub use inspect::{DeviceReport, history, inspect};
+pub use journal_scan::read_position;
 pub use open::{CopyState, OpenDevice, OpenError, open};
 pub use salvage::{Defect, DefectRange, LaneFault, Salvage, SalvagePlan, SegmentPlan};
 pub use signature::{Signature, SignatureMatch};

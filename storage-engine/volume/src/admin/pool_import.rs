@@ -15,6 +15,7 @@ use crate::data_core::CorePlatform as _;
 use crate::devices::{BUSY_TIMEOUT, Devices, Pools, lock};
 use crate::error::{DeviceError, EngineError};
 use crate::hotplug::Attacher;
+use crate::lanes::JournalPositions;
 use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::state::{DeviceState, MetadataStore, Presence, ReplicaState, State};
@@ -98,6 +99,19 @@ impl<P: Platform> PoolImports<P> {
     /// Fails if the device is in use, cannot be opened, or has no owner.
     pub async fn read_backup(&self, path: &Path) -> Result<DeviceBackup, DeviceError> {
         read_device(&self.platform, path, self.platform.now() + BUSY_TIMEOUT).await
+    }
+
+    /// Reads how far the lanes of some devices have come.
+    ///
+    /// # Errors
+    /// Fails if a device is in use, or cannot be opened.
+    pub async fn read_positions(&self, found: &[DeviceBackup]) -> Result<JournalPositions, DeviceError> {
+        let mut positions = JournalPositions::default();
+        for DeviceBackup { path, .. } in found {
+            let device = lock(&self.platform, path, self.platform.now() + BUSY_TIMEOUT).await?;
+            positions.read(&self.platform, device).await?;
+        }
+        Ok(positions)
     }
 
     /// Makes this node the owner of a device, after which no other node attaches it.

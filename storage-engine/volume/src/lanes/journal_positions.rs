@@ -9,13 +9,17 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::DeviceId;
 use ashlar_io::sync::Notify;
-use ashlar_store::lane::JournalPosition;
+use ashlar_io::{CoreId, DeviceId};
+use ashlar_store::device::{open, read_position};
+use ashlar_store::format::Superblock;
+use ashlar_store::lane::{JournalPosition, LaneLocation};
+use serde::{Deserialize, Serialize};
 
-use crate::error::EngineError;
+use crate::data_core::CorePlatform as _;
+use crate::error::{DeviceError, EngineError};
 use crate::ids::{LaneId, LaneIndex};
-use crate::platform::{CoreStopped, Platform};
+use crate::platform::{CoreStopped, DeviceOf, Platform};
 use crate::state::MetadataStore;
 
 /// Interval between saves. With the writes that follow, no change that is older than a second can be lost unnoticed.
@@ -25,8 +29,28 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 type Row = (DeviceId, LaneIndex, u32, u64);
 
 /// The newest known position of each lane.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<Row>", into = "Vec<Row>")]
 pub struct JournalPositions(BTreeMap<LaneId, JournalPosition>);
+
+impl From<Vec<Row>> for JournalPositions {
+    fn from(rows: Vec<Row>) -> Self {
+        let positions = rows.into_iter().map(|(device, index, incarnation, sequence)| {
+            (LaneId { device, index }, JournalPosition { incarnation, sequence })
+        });
+        Self(positions.collect())
+    }
+}
+
+impl From<JournalPositions> for Vec<Row> {
+    fn from(positions: JournalPositions) -> Self {
+        positions
+            .0
+            .into_iter()
+            .map(|(lane, at)| (lane.device, lane.index, at.incarnation, at.sequence))
+            .collect()
+    }
+}
 
 impl JournalPositions {
     /// Decodes what was passed to [`Platform::save_journal_positions`].
@@ -34,15 +58,29 @@ impl JournalPositions {
     /// # Errors
     /// Fails if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
-        let mut positions = BTreeMap::new();
-        for (device, index, incarnation, sequence) in serde_json::from_slice::<Vec<Row>>(bytes)? {
-            positions.insert(LaneId { device, index }, JournalPosition { incarnation, sequence });
-        }
-        Ok(Self(positions))
+        Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn rows(&self) -> Vec<Row> {
-        self.0.iter().map(|(lane, at)| (lane.device, lane.index, at.incarnation, at.sequence)).collect()
+    /// Adds the positions of a device whose lanes are not open. A lane that cannot be read has none.
+    pub(crate) async fn read<P: Platform>(
+        &mut self,
+        platform: &P,
+        device: DeviceOf<P>,
+    ) -> Result<(), DeviceError> {
+        let read = platform.run_on(CoreId::FIRST, move |core| async move {
+            let disk = core.platform.open_disk(&device)?;
+            let Superblock { device, layout, .. } = open(core.world(), &disk).await?.superblock;
+            let mut positions = Vec::new();
+            for lane in 0..layout.lanes() {
+                let site = LaneLocation { device, layout, lane };
+                if let Ok(Some(position)) = read_position(core.world(), &disk, &site).await {
+                    positions.push((LaneId::new(device, lane), position));
+                }
+            }
+            Ok::<_, DeviceError>(positions)
+        });
+        self.0.extend(read.await??);
+        Ok(())
     }
 
     async fn load(platform: &impl Platform) -> Self {
@@ -55,13 +93,30 @@ impl JournalPositions {
         })
     }
 
-    /// Takes over the positions of `newer`, and returns whether any lane has changed a shard in between.
-    pub fn merge(&mut self, newer: &Self) -> bool {
-        let mut has_changed = false;
-        for (lane, position) in &newer.0 {
-            has_changed |= self.0.insert(*lane, *position) != Some(*position) && position.sequence > 0;
+    /// Returns the lanes that have changed a shard since `earlier`.
+    #[must_use]
+    pub fn changed_since(&self, earlier: &Self) -> Self {
+        let changed = self.0.iter().filter(|(lane, at)| at.sequence > 0 && earlier.0.get(lane) != Some(at));
+        Self(changed.map(|(lane, at)| (*lane, *at)).collect())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Keeps one lane of each of the devices in `current`: the one that has changed last. An image of the device that
+    /// lacks any earlier change lacks that one too.
+    pub fn keep_latest(&mut self, changed: &Self, current: &Self) {
+        self.0.retain(|lane, _| current.0.contains_key(lane));
+        for (lane, position) in &changed.0 {
+            self.0.retain(|other, _| other.device != lane.device);
+            self.0.insert(*lane, *position);
         }
-        has_changed
+    }
+
+    /// Returns whether a lane falls short of its position in `reached`.
+    pub fn is_behind(&self, reached: &Self) -> bool {
+        reached.0.iter().any(|(lane, reached)| self.0.get(lane).is_some_and(|found| found < reached))
     }
 
     /// Returns the position of a lane of a device, which is the lowest one if it is unknown.
@@ -107,28 +162,28 @@ impl<P: Platform> PositionRecorder<P> {
     }
 
     /// Returns the current positions on the devices that still belong to this node.
-    async fn current_rows(&self) -> Result<Vec<Row>, EngineError> {
+    async fn current(&self) -> Result<JournalPositions, EngineError> {
         self.update().await?;
         let state = self.metadata.state()?;
         let mut known = self.known.borrow_mut();
         known.0.retain(|lane, _| {
             state.devices.get(&lane.device).is_some_and(|device| !device.presence.is_removed())
         });
-        Ok(known.rows())
+        Ok(known.clone())
     }
 
     /// Saves the positions whenever they have changed. An idle node writes nothing.
     pub(crate) async fn run(self: Rc<Self>) {
-        let mut saved = Vec::new();
+        let mut saved = JournalPositions::default();
         let mut is_failing = false;
-        while let Ok(rows) = self.current_rows().await {
+        while let Ok(current) = self.current().await {
             self.polled.notify_one();
-            if rows != saved
-                && let Ok(bytes) = serde_json::to_vec(&rows)
+            if current != saved
+                && let Ok(bytes) = serde_json::to_vec(&current)
             {
                 match self.platform.save_journal_positions(bytes).await {
                     Ok(()) => {
-                        saved = rows;
+                        saved = current;
                         is_failing = false;
                     }
                     Err(_) if is_failing => {}

@@ -79,7 +79,7 @@ pub(crate) struct Machine {
     pools: RefCell<BTreeMap<String, PoolSettings>>,
     pub(crate) metadata: Rc<RefCell<Rows>>,
     pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
-    progress: RefCell<Option<Vec<u8>>>,
+    pub(crate) progress: RefCell<Option<Vec<u8>>>,
     /// The Raft storage that is known to be rolled back, until it has been repaired.
     discarded_disk: Cell<Option<DiskId>>,
     raft: RefCell<RaftDatabase>,
@@ -403,6 +403,7 @@ impl Cluster {
         self.cut_power(machine);
         machine.identity.take();
         machine.raft.take();
+        machine.disk.set(DiskId(new_id(&self.world)));
         machine.metadata.take();
         machine.journal_positions.take();
         machine.progress.take();

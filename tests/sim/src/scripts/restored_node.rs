@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::operator::Request;
+use ashlar_control::raft::MemberChange;
 use ashlar_control::state::{EventKind, NodeChange};
 use ashlar_store::EXTENT_BLOCKS;
+use serde_json::{Value, json};
 
+use super::import::{import, move_drives};
+use super::moves::on_agent;
 use crate::cluster::MachineImage;
 use crate::harness::Harness;
 use crate::health;
@@ -159,6 +163,87 @@ pub(super) async fn restored_only_replica_stops_the_volume(h: &Harness) {
     h.heal();
     h.ensure_unavailable("a node that was restored from an image serves its old data (R40)").await;
     follow_remedy(h, older).await;
+}
+
+/// The node has lost its own marks, so only the positions of its drives can be compared.
+pub(super) async fn restored_drives_of_a_reinstalled_node_are_recognized(h: &Harness) {
+    let older = h.primary().await;
+    let machine = h.cluster.machine(older);
+    let images = take_images(h, &[older]).await;
+    let is_restored = !h.random().one_in(4);
+    if is_restored {
+        restore(h, images);
+    }
+    let member = machine.identity.get().expect("the machine is a member").id;
+    h.cluster.reinstall(&machine);
+    h.heal();
+    h.wait("the node to join", || machine.identity.get().is_some()).await;
+    while h.cluster.state().members.contains_key(&member) {
+        if let Some(leader) = h.cluster.leader() {
+            let removal = MemberChange::Remove([member].into());
+            leader.environment.raft.submit(|leader| leader.change_members(&removal).ok()).await;
+        }
+        h.sleep_ms(100).await;
+    }
+    if is_restored {
+        h.ensure_unavailable("a reinstalled node serves the old data of its drives (R40)").await;
+        follow_remedy(h, older).await;
+    }
+    read_back(h).await;
+    h.ensure(rollbacks(h) == usize::from(is_restored), "the rollbacks were miscounted").await;
+}
+
+/// The later snapshot would have the contents of the image.
+pub(super) async fn snapshots_that_an_image_lacks_are_deleted(h: &Harness) {
+    let [older, other] = h.roles().await;
+    write_durably(h).await;
+    let kept = h.snapshot().await;
+    let images = take_images(h, &[older]).await;
+    let lost = h.snapshot().await;
+    h.cluster.snapshots.borrow_mut().allow_deletion(lost.snapshot, None);
+    restore(h, images);
+    let mut node = older;
+    if h.random().coin() {
+        for machine in h.cluster.machines().iter().filter(|machine| machine.index != older) {
+            h.start(machine.index);
+        }
+        import(h, other, &move_drives(h, older, other).await).await;
+        node = other;
+    }
+    h.heal();
+    follow_remedy(h, node).await;
+    let listed = Vec::from_iter(h.volume().history.listed().map(|(_, snapshot)| snapshot.id));
+    h.ensure(listed == [kept.snapshot], "the snapshots are not those of the image (R40)").await;
+}
+
+pub(super) async fn imported_image_is_recognized(h: &Harness) {
+    let [older, to] = h.roles().await;
+    for (node, image) in take_images(h, &[older]).await {
+        h.cluster.restore_image(&h.cluster.machine(node), image);
+    }
+    import(h, to, &move_drives(h, older, to).await).await;
+    h.ensure_unavailable("an imported image is served (R40)").await;
+    follow_remedy(h, to).await;
+}
+
+/// A process cannot be copied, so a peer gets the mark that the process would have sent before it was set back.
+pub(super) async fn resumed_node_notices_its_rollback(h: &Harness) {
+    let [resumed, witness] = h.roles().await;
+    write_durably(h).await;
+    h.sleep_ms(10_000).await;
+    let node = h.node_id(resumed);
+    let progress = h.cluster.machine(witness).progress.borrow().clone().expect("the witness has marks");
+    let progress: Value = serde_json::from_slice(&progress).expect("decode marks");
+    let old = &progress["peers"][node.to_string()];
+    let mut new = old.clone();
+    new["writes"] = json!(old["writes"].as_u64().expect("the mark counts writes") + 2);
+    let swap = json!({ "swap_mark": { "node": node, "old": old, "new": new } });
+    let request = serde_json::from_value(json!({ "node": h.node_id(witness), "operation": swap }));
+    let request = request.expect("decode request");
+    on_agent(h, witness, async |agent| drop(agent.serve_agent(request).await.expect("store the mark"))).await;
+    h.sleep_ms(3_000).await;
+    h.ensure(rollbacks(h) == 1, "an idle node has not noticed its rollback (R40)").await;
+    follow_remedy(h, resumed).await;
 }
 
 /// A member that has forgotten entries does not vote until the others have repaired it (CONTROL C84).

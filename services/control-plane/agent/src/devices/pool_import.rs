@@ -2,7 +2,7 @@
 //!
 //! A replica is spread over the devices of its pool, so the pool moves as a whole and keeps its ID and its replicas.
 //!
-//! 1. Read the devices and check the import (`import_plan`).
+//! 1. Read the devices and check the import (`import_plan`), and whether they are an older image (PROTOCOL R40).
 //! 2. Write this node into the superblocks. From now on the previous owner rejects the devices.
 //! 3. Commit the new owner, which ends the primary epoch of every volume with a replica in the pool.
 //! 4. If the previous owner is running, fence the in-sync replicas there, because it may still be granting leases.
@@ -31,6 +31,7 @@ use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::{AgentError, ImportError};
 use crate::node::local_node::LocalNode;
 use crate::replicas::locator::ReplicaLocator;
+use crate::rollback::detector::RollbackDetector;
 
 /// How long an import waits for its devices to replay their journals.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,6 +46,7 @@ pub(crate) struct PoolImporter<E: Environment> {
     node: Rc<LocalNode<E>>,
     registration: Rc<Registration<E>>,
     locator: Rc<ReplicaLocator<E>>,
+    rollback: Rc<RollbackDetector<E>>,
 }
 
 impl<E: Environment> PoolImporter<E> {
@@ -52,8 +54,14 @@ impl<E: Environment> PoolImporter<E> {
         node: &Rc<LocalNode<E>>,
         registration: &Rc<Registration<E>>,
         locator: &Rc<ReplicaLocator<E>>,
+        rollback: &Rc<RollbackDetector<E>>,
     ) -> Self {
-        Self { node: Rc::clone(node), registration: Rc::clone(registration), locator: Rc::clone(locator) }
+        Self {
+            node: Rc::clone(node),
+            registration: Rc::clone(registration),
+            locator: Rc::clone(locator),
+            rollback: Rc::clone(rollback),
+        }
     }
 
     /// Implements [`crate::Agent::import_devices`].
@@ -94,6 +102,9 @@ impl<E: Environment> PoolImporter<E> {
             plans.push(if self.has_pool_of(found)? { None } else { Some(request.plan()?) });
         }
         for (found, plan) in pools.values().zip(plans) {
+            if let Some(pool) = &plan {
+                self.rollback.check_import(state, pool, found).await?;
+            }
             for device in found {
                 self.node.engine().pool_imports().take_ownership(device).await.map_err(EngineError::from)?;
             }

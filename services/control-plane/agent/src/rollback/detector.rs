@@ -8,20 +8,22 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::cluster::FeatureLevel;
-use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{Instance, NodeId};
 use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
-use ashlar_volume::{JournalPositions, Platform as _};
-use futures_util::future::try_join_all;
+use ashlar_volume::state::State as NodeState;
+use ashlar_volume::{DeviceBackup, EngineError, ImportedPool, JournalPositions, Platform as _};
+use futures_util::future::{join_all, try_join_all};
 use tokio::sync::Mutex;
 
+use super::image;
 use super::record::{Forgotten, ProgressRecord};
 use crate::agent_request::{AgentRequest, CallError, Mark, Operation};
 use crate::environment::{ControlError, Environment, VersionedState};
@@ -31,6 +33,9 @@ use crate::node::local_node::LocalNode;
 
 /// Minimum time between two writes of the record, in which the marks of a large cluster collect.
 const SAVE_DELAY: Duration = Duration::from_millis(100);
+
+/// An idle node asks one peer in so many rounds, which take half a second each.
+const ROUNDS_PER_POLL: usize = 2;
 
 /// How long the admission waits for nodes that are marked down. They may have just started.
 const DOWN_PEER_WAIT: Duration = Duration::from_millis(300);
@@ -45,11 +50,13 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(4);
 const CROSS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What this process knows about another node.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 struct Peer {
     /// The instance that was registered when it last answered, and the mark that it held. That mark has been compared.
     answer: Option<(Instance, Option<Mark>)>,
     is_being_called: bool,
+    /// Whether it is asked again although nothing has changed.
+    is_polled: bool,
 }
 
 pub(crate) struct RollbackDetector<E: Environment> {
@@ -59,10 +66,12 @@ pub(crate) struct RollbackDetector<E: Environment> {
     /// The record as it is stored. Locked while it is being written.
     saved: Mutex<ProgressRecord>,
     /// This process's latest stored mark. No other may be sent.
-    durable: Cell<Option<Mark>>,
+    durable: RefCell<Option<Mark>>,
     /// Locked while a mark that proves a rollback takes effect.
     verdict: Mutex<()>,
     is_admitted: Cell<bool>,
+    /// The node state before its records were updated, for as long as the replicas have not been used.
+    state_at_start: RefCell<Option<Arc<NodeState>>>,
     peers: RefCell<BTreeMap<NodeId, Peer>>,
     /// The process of a node that has been compared with a witness, by node and witness.
     cross_checked: RefCell<BTreeMap<(NodeId, NodeId), Instance>>,
@@ -76,9 +85,10 @@ impl<E: Environment> RollbackDetector<E> {
             record: RefCell::default(),
             is_loaded: Cell::new(false),
             saved: Mutex::default(),
-            durable: Cell::new(None),
+            durable: RefCell::new(None),
             verdict: Mutex::default(),
             is_admitted: Cell::new(false),
+            state_at_start: RefCell::new(node.engine().state().ok()),
             peers: RefCell::default(),
             cross_checked: RefCell::default(),
             changed: Notify::new(),
@@ -89,15 +99,27 @@ impl<E: Environment> RollbackDetector<E> {
         self.load().await;
         self.node.spawn(Rc::clone(&self).keep_admitted(failures));
         let mut positions = JournalPositions::default();
-        loop {
+        for round in 0_usize.. {
             let current = self.node.engine().lanes().next_journal_positions().await;
             // Without a member, no peer would accept a call.
             if let Ok(VersionedState { state, .. }) = self.node.env().read_local().await
                 && self.is_enabled(&state)
             {
-                self.advance(&state, positions.merge(&current)).await;
+                self.advance(&state, &positions, &current).await;
+                positions = current;
+                if round.is_multiple_of(ROUNDS_PER_POLL) {
+                    self.poll_peer(round / ROUNDS_PER_POLL);
+                }
                 self.call_peers(&state);
             }
+        }
+    }
+
+    /// Has the peers asked in turn. A process that is resumed from an image of its RAM has no other reason to ask.
+    fn poll_peer(&self, turn: usize) {
+        let mut peers = self.peers.borrow_mut();
+        if let Some(peer) = turn.checked_rem(peers.len()).and_then(|index| peers.values_mut().nth(index)) {
+            peer.is_polled = true;
         }
     }
 
@@ -130,7 +152,8 @@ impl<E: Environment> RollbackDetector<E> {
                 if error.kind() != io::ErrorKind::NotFound {
                     tracing::warn!(%error, "failed to load progress marks; an earlier rollback will go unnoticed");
                 }
-                ProgressRecord::anew(self.node.platform().unix_time_s())
+                let found = self.node.engine().restored_positions().clone();
+                ProgressRecord::replacement(self.node.platform().unix_time_s(), found)
             }
         };
         self.record.replace(record);
@@ -150,18 +173,20 @@ impl<E: Environment> RollbackDetector<E> {
         }
         let record = self.record.borrow().clone();
         self.node.env().save_progress(serde_json::to_vec(&record)?).await.map_err(AgentError::Progress)?;
-        self.durable.set(record.current(self.node.instance()));
+        self.durable.replace(record.current(self.node.instance()));
         *saved = record;
         Ok(())
     }
 
     /// Stores a new mark if a replica or the cluster state has changed.
-    async fn advance(&self, state: &State, has_written: bool) {
+    async fn advance(&self, state: &State, earlier: &JournalPositions, current: &JournalPositions) {
         if let Some(identity) = self.node.env().identity()
             && self.is_admitted.get()
         {
             let mut record = self.record.borrow_mut();
-            record.advance(self.node.instance(), has_written, (identity.disk, state.revision));
+            let changed = current.changed_since(earlier);
+            record.changes.keep_latest(&changed, current);
+            record.advance(self.node.instance(), !changed.is_empty(), (identity.disk, state.revision));
             record.unheard.retain(|node| state.nodes.contains_key(node));
         }
         // A state directory that cannot be written has a health condition. It only weakens the check.
@@ -188,9 +213,11 @@ impl<E: Environment> RollbackDetector<E> {
         peers.retain(|id, _| state.nodes.contains_key(id));
         for (id, instance) in self.peers_in(state) {
             let peer = peers.entry(id).or_default();
-            let is_due = peer.answer.is_none_or(|(answered, held)| {
-                let is_outdated = self.durable.get().is_some_and(|mark| held != Some(mark));
-                (is_outdated || answered != instance) && !state.is_down(id)
+            let is_polled = std::mem::take(&mut peer.is_polled);
+            let is_due = peer.answer.as_ref().is_none_or(|(answered, held)| {
+                let durable = self.durable.borrow();
+                let is_outdated = durable.is_some() && *held != *durable;
+                (is_polled || is_outdated || *answered != instance) && !state.is_down(id)
             });
             if !is_due || std::mem::replace(&mut peer.is_being_called, true) {
                 continue;
@@ -209,14 +236,14 @@ impl<E: Environment> RollbackDetector<E> {
 
     /// Compares the mark that a peer holds. It replaces only one that has been compared, so no evidence is lost.
     async fn exchange(&self, state: &State, id: NodeId, instance: Instance) -> Result<(), AgentError> {
-        let answer = self.peers.borrow().get(&id).and_then(|peer| peer.answer);
+        let answer = self.peers.borrow().get(&id).and_then(|peer| peer.answer.clone());
         let operation = Operation::SwapMark {
             node: self.node.id(),
+            new: answer.as_ref().and_then(|_| self.durable.borrow().clone()),
             old: answer.and_then(|(_, held)| held),
-            new: answer.and(self.durable.get()),
         };
         let held = self.call(state, id, operation).await?;
-        self.compare(id, held).await?;
+        self.compare(id, held.as_ref()).await?;
         self.peers.borrow_mut().entry(id).or_default().answer = Some((instance, held));
         Ok(())
     }
@@ -243,12 +270,12 @@ impl<E: Environment> RollbackDetector<E> {
         new: Option<Mark>,
     ) -> Result<Option<Mark>, AgentError> {
         self.wait_until(|| self.is_loaded.get()).await;
-        let held = self.record.borrow().peers.get(&node).copied();
+        let held = self.record.borrow().peers.get(&node).cloned();
         let Some(new) = new else { return Ok(held) };
         if held != old {
             return Ok(held);
         }
-        self.record.borrow_mut().peers.insert(node, new);
+        self.record.borrow_mut().peers.insert(node, new.clone());
         self.node.platform().tick(SAVE_DELAY).await;
         self.save().await?;
         Ok(Some(new))
@@ -257,7 +284,7 @@ impl<E: Environment> RollbackDetector<E> {
     /// Implements [`Operation::CompareMark`].
     pub(crate) async fn confirm(&self, witness: NodeId, held: Option<Mark>) -> Result<(), AgentError> {
         self.wait_until(|| self.is_loaded.get()).await;
-        self.compare(witness, held).await?;
+        self.compare(witness, held.as_ref()).await?;
         self.check_not_rolled_back()
     }
 
@@ -266,9 +293,9 @@ impl<E: Environment> RollbackDetector<E> {
     }
 
     /// Compares the mark that `witness` holds, and stops using whatever it shows to be outdated.
-    async fn compare(&self, witness: NodeId, held: Option<Mark>) -> Result<(), AgentError> {
+    async fn compare(&self, witness: NodeId, held: Option<&Mark>) -> Result<(), AgentError> {
         let _verdict = self.verdict.lock().await;
-        let forgotten = held.map_or_else(Forgotten::default, |mark| self.record.borrow().compare(&mark));
+        let forgotten = held.map_or_else(Forgotten::default, |mark| self.record.borrow().compare(mark));
         if let Some(mark) = held
             && forgotten != Forgotten::default()
         {
@@ -281,7 +308,7 @@ impl<E: Environment> RollbackDetector<E> {
                 self.node.env().discard_member(mark.disk).await.map_err(AgentError::Progress)?;
             }
             let is_serving = self.is_admitted.get();
-            self.record.borrow_mut().accept(&mark, witness, is_serving);
+            self.record.borrow_mut().accept(mark, witness, is_serving);
             if forgotten.writes {
                 self.is_admitted.set(false);
                 self.changed.notify_all();
@@ -321,6 +348,7 @@ impl<E: Environment> RollbackDetector<E> {
             let others = state.nodes.keys().copied().filter(|node| *node != self.node.id());
             self.record.borrow_mut().unheard = others.filter(|node| !self.has_answered(*node)).collect();
         }
+        self.state_at_start.take();
         self.is_admitted.set(true);
         self.changed.notify_all();
         Ok(())
@@ -349,26 +377,21 @@ impl<E: Environment> RollbackDetector<E> {
     /// Has the control plane stop relying on this node's replicas.
     async fn report(&self) -> Result<(), AgentError> {
         self.save().await?;
-        // A local state that is older than the read would lack volumes that exist.
         let local = self.node.engine().state()?;
-        let VersionedState { revision, state } = self.node.env().read().await?;
+        let versioned = self.node.env().read().await?;
         let Some(rollback) = self.record.borrow().rollback else { return Ok(()) };
-        if state.feature_level < FeatureLevel::V0_7 {
+        if versioned.state.feature_level < FeatureLevel::V0_7 {
             return Err(AgentError::RolledBack);
         }
-        // A volume that has existed in this incarnation was deleted if it is absent. Its tombstones may be gone.
-        let is_deleted = |volume| {
-            !state.volumes.contains_key(&volume)
-                && local.volume_records.get(&volume).is_some_and(|record| {
-                    record.as_of.0 == revision.incarnation && record.as_of.1 <= revision.revision.0
-                })
-        };
-        let deleted = local.all_replicas().filter(|(segment, _)| is_deleted(segment.volume));
-        let deleted = deleted.map(|(segment, replica)| (segment.volume, replica.pool, replica.id));
+        let at_start = self.state_at_start.borrow().clone();
         let report = IntegrityCommand::ReportRestoredNode {
             node: self.node.id(),
+            pool: None,
             has_served: rollback.has_served,
-            deleted: deleted.take(16 * ITEMS_MAX).collect(),
+            deleted: image::deleted_replicas(&local, &versioned),
+            missed: at_start
+                .map(|image| image::missed_snapshots(&image, &versioned.state))
+                .unwrap_or_default(),
         };
         self.node.commit(Command::Integrity(report)).await?;
         // Replicas are opened by the local state, which must have the new in-sync sets.
@@ -418,6 +441,50 @@ impl<E: Environment> RollbackDetector<E> {
         Ok(())
     }
 
+    /// Returns the mark of `node` that `witness` holds.
+    async fn mark_of(
+        &self,
+        state: &State,
+        node: NodeId,
+        witness: NodeId,
+    ) -> Result<Option<Mark>, AgentError> {
+        if witness == self.node.id() {
+            return self.swap(node, None, None).await;
+        }
+        self.call(state, witness, Operation::SwapMark { node, old: None, new: None }).await
+    }
+
+    /// Has the control plane stop relying on the replicas in a pool that is about to be imported, if any node has seen
+    /// its devices further ahead.
+    pub(crate) async fn check_import(
+        &self,
+        state: &State,
+        imported: &ImportedPool,
+        devices: &[DeviceBackup],
+    ) -> Result<(), AgentError> {
+        let pool = imported.id;
+        let Some(node) = state.node_of(pool).filter(|owner| *owner != self.node.id()) else { return Ok(()) };
+        if !self.is_enabled(state) {
+            return Ok(());
+        }
+        let found =
+            self.node.engine().pool_imports().read_positions(devices).await.map_err(EngineError::from)?;
+        let witnesses = state.nodes.keys().filter(|id| **id != node && !state.is_down(**id));
+        let marks = join_all(witnesses.map(|witness| self.mark_of(state, node, *witness))).await;
+        if marks.iter().flatten().flatten().any(|mark| found.is_behind(&mark.changes)) {
+            tracing::error!(%pool, "the imported devices are an image: another node has seen them further ahead");
+            let report = IntegrityCommand::ReportRestoredNode {
+                node,
+                pool: Some(pool),
+                has_served: false,
+                deleted: Vec::new(),
+                missed: image::missed_snapshots(&imported.previous, state),
+            };
+            self.node.commit(Command::Integrity(report)).await?;
+        }
+        Ok(())
+    }
+
     async fn check_pair(
         &self,
         state: &State,
@@ -425,11 +492,7 @@ impl<E: Environment> RollbackDetector<E> {
         instance: Instance,
         witness: NodeId,
     ) -> Result<(), AgentError> {
-        let mark = if witness == self.node.id() {
-            self.swap(node, None, None).await?
-        } else {
-            self.call(state, witness, Operation::SwapMark { node, old: None, new: None }).await?
-        };
+        let mark = self.mark_of(state, node, witness).await?;
         if node == self.node.id() {
             // The caller may be canceled, which must not interrupt the consequences of a rollback.
             self.check_not_rolled_back()?;

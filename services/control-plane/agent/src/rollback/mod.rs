@@ -7,7 +7,9 @@
 //! | module | contents |
 //! |---|---|
 //! | `detector` | the exchange of marks, and the consequences of a rollback |
+//! | `image` | what the control plane must know about the contents of an image |
 //! | `record` | what a node stores, and the comparison |
 
 pub(crate) mod detector;
+mod image;
 mod record;

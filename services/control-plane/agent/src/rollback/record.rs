@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DiskId, Instance, NodeId};
 use ashlar_control::revision::StateRevision;
+use ashlar_volume::JournalPositions;
 use serde::{Deserialize, Serialize};
 
 use crate::agent_request::Mark;
@@ -27,6 +28,14 @@ pub(super) struct Rollback {
     pub(super) has_served: bool,
 }
 
+/// What a node found on its devices after it had lost its state directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Reinstallation {
+    /// The runs with lower numbers have preceded it.
+    first_run: u64,
+    found: JournalPositions,
+}
+
 /// The contents of the node's progress file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct ProgressRecord {
@@ -35,6 +44,9 @@ pub(super) struct ProgressRecord {
     /// The last mark of each run, oldest first. A restored node soon passes the counts that it has lost, but in a run
     /// of its own.
     runs: Vec<Mark>,
+    /// The [`Mark::changes`] of the current run, which `runs` omits.
+    pub(super) changes: JournalPositions,
+    reinstallation: Option<Reinstallation>,
     /// The nodes that had not confirmed this one when it last opened its replicas, and have not since.
     pub(super) unheard: BTreeSet<NodeId>,
     pub(super) rollback: Option<Rollback>,
@@ -42,31 +54,33 @@ pub(super) struct ProgressRecord {
     pub(super) peers: BTreeMap<NodeId, Mark>,
 }
 
+impl Mark {
+    fn is_continued_by(&self, instance: Instance) -> bool {
+        self.instance == instance && self.writes != u64::MAX
+    }
+}
+
 impl ProgressRecord {
-    /// Returns the record of a node that has lost its previous one, but not its data. The time numbers its runs above
-    /// all earlier ones.
-    pub(super) fn anew(unix_time_s: u64) -> Self {
-        Self { first_run: unix_time_s, ..Self::default() }
+    /// Returns the record of a node that has lost its previous one, and has `found` its lanes at these positions. The
+    /// time numbers its runs above all earlier ones.
+    pub(super) fn replacement(unix_time_s: u64, found: JournalPositions) -> Self {
+        let reinstallation = Some(Reinstallation { first_run: unix_time_s, found });
+        Self { first_run: unix_time_s, reinstallation, ..Self::default() }
     }
 
     /// Returns the mark of `instance`, unless a rollback has ended its run.
     pub(super) fn current(&self, instance: Instance) -> Option<Mark> {
-        self.runs.last().copied().filter(|mark| mark.instance == instance && mark.writes != u64::MAX)
+        let run = self.runs.last().filter(|mark| mark.is_continued_by(instance))?;
+        Some(Mark { changes: self.changes.clone(), ..*run })
     }
 
     /// Advances the mark of `instance`, or starts a run for it.
     pub(super) fn advance(&mut self, instance: Instance, has_written: bool, log: (DiskId, StateRevision)) {
         let (disk, revision) = log;
-        let mark = match self.current(instance) {
-            Some(current) => {
-                self.runs.pop();
-                current
-            }
-            None => {
-                let next = self.runs.iter().map(|mark| mark.run.saturating_add(1)).max();
-                Mark { run: next.unwrap_or(self.first_run), instance, writes: 0, disk, revision }
-            }
-        };
+        let mark = self.runs.pop_if(|mark| mark.is_continued_by(instance)).unwrap_or_else(|| {
+            let run = self.runs.iter().map(|mark| mark.run.saturating_add(1)).fold(self.first_run, u64::max);
+            Mark { run, instance, writes: 0, disk, revision, changes: JournalPositions::default() }
+        });
         let revision = if mark.disk == disk { mark.revision.max(revision) } else { revision };
         self.runs.push(Mark { writes: mark.writes + u64::from(has_written), disk, revision, ..mark });
         let excess = self.runs.len().saturating_sub(RUNS_MAX);
@@ -87,7 +101,13 @@ impl ProgressRecord {
                 writes: seen.writes > own.writes,
                 entries: seen.disk == own.disk && seen.revision > own.revision,
             },
-            None if seen.run < self.first_run => Forgotten::default(),
+            None if seen.run < self.first_run => {
+                let later = self.reinstallation.as_ref().filter(|later| seen.run < later.first_run);
+                Forgotten {
+                    writes: later.is_some_and(|later| later.found.is_behind(&seen.changes)),
+                    entries: false,
+                }
+            }
             None => Forgotten { writes: true, entries: true },
         }
     }
@@ -98,9 +118,10 @@ impl ProgressRecord {
         match self.position(seen) {
             Some(index) if forgotten.entries => self.runs[index].revision = seen.revision,
             Some(_) => {}
-            None => self.runs.push(*seen),
+            None => self.runs.push(Mark { changes: JournalPositions::default(), ..*seen }),
         }
         if forgotten.writes {
+            self.reinstallation = None;
             for run in &mut self.runs {
                 run.writes = u64::MAX;
             }
@@ -175,9 +196,26 @@ mod tests {
         assert!(image.compare(&run(&mut record, 1, 1, 2)).writes);
     }
 
+    /// Returns the position of the only lane of a device.
+    fn at(sequence: u64) -> JournalPositions {
+        serde_json::from_value(serde_json::json!([[Uuid::nil(), 0, 1, sequence]])).expect("decode positions")
+    }
+
     #[test]
-    fn reinstalled_node_ignores_its_earlier_marks() {
-        let earlier = run(&mut ProgressRecord::default(), 1, 5, 1);
-        assert_eq!(ProgressRecord::anew(1_000).compare(&earlier), NOTHING);
+    fn reinstalled_node_compares_its_devices_with_the_marks_from_before() {
+        let earlier = run(&mut ProgressRecord { changes: at(7), ..ProgressRecord::default() }, 1, 5, 1);
+        assert_eq!(ProgressRecord::replacement(1_000, at(7)).compare(&earlier), NOTHING);
+        let mut restored = ProgressRecord::replacement(1_000, at(6));
+        assert_eq!(restored.compare(&earlier), Forgotten { writes: true, entries: false });
+        restored.accept(&earlier, WITNESS, false);
+        assert_eq!(restored.compare(&earlier), NOTHING);
+        assert_eq!(run(&mut restored, 2, 0, 1).run, 1_000);
+    }
+
+    #[test]
+    fn later_marks_say_nothing_about_what_a_reinstalled_node_has_found() {
+        let mut record = ProgressRecord { changes: at(9), ..ProgressRecord::replacement(1_000, at(7)) };
+        let marks = Vec::from_iter((0..2 * RUNS_MAX as u128).map(|process| run(&mut record, process, 1, 1)));
+        assert_eq!(record.compare(&marks[0]), NOTHING);
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct JournalEnd {
     pub(crate) sequence: u64,
     /// Incarnation of the last block.
     pub(crate) incarnation: u32,
+    /// How far the lane has come according to any valid block. No position that it has reported is later (S25).
+    pub(crate) found: JournalPosition,
     /// CRC of the last valid block.
     pub(crate) crc: u32,
     /// Number of the next record.
@@ -124,11 +126,7 @@ impl Evidence {
     }
 
     /// Adds the position that the lane is known to have reached. Returns whether all blocks that were found are older.
-    fn add_position(&mut self, reached: JournalPosition, tail: u64) -> bool {
-        let found = JournalPosition {
-            incarnation: self.incarnation,
-            sequence: self.newest.max(tail.saturating_sub(1)),
-        };
+    fn add_position(&mut self, reached: JournalPosition, found: JournalPosition) -> bool {
         if found < reached {
             self.incarnation = reached.incarnation;
         } else if found.incarnation == reached.incarnation && reached.sequence > self.acked_through {
@@ -159,6 +157,7 @@ pub(crate) async fn journal<W: World>(
         tail: root.tail,
         sequence: root.tail,
         incarnation: root.incarnation,
+        found: JournalPosition::default(),
         crc: 0,
         next_record: root.first_record,
         first_records: VecDeque::new(),
@@ -194,7 +193,11 @@ pub(crate) async fn journal<W: World>(
         ControlFlow::Continue(())
     })
     .await?;
-    let is_rolled_back = !world.bug(Bug::IgnoreJournalPosition) && evidence.add_position(reached, root.tail);
+    end.found = JournalPosition {
+        incarnation: evidence.incarnation,
+        sequence: evidence.newest.max(root.tail.saturating_sub(1)),
+    };
+    let is_rolled_back = !world.bug(Bug::IgnoreJournalPosition) && evidence.add_position(reached, end.found);
     if is_rolled_back {
         tracing::error!(
             device = %site.device, lane = site.lane,

@@ -1,12 +1,12 @@
 //! The commands for lost blocks and requested scrubs (CONTROL C43).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use super::{LostRange, ScrubCounts};
-use crate::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{Layer, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::revision::StateRevision;
 use crate::snapshots::Proposer;
 
@@ -50,10 +50,16 @@ pub enum IntegrityCommand {
     /// Stops relying on the replicas of a node that has turned out to be restored from an image (PROTOCOL R40).
     ReportRestoredNode {
         node: NodeId,
+        /// The only pool that is affected, if just its devices were restored, for an import by another node.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pool: Option<PoolId>,
         /// Whether its replicas have been in use since the restore.
         has_served: bool,
         /// Its replicas of volumes that were deleted after the image was taken.
         deleted: Vec<(VolumeId, PoolId, ReplicaId)>,
+        /// The first layer whose snapshot the image lacks, for the volumes that have one.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        missed: BTreeMap<VolumeId, Layer>,
     },
     /// Starts a scrub of each record that holds data of a volume, unless it has a running one.
     StartScrub { volume: VolumeId },

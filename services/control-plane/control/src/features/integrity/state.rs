@@ -3,7 +3,7 @@
 //! All of it is part of the volume's record, so it outlives primaries and leaders, and adoption restores it. The record
 //! only directs attention: whether a block can be read is always decided by its checksums on the replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
@@ -34,9 +34,10 @@ pub struct Integrity {
     /// primary until an operator chooses a side (PROTOCOL R33).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub newer_pools: BTreeSet<PoolId>,
-    /// The segments whose in-sync replicas were restored from an image. They stop the volume too (PROTOCOL R40).
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub restored_segments: BTreeSet<u32>,
+    /// The segments whose in-sync replicas were restored from an image. They stop the volume too (PROTOCOL R40). Each has
+    /// the first layer whose snapshot the image is known to lack.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub restored_segments: BTreeMap<u32, Option<Layer>>,
     /// The last time that a remedy may have changed the contents of the volume, or of a snapshot that it inherits from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alteration: Option<Alteration>,

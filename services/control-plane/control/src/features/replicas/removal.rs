@@ -1,7 +1,7 @@
 //! The one rule for giving up the data of a replica (PROTOCOL R41).
 //!
 //! The records can be wrong about the replicas that would remain: a node may have died a moment ago, and a block may
-//! have been damaged for months. So whoever wants a replica gone only *requests* that. The primary then reads the other
+//! have been damaged for months. A removal therefore starts as a *request*. The primary then reads the other
 //! replicas, repairs them, and *confirms* the request. [`check_expendable`] admits nothing else, except for data on
 //! a device that an operator has declared lost.
 //!

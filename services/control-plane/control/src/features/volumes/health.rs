@@ -279,11 +279,16 @@ impl<'a> VolumeCheck<'a> {
 
     /// Describes the choice after the only current replica was restored from an image (PROTOCOL R40).
     fn restored_image(&self) -> Option<Condition> {
-        let segment = self.volume.segments.get(*self.volume.integrity.restored_segments.first()? as usize)?;
+        let (index, missed) = self.volume.integrity.restored_segments.first_key_value()?;
+        let segment = self.volume.segments.get(*index as usize)?;
         let restored = BTreeSet::from_iter(in_sync_pools(segment));
+        let snapshots = match missed {
+            Some(_) => ", which deletes the snapshots that are newer than the image",
+            None if self.volume.history.listed().next().is_none() => "",
+            None => ", and then delete any snapshot that is newer than the image",
+        };
         let mut remedy = format!(
-            "stop the hosts, continue with the data of the image with {}, and delete the snapshots that are newer than \
-             the image",
+            "stop the hosts, and continue with the data of the image with {}{snapshots}",
             self.recovery_command(restored.first())
         );
         let mut faults = Faults::new();

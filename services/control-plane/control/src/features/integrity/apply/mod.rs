@@ -37,8 +37,13 @@ pub(crate) fn apply(state: &mut State, change: &IntegrityCommand) -> Result<(), 
             served_by(state, *proposer)?;
             stop_rolled_back(state, proposer.volume, newer_pools)?;
         }
-        IntegrityCommand::ReportRestoredNode { node, has_served, deleted } => {
-            restored_node::report(state, *node, *has_served, deleted)?;
+        IntegrityCommand::ReportRestoredNode { node, pool, has_served, deleted, missed } => {
+            restored_node::report(
+                state,
+                restored_node::Image { node: *node, pool: *pool, missed },
+                *has_served,
+                deleted,
+            )?;
         }
         IntegrityCommand::StartScrub { volume } => start_scrubs(state, *volume)?,
         IntegrityCommand::CancelScrub { volume } => {

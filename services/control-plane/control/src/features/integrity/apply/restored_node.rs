@@ -4,22 +4,39 @@
 //! resynced. A segment that has no other in-sync replica has lost writes. Its volume stops until an operator chooses
 //! the replica with which to continue.
 
+use std::collections::BTreeMap;
+
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::replicas::{self, PrimaryChange};
 use crate::state::{NodeChange, PrimaryChangeCause, Rejection, ReplicaChange, State};
 use crate::volumes::{self, Replica, Segment, Volume, add_tombstone};
 use crate::{backups, recovery, snapshots};
 
+/// What was restored: a node, or one of its pools.
+#[derive(Clone, Copy)]
+pub(super) struct Image<'a> {
+    pub(super) node: NodeId,
+    pub(super) pool: Option<PoolId>,
+    pub(super) missed: &'a BTreeMap<VolumeId, Layer>,
+}
+
+impl Image<'_> {
+    fn has(self, state: &State, replica: &Replica) -> bool {
+        state.node_of(replica.pool) == Some(self.node) && self.pool.is_none_or(|pool| pool == replica.pool)
+    }
+}
+
 pub(super) fn report(
     state: &mut State,
-    node: NodeId,
+    image: Image<'_>,
     has_served: bool,
     deleted: &[(VolumeId, PoolId, ReplicaId)],
 ) -> Result<(), Rejection> {
+    let node = image.node;
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
-    let is_affected = |volume: &Volume| volume.all_replicas().any(|replica| is_on(state, replica, node));
+    let is_affected = |volume: &Volume| volume.all_replicas().any(|replica| image.has(state, replica));
     // The record that is adopted later would list the replicas as in sync.
     if recovery::awaits_report(state, node)
         || state.adoptions.values().any(|adoption| is_affected(&adoption.newest.volume))
@@ -34,7 +51,7 @@ pub(super) fn report(
     let affected = Vec::from_iter(affected);
     state.record_node_event(node, NodeChange::RolledBack);
     for id in affected {
-        withdraw_replicas(state, id, node, has_served)?;
+        withdraw_replicas(state, id, image, has_served)?;
     }
     for &(volume, pool, replica) in deleted {
         let has_tombstone = state.tombstones.get(&pool).is_some_and(|pool| pool.contains_key(&replica));
@@ -46,14 +63,10 @@ pub(super) fn report(
     Ok(())
 }
 
-fn is_on(state: &State, replica: &Replica, node: NodeId) -> bool {
-    state.node_of(replica.pool) == Some(node)
-}
-
-/// Returns whether no in-sync replica of a segment is known to have the writes that `node` has lost.
-fn has_lost_writes(state: &State, segment: &Segment, node: NodeId, has_served: bool) -> bool {
+/// Returns whether no in-sync replica of a segment is known to have the writes that `image` lacks.
+fn has_lost_writes(state: &State, segment: &Segment, image: Image<'_>, has_served: bool) -> bool {
     let (own, others): (Vec<&Replica>, Vec<&Replica>) =
-        segment.replicas.values().partition(|replica| is_on(state, replica, node));
+        segment.replicas.values().partition(|replica| image.has(state, replica));
     // The other members may be copies of the restored replica, and the one that has left may be the only newer one.
     let may_have_spread = has_served && others.iter().any(|other| other.in_sync.is_none() && !other.is_blank);
     own.iter().any(|replica| replica.in_sync.is_some() && !replica.is_blank)
@@ -63,18 +76,19 @@ fn has_lost_writes(state: &State, segment: &Segment, node: NodeId, has_served: b
 fn withdraw_replicas(
     state: &mut State,
     id: VolumeId,
-    node: NodeId,
+    image: Image<'_>,
     has_served: bool,
 ) -> Result<(), Rejection> {
     let before = volumes::find_mut(state, id)?.clone();
     for (index, segment) in (0..).zip(&before.segments) {
-        if has_lost_writes(state, segment, node, has_served) {
-            volumes::find_mut(state, id)?.integrity.restored_segments.insert(index);
+        if has_lost_writes(state, segment, image, has_served) {
+            let known = volumes::find_mut(state, id)?.integrity.restored_segments.entry(index).or_default();
+            *known = known.iter().chain(image.missed.get(&id)).min().copied();
             continue;
         }
         // A blank replica has nothing to lose.
         let own =
-            segment.replicas.iter().filter(|(_, replica)| is_on(state, replica, node) && !replica.is_blank);
+            segment.replicas.iter().filter(|(_, replica)| image.has(state, replica) && !replica.is_blank);
         for replica in Vec::from_iter(own.map(|(id, _)| *id)) {
             make_stale(state, SegmentId { volume: id, index }, replica)?;
         }

@@ -130,7 +130,7 @@ fn select_replica(
 ) -> Result<(ReplicaId, Replica), Rejection> {
     let segment = &volume.segments[index];
     let is_operators_choice = is_rolled_back(state, segment, &volume.integrity, from)
-        || volume.integrity.restored_segments.contains(&(index as u32));
+        || volume.integrity.restored_segments.contains_key(&(index as u32));
     let name = state.node_name(from);
     let candidates = segment.replicas.iter().filter(|(_, replica)| {
         (!replica.is_blank || replica.in_sync.is_some())
@@ -186,9 +186,10 @@ pub(crate) fn accept_data_loss(
         let segment_id = SegmentId { volume: id, index: index as u32 };
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
-        let is_restored = segment.replicas.values().any(|replica| state.node_of(replica.pool) == Some(from))
-            && volume.integrity.restored_segments.remove(&segment_id.index);
-        let recovery = if is_restored || is_rolled_back(state, segment, &volume.integrity, from) {
+        let is_on_node = segment.replicas.values().any(|replica| state.node_of(replica.pool) == Some(from));
+        let restored =
+            if is_on_node { volume.integrity.restored_segments.remove(&segment_id.index) } else { None };
+        let recovery = if restored.is_some() || is_rolled_back(state, segment, &volume.integrity, from) {
             Recovery::UseStaleReplica
         } else {
             select_recovery(state, &before, segment, is_usable)
@@ -202,7 +203,9 @@ pub(crate) fn accept_data_loss(
             Recovery::UseStaleReplica => {
                 let (kept, replica) = select_replica(state, &before, index, from, is_usable)?;
                 snapshots::check_recovery(state, segment_id, replica.pool)?;
-                if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
+                let missed = std::mem::take(&mut segment.history.missed).remove(&kept);
+                let missed_by_image = replica.in_sync.and(restored.flatten());
+                if let Some(first) = missed.into_iter().chain(missed_by_image).min() {
                     segment.history.written_since.take_if(|layer| *layer >= first);
                     losses.missed.insert(first);
                 }
