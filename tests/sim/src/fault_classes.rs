@@ -49,6 +49,10 @@ pub enum FaultClass {
     UnwritableBlock,
     /// A drive takes no writes for a while.
     ReadOnlyDrive,
+    /// A machine is restored from an image of its drives and its state directory.
+    RestoredMachine,
+    /// The cluster starts at the oldest feature level, and its upgrade is finalized among the other events.
+    Upgrade,
 }
 
 impl fmt::Display for FaultClass {

@@ -22,6 +22,7 @@
 //! | `network_faults` | full and flapping links, and the loss of one of two networks |
 //! | `fault_classes` | the optional faults, of which each seed enables a subset |
 //! | `media_faults`, `inventory` | faults that destroy stored data, and the blocks at which they aim |
+//! | `machine_restore` | a machine that is restored from an image |
 //! | `oracle` | which reads may fail after these faults |
 //! | `remedies` | the operator's response to lost blocks and lost hardware |
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
@@ -72,6 +73,7 @@ mod keys;
 mod lane;
 mod liveness;
 mod locality;
+mod machine_restore;
 mod media_faults;
 mod move_checker;
 mod multipath;

@@ -9,7 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, Environment, VersionedState};
-use ashlar_control::cluster::{ClusterCommand, ClusterUpdate, RemovalStep, check_removal, next_removal_step};
+use ashlar_control::cluster::{
+    ClusterCommand, ClusterUpdate, FeatureLevel, RemovalStep, check_removal, next_removal_step,
+};
 use ashlar_control::failover::PathPolicy;
 use ashlar_control::hosts::ANY_HOST;
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
@@ -368,6 +370,18 @@ impl Operator {
 
     pub(crate) async fn propose(&self, command: Command) -> bool {
         workflows::submit(self, command).await.is_ok()
+    }
+
+    /// Makes one attempt, which a fault may thwart.
+    pub(crate) fn finalize_upgrade(self: &Rc<Self>) {
+        self.spawn("finalize the upgrade".to_owned(), async |operator| {
+            if operator
+                .propose(Command::Cluster(ClusterCommand::SetFeatureLevel { level: FeatureLevel::NEWEST }))
+                .await
+            {
+                operator.cluster.simulation.cover("upgrades that were finalized");
+            }
+        });
     }
 
     pub(crate) async fn update_rebalance(&self, update: RebalanceUpdate) -> bool {

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::FeatureLevel;
 use ashlar_io::World;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
@@ -15,6 +16,7 @@ use crate::fault_classes::{FaultClass, FaultSelection};
 use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
+use crate::machine_restore::MachineRestore;
 use crate::media_faults::Media;
 use crate::multipath;
 use crate::network_faults::{self, NetworkFaults};
@@ -175,7 +177,12 @@ impl Run {
                 return self.disturb_network(&network).await;
             }
             self.strike_last_writes().await?;
+            let is_restored = cluster.settings.faults.has(FaultClass::RestoredMachine);
+            let restore = is_restored.then(|| MachineRestore::prepare(&cluster, &mut self.random));
             self.disturb().await;
+            if let Some(restore) = restore {
+                self.restore_machine(restore).await?;
+            }
             self.strike_last_writes().await
         };
         let background =
@@ -207,6 +214,11 @@ impl Run {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
             self.harness.check_rest().await?;
+        }
+        while cluster.state().feature_level < FeatureLevel::NEWEST {
+            multipath::heal(&cluster);
+            operator.finalize_upgrade();
+            self.harness.converge(Duration::ZERO).await?;
         }
         self.harness.finish().await
     }
@@ -267,6 +279,15 @@ impl Run {
         Ok(())
     }
 
+    async fn restore_machine(&mut self, restore: MachineRestore) -> Result<(), String> {
+        multipath::heal(&self.harness.cluster);
+        self.harness.converge(Duration::ZERO).await?;
+        restore.run(&self.harness.cluster, &mut self.random).await;
+        self.harness.converge(Duration::ZERO).await?;
+        self.media.take_images();
+        Ok(())
+    }
+
     /// Limits the bandwidth, and injects either faults that must have no effect, or faults of all kinds.
     async fn disturb_network(&mut self, network: &NetworkFaults) -> Result<(), String> {
         network.limit_bandwidth();
@@ -291,6 +312,9 @@ impl Run {
         let has_policy = profile.has_backups() && random.one_in(3);
         let events = if *profile == Profile::Network { random.below(8) } else { random.between(5, 25) };
         for event in 0..events {
+            if cluster.state().feature_level < FeatureLevel::NEWEST && random.one_in(8) {
+                operator.finalize_upgrade();
+            }
             if has_policy && [1, 4, 9].contains(&event) {
                 operator.run_backup_policy(random).await;
             }

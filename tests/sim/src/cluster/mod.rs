@@ -16,7 +16,7 @@ use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
 use ashlar_control::recovery::{self, Revision};
 use ashlar_control::state::{ClusterChange, State};
 use ashlar_control::volumes::Contents;
-use ashlar_control::{Command, failover};
+use ashlar_control::{Command, FeatureLevel, failover};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;
@@ -172,7 +172,11 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn new(simulation: &Simulation, settings: ClusterSettings) -> Rc<Self> {
         let world = simulation.world();
-        let latest = VersionedState { revision: Revision::default(), state: State::new(new_id(&world)) };
+        let mut state = State::new(new_id(&world));
+        if settings.faults.has(FaultClass::Upgrade) {
+            state.feature_level = FeatureLevel::OLDEST;
+        }
+        let latest = VersionedState { revision: Revision::default(), state };
         Rc::new(Self {
             simulation: simulation.clone(),
             world,
