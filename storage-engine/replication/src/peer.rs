@@ -348,7 +348,28 @@ pub enum PeerError {
     },
 }
 
+/// The cause of [`PeerError::full_while_damaged`]. Peers compare it, so it is part of the protocol.
+const FULL_WHILE_DAMAGED: &str = "no space left for a shard that has lost metadata";
+
 impl PeerError {
+    /// Returns the error of a damaged shard that has no space for an extent.
+    ///
+    /// After [`Self::NoSpace`] or [`Self::Full`], a primary concludes that the blocks were unwritten, and rolls back by
+    /// zeroing them everywhere. Here they may be uncertain instead (PROTOCOL S22). No primary does that after a device
+    /// error, and those of 0.6 could not decode a new variant.
+    pub(crate) fn full_while_damaged() -> Self {
+        Self::Device { cause: FULL_WHILE_DAMAGED.to_owned() }
+    }
+
+    /// Returns whether the request can succeed once the replica has more space.
+    pub fn is_out_of_space(&self) -> bool {
+        match self {
+            Self::NoSpace { .. } | Self::Full { .. } => true,
+            Self::Device { cause } => cause == FULL_WHILE_DAMAGED,
+            _ => false,
+        }
+    }
+
     /// Returns whether a retry may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, PeerError::Device { .. })

@@ -177,9 +177,8 @@ impl<W: World> LocalPeer<W> {
         applied: Result<(), LaneError>,
     ) -> Result<(), PeerError> {
         applied.map_err(|cause| match cause {
-            // The primary would conclude that the blocks were unwritten, and roll back by zeroing them everywhere.
             LaneError::NoSpace { .. } | LaneError::Full(_) if update.delta.is_none() => {
-                PeerError::Device { cause: cause.to_string() }
+                PeerError::full_while_damaged()
             }
             cause => peer_error(cause),
         })?;

@@ -1,9 +1,12 @@
 //! Replicas that have lost metadata (PROTOCOL S23).
 
-use ashlar_io::{BLOCK_BYTES, Buffer, SegmentIndex, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, SegmentIndex, VolumeId, World};
 use ashlar_replication::{LostRange, ShardError};
 use ashlar_sim::disk::Content;
-use ashlar_store::{Blocks, ExtentIndex, Layer, ShardIndex};
+use ashlar_sim::world::SimWorld;
+use ashlar_store::lane::{Change, Lane, Origin, Write};
+use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
+use uuid::Uuid;
 
 use crate::mirror::devices;
 use crate::mirror::fixture::{EXTENTS, Fixture, OpenVolume, fill_byte, replica, run};
@@ -136,6 +139,43 @@ fn only_replica_serves_what_is_written_after_the_loss() {
         );
         shard.clear(ExtentIndex(4), Blocks::ALL).await.expect("deallocate extent");
         assert_eq!(shard.read(ExtentIndex(4), FIRST).await.map(fill_byte), Ok(0));
+    });
+}
+
+/// Gives all free extents of a lane to a shard of another volume, and returns that.
+async fn fill_lane(fixture: &Fixture, lane: &Lane<SimWorld>) -> ShardId {
+    let segment = SegmentId { volume: VolumeId(Uuid::max()), index: SegmentIndex::FIRST };
+    let id = ShardId { segment, index: ShardIndex::FIRST };
+    let shard = lane.shard(id).await.expect("add shard");
+    let data = fixture.world.borrow().spare_buffer(1).freeze();
+    while lane.space().free > 0 {
+        let extent = ExtentId { segment, index: ExtentIndex(lane.extent_count(shard) as u32) };
+        let change = Change { shard, extent, version: Version::ZERO, origin: Origin::Copy };
+        let write = Write { change, blocks: FIRST, checksums: &[Checksum::LOST], data: &data };
+        lane.write(&write).await.expect("allocate extent");
+    }
+    id
+}
+
+#[test]
+fn full_damaged_replica_reports_a_lack_of_space_and_zeroes_nothing() {
+    run(1, devices(), async |fixture: Fixture| {
+        populate(&fixture).await;
+        fixture.lose_table_page(0, 0);
+        let open = fixture.open(&[0]).await;
+        let lane = open.peers[0].2.lane();
+        let filler = fill_lane(&fixture, lane).await;
+        let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
+        let data = fixture.world.borrow().spare_buffer(1).freeze();
+        let refused = shard.write(ExtentIndex(0), FIRST, data).await.map(drop);
+        assert!(
+            matches!(&refused, Err(ShardError::Failed { cause, .. }) if cause.is_out_of_space()),
+            "{refused:?}"
+        );
+        assert_eq!(contents(&open).await, [None; 4]);
+        lane.delete_shard(filler).await.expect("free space");
+        write(&fixture, &open, 0, 9).await;
+        assert_eq!(contents(&open).await, [Some(9), None, None, None]);
     });
 }
 

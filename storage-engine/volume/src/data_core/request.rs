@@ -79,9 +79,8 @@ impl From<VolumeError> for IoError {
             VolumeError::Shard(
                 ShardError::NoSpace { is_temporary: true, .. } | ShardError::ReadOnly { .. },
             ) => Self::AwaitingSpace,
-            VolumeError::Shard(
-                ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
-            ) => Self::NoSpace,
+            VolumeError::Shard(ShardError::NoSpace { .. }) => Self::NoSpace,
+            VolumeError::Shard(ShardError::Failed { cause, .. }) if cause.is_out_of_space() => Self::NoSpace,
             VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
             VolumeError::Shard(ShardError::NoHead { .. }) => Self::NotPrimary,
             // The last in-sync device is missing but may return.
@@ -92,5 +91,28 @@ impl From<VolumeError> for IoError {
             }) => Self::NotReady,
             error => Self::Failed(Box::new(error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_io::{SegmentIndex, VolumeId};
+    use ashlar_store::{SegmentId, ShardId, ShardIndex};
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn after_device_error(cause: &str) -> IoError {
+        let segment = SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST };
+        let shard = ShardId { segment, index: ShardIndex::FIRST };
+        let cause = PeerError::Device { cause: cause.to_owned() };
+        VolumeError::Shard(ShardError::Failed { shard, cause }).into()
+    }
+
+    #[test]
+    fn full_damaged_shard_counts_as_a_lack_of_space() {
+        let full = after_device_error("no space left for a shard that has lost metadata");
+        assert!(matches!(full, IoError::NoSpace), "{full}");
+        assert!(matches!(after_device_error("failed to write block 7"), IoError::Failed(_)));
     }
 }
