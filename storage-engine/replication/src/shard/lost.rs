@@ -185,6 +185,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 (lock, Err(ShardError::Unrecovered { blocks, .. })) => (lock, blocks),
                 (_, Err(error)) => return Err(error),
             };
+            // On read-only devices, the request stays pending until the shard has moved (PROTOCOL S35).
+            self.check_writable()?;
             let mut sources = self.inspect_all(self.members.readers(None), &lock, extent, chunk).await;
             let was_read = |id: &ReplicaId| sources.iter().any(|source| source.member.replica == *id);
             if !in_sync.iter().all(was_read) || self.has_resyncing_member() {

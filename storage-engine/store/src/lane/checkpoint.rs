@@ -33,7 +33,7 @@ use super::stranded::StrandedBlocks;
 use super::tables::Tables;
 use super::tables::extents::ExtentInfo;
 use super::tables::shards::{Uncommitted, carried};
-use super::tasks::BackgroundTasks;
+use super::tasks::{BackgroundTasks, POLL_INTERVAL};
 use super::types::LaneError;
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::shard::ShardSlot;
@@ -385,6 +385,18 @@ impl<W: World> Checkpointer<W> {
         assert_eq!(self.root_generation.get() + 1, generation, "one checkpoint runs at a time");
         self.root_generation.set(generation);
         self.scratch.root_image.set(image);
+        Ok(())
+    }
+
+    /// Waits until a durable root has the present state.
+    pub(super) async fn wait_for_root(&self) -> Result<(), LaneError> {
+        // The next root may have been encoded already.
+        let generation = self.root_generation.get() + 2;
+        while self.root_generation.get() < generation {
+            self.journal.check()?;
+            self.journal.request_checkpoint();
+            self.device.world.sleep(POLL_INTERVAL).await;
+        }
         Ok(())
     }
 

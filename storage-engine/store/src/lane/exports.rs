@@ -15,7 +15,7 @@ use super::tables::extents::ExtentInfo;
 use super::types::LaneError;
 use crate::format::PhysicalExtent;
 use crate::format::shard::ShardSlot;
-use crate::ids::{Blocks, ExtentIndex, ShardId};
+use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentIndex, LogicalBlock, ShardId};
 
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
 const CHUNK_BLOCKS: u32 = 32;
@@ -87,6 +87,8 @@ struct Export {
     /// The next chunk, so that a hot range does not starve the others.
     cursor: Chunk,
     passes: u32,
+    /// The blocks that are given up if they are unreadable, counted from the start of the segment.
+    accepted: Vec<Range<u64>>,
 }
 
 impl Export {
@@ -189,11 +191,28 @@ impl<W: World> Exports<W> {
             freed: BTreeSet::new(),
             cursor: Chunk::default(),
             passes: 0,
+            accepted: Vec::new(),
         };
         for extent in self.tables.borrow().extent_reports(slot) {
             export.add(extent.index, Blocks::ALL);
         }
         self.exports.borrow_mut().insert(slot, export);
+    }
+
+    /// Implements [`crate::lane::Lane::accept_unreadable`].
+    pub(super) fn accept_unreadable(
+        &self,
+        id: ShardId,
+        blocks: Vec<Range<u64>>,
+    ) -> Result<(), TransferError> {
+        self.with_export(id, |export| export.accepted = blocks)
+    }
+
+    /// Returns whether [`Self::accept_unreadable`] has named a block.
+    pub(super) fn is_accepted(&self, slot: ShardSlot, address: LogicalBlock) -> bool {
+        let block = u64::from(address.extent.0) * u64::from(EXTENT_BLOCKS) + u64::from(address.block);
+        let exports = self.exports.borrow();
+        exports.get(&slot).is_some_and(|export| export.accepted.iter().any(|range| range.contains(&block)))
     }
 
     /// Stops tracking the changes of one shard.

@@ -103,6 +103,16 @@ impl<W: World> BlockReader<W> {
         .await
     }
 
+    /// Like [`Self::read_unverified`], but uncertain blocks keep their checksums, and the volume may have layers.
+    pub(super) async fn read_stored(
+        &self,
+        id: ExtentId,
+        blocks: Blocks,
+    ) -> Result<Option<Unverified<W::Buffer>>, LaneError> {
+        let finish = |reader: &Self, blocks, read| Ok(reader.unverified(blocks, read));
+        self.read_with(id, blocks, BufferSource::Spare, finish).await
+    }
+
     /// Implements [`crate::lane::Lane::checksums`].
     pub(super) async fn checksums(&self, id: ExtentId) -> Result<PageChecksums, LaneError> {
         let mut checksums = self.checksums.stored_checksums(id).await?;

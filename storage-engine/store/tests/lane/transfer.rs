@@ -1,14 +1,19 @@
 //! Copying a shard between lanes (PROTOCOL V1).
 
+use std::sync::Arc;
+
 use ashlar_sim::Simulation;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::PhysicalExtent;
-use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
-use ashlar_store::{ShardId, ShardIndex};
+use ashlar_store::lane::{
+    Access, BadSectors, Lane, LaneConfig, LaneError, LaneLocation, ReadData, ShardStage, SlabMap,
+    TransferError,
+};
+use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex};
 
 use crate::lane::blocks;
-use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
+use crate::lane::fixture::{DEVICE, DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
 
 type Lanes = [Lane<SimWorld>; 2];
 
@@ -114,6 +119,88 @@ fn unreadable_block_is_given_up_only_on_request() {
         assert!(
             matches!(lanes[1].read(extent(0), blocks(1, 1)).await, Ok(ReadData::Buffer(data)) if data[0] == 1)
         );
+    });
+}
+
+#[test]
+fn acceptance_gives_up_only_the_blocks_that_it_names() {
+    run(async |fixture: Fixture| {
+        let lanes = open(&fixture).await;
+        let shard = fixture.shard(&lanes[0]).await;
+        for byte in 1..=3 {
+            let range = blocks(byte.into(), 1);
+            fixture.write(&lanes[0], shard, extent(1), range, byte).await.expect("write");
+        }
+        fixture.checkpoint(&lanes[0]).await;
+        for address in [1, 2].into_iter().flat_map(|byte| fixture.find(&filled(1, byte))) {
+            fixture.device.make_unreadable(address);
+        }
+        let first = u64::from(EXTENT_BLOCKS) + 1;
+        for (count, is_moved) in [(1, false), (2, true)] {
+            lanes[1].delete_shard(id()).await.expect("abort");
+            begin(&lanes).await;
+            let accepted = first..first + count;
+            lanes[0].accept_unreadable(id(), vec![accepted]).expect("accept blocks");
+            assert_eq!(copy(&lanes, BadSectors::Fail).await.is_ok(), is_moved, "{count} accepted");
+        }
+        assert_eq!(first_bytes(&lanes[1], 1).await, [Some(0), None, None, Some(3)]);
+    });
+}
+
+/// Returns the first byte of the first blocks of an extent, or `None` where the read fails.
+async fn first_bytes(lane: &Lane<SimWorld>, index: u32) -> Vec<Option<u8>> {
+    let mut bytes = Vec::new();
+    for block in 0..4 {
+        bytes.push(match lane.read(extent(index), blocks(block, 1)).await {
+            Ok(ReadData::Zeroes) => Some(0),
+            Ok(ReadData::Buffer(data)) => Some(data[0]),
+            Err(_) => None,
+        });
+    }
+    bytes
+}
+
+#[test]
+fn damaged_shard_leaves_a_read_only_lane_with_its_uncertain_blocks() {
+    run_in(&Simulation::new(1), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        for index in 0..2 {
+            fixture.write(&lane, shard, extent(index), blocks(0, 4), 1).await.expect("write");
+        }
+        fixture.lose_table_page(lane).await;
+        let lane = fixture.open().await;
+        lane.limit_damaged_extents(id(), (0..4).map(ExtentIndex));
+        fixture.write(&lane, shard, extent(1), blocks(1, 1), 2).await.expect("overwrite");
+        lane.mark_repaired(id(), None, ExtentIndex(1), blocks(1, 1)).await.expect("repair block");
+        lane.close().await.expect("close lane");
+        fixture.kill(lane).await;
+
+        // The source never writes, so it can share the device with the destination.
+        let world = fixture.world();
+        let disk = fixture.open_disk().await;
+        let mut lanes = Vec::new();
+        for (lane, access) in [(0, Access::ReadOnly { is_flushed: true }), (1, Access::ReadWrite)] {
+            let slabs =
+                SlabMap::open(&world, &disk, DEVICE, &fixture.layout, access).await.expect("read slabs");
+            let site = LaneLocation { device: DEVICE, layout: fixture.layout, lane };
+            let opened =
+                Lane::open(world.clone(), disk.clone(), site, Arc::new(slabs), LaneConfig::default());
+            lanes.push(opened.await.expect("open lane"));
+        }
+        let lanes: Lanes = lanes.try_into().expect("two lanes");
+        begin(&lanes).await;
+        copy(&lanes, BadSectors::Fail).await.expect("copy");
+        let expected = observe(&lanes[0]).await;
+
+        fixture.kill((lanes, disk)).await;
+        fixture.device.lose_power();
+        let [_, moved] = open(&fixture).await;
+        assert_eq!(observe(&moved).await, expected);
+        assert_eq!(first_bytes(&moved, 0).await, [None; 4]);
+        assert_eq!(first_bytes(&moved, 1).await, [None, Some(2), None, None]);
+        moved.mark_repaired(id(), None, ExtentIndex(1), blocks(2, 1)).await.expect("accept block");
+        assert_eq!(first_bytes(&moved, 1).await[2], Some(1), "the last known contents have moved too");
     });
 }
 

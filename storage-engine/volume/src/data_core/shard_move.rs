@@ -2,6 +2,7 @@
 //! never depends on the control thread.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -97,16 +98,20 @@ impl<C: CoreCalls> DataCore<C> {
         .await
     }
 
+    /// Begins the export and the import. See [`Lane::accept_unreadable`] for `accepted`.
     pub(crate) async fn begin_move(
         &self,
         ShardMove { shard, depth, from, to, .. }: ShardMove,
+        accepted: Vec<Range<u64>>,
     ) -> Result<(), TransferError> {
         let export = self.on_lane(from, move |_, lane| async move {
             if depth > 0 {
                 // An empty shard keeps its placement even if its creation was lost when the lane was reopened.
                 lane.shard(shard).await?;
             }
-            lane.begin_export(shard)
+            lane.begin_export(shard)?;
+            // A lane that takes writes stores the acceptance itself, after which the blocks are readable.
+            if lane.is_read_only() { lane.accept_unreadable(shard, accepted) } else { Ok(()) }
         });
         export.await?;
         self.on_lane(to, move |_, lane| async move { lane.begin_import(shard).await }).await

@@ -111,9 +111,10 @@ impl<P: Platform> MoveExecutor<P> {
                 Some(bad_sectors) => member.bad_sectors = bad_sectors,
                 None => {
                     let plan = *member;
-                    let begin = self
-                        .platform
-                        .run_on(plan.from.core, move |core| async move { core.begin_move(plan).await });
+                    let accepted = self.policy.get().accepted_in(plan.shard.segment);
+                    let begin = self.platform.run_on(plan.from.core, move |core| async move {
+                        core.begin_move(plan, accepted).await
+                    });
                     begin.await??;
                     map.record_stage(plan.shard, planned.to, ShardStage::Incoming);
                 }

@@ -2,11 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{DeviceId, ReplicaId, VolumeId};
+use ashlar_io::{BLOCK_BYTES, DeviceId, ReplicaId, VolumeId};
 use ashlar_replication::Layout;
-use ashlar_store::{SegmentId, ShardId};
+use ashlar_store::{ExtentIndex, SegmentId, ShardId};
 
 use crate::ids::LaneId;
 use crate::space::LayeredSpace;
@@ -35,6 +36,8 @@ pub struct MovePolicy {
     pub evacuating: BTreeSet<DeviceId>,
     /// Replicas on those devices whose segment has another in-sync replica.
     pub redundant: BTreeSet<ReplicaId>,
+    /// The lost blocks of each volume that an operator has accepted, until the primary has stored that.
+    pub accepted: BTreeMap<VolumeId, Vec<Range<u64>>>,
     /// Slow devices. Their pools are not rebalanced.
     pub slow: BTreeSet<DeviceId>,
     /// Suspends moves for [`MoveReason::Rebalance`].
@@ -42,6 +45,14 @@ pub struct MovePolicy {
 }
 
 impl MovePolicy {
+    /// Returns the accepted blocks of a volume from one of its segments on, counted from the start of that.
+    pub(super) fn accepted_in(&self, SegmentId { volume, index }: SegmentId) -> Vec<Range<u64>> {
+        let Some(layout) = self.layouts.get(&volume) else { return Vec::new() };
+        let first = layout.offset(index, ExtentIndex::FIRST) / BLOCK_BYTES as u64;
+        let ranges = self.accepted.get(&volume).into_iter().flatten().filter(|range| range.end > first);
+        ranges.map(|range| range.start.saturating_sub(first)..range.end - first).collect()
+    }
+
     pub(super) fn allows(&self, planned: &PlannedMove) -> bool {
         match planned.reason {
             MoveReason::Capacity => true,

@@ -6,6 +6,7 @@ mod backups;
 mod capacity;
 mod clone_spread;
 mod cores;
+mod damaged_drives;
 mod deletions;
 mod devices;
 mod drive_changes;
@@ -198,6 +199,8 @@ scripts! {
     refused_writes::read_only_drive_is_replaced: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::unflushable_write_gets_no_snapshot:
         Setup { cache: Cache::Volatile, slabs: FAMILY.slabs, ..ONE_SHARD },
+    damaged_drives::damaged_shard_leaves_read_only_drive: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
+    damaged_drives::unreadable_block_leaves_read_only_drive: Setup { extents: 4, slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::read_only_drive_gets_snapshot: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::takeover_reveals_read_only_drive: Setup { cache: Cache::Durable, ..FAMILY },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },

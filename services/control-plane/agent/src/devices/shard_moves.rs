@@ -82,6 +82,13 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
             policy.redundant.insert(replica);
         }
     }
+    for id in local.replicas.keys() {
+        if let Some(acceptance) = volume(id).and_then(|volume| volume.integrity.acceptance.as_ref()) {
+            policy
+                .accepted
+                .insert(*id, acceptance.ranges.iter().map(|range| range.start..range.end).collect());
+        }
+    }
     policy.is_rebalance_paused = state.rebalance.is_paused;
     let moves = node.engine().mover().reconcile_moves(policy).await;
     start_due_scrubs(node, &state).await?;

@@ -214,6 +214,21 @@ impl<W: World> DamageTracker<W> {
         self.journal.request_checkpoint();
     }
 
+    /// Returns the uncertain blocks of a shard that is moving to another lane.
+    pub(super) fn export_damage(&self, shard: ShardId) -> Option<ShardDamage> {
+        self.damage.state.borrow().shards.get(&shard).cloned()
+    }
+
+    /// Gives an incoming shard the uncertain blocks of its source. Until a root has them, a crash makes all its blocks
+    /// uncertain. The journal must have space.
+    pub(super) fn import_damage(&self, shard: ShardId, source: ShardDamage) {
+        // A recovery from an older root must not take the shard for intact.
+        let ticket = self.journal.append(&Record::Damaged { shard });
+        self.damage.apply_damaged(ticket.record, shard);
+        ticket.done();
+        self.damage.update(shard, |damage| *damage = ShardDamage { since: ticket.record, ..source });
+    }
+
     pub(super) fn forget_damage(&self, slot: ShardSlot) {
         let shard = self.tables.borrow().shard_id(slot);
         if let Some(shard) = shard {

@@ -104,7 +104,7 @@ impl<W: World> Lane<W> {
         let shards = Shards::new(&base, &metadata, reports);
         let scrubber = MetadataScrubber::new(&base, &metadata, &checkpointer);
         let layers = Layers::new(&base, &metadata, &reader, &writer, &shards);
-        let transfers = Transfers::new(&base, &metadata, &reader, &writer, &shards, &layers);
+        let transfers = Transfers::new(&base, &metadata, &reader, &writer, &shards, &layers, &checkpointer);
         let inner = Rc::new(Inner {
             base,
             metadata,

@@ -1,5 +1,7 @@
 //! Requests that move and delete shards (PROTOCOL V1).
 
+use std::ops::Range;
+
 use ashlar_io::World;
 
 use super::Lane;
@@ -22,9 +24,18 @@ impl<W: World> Lane<W> {
     /// Starts exporting a shard, or starts over. A lane can export several shards at once.
     ///
     /// # Errors
-    /// Fails if the shard does not exist or is damaged.
+    /// Fails if the shard does not exist, or is damaged and could be repaired in this lane.
     pub fn begin_export(&self, id: ShardId) -> Result<(), TransferError> {
         self.0.transfers.begin_export(id)
+    }
+
+    /// Lets an export treat some blocks like [`BadSectors::MarkLost`]. They are counted from the start of the segment,
+    /// and stand for all layers.
+    ///
+    /// # Errors
+    /// Fails if the export has ended or the lane has stopped.
+    pub fn accept_unreadable(&self, id: ShardId, blocks: Vec<Range<u64>>) -> Result<(), TransferError> {
+        self.0.metadata.exports.accept_unreadable(id, blocks)
     }
 
     /// Stops tracking the changes of all shards.
@@ -81,7 +92,7 @@ impl<W: World> Lane<W> {
     }
 
     /// Applies the source's metadata and makes the whole copy durable. The shard stays incoming, so more batches and
-    /// another call may follow.
+    /// another call may follow, unless the shard is damaged.
     ///
     /// # Errors
     /// See [`Lane::import`].

@@ -23,11 +23,19 @@ impl<W: World> Transfers<W> {
     /// Implements [`crate::lane::Lane::begin_export`].
     pub(in crate::lane) fn begin_export(&self, id: ShardId) -> Result<(), TransferError> {
         let slot = self.shards.slot(id).ok_or(TransferError::Canceled)?;
-        if self.damage.condition(id) != ShardCondition::Intact {
-            return Err(TransferError::Damaged);
-        }
+        self.check_exportable(id)?;
         self.exports.start_export(slot);
         Ok(())
+    }
+
+    /// A damaged shard is repaired before it moves. A read-only lane cannot store repairs, so there the uncertain
+    /// blocks move with the shard, once they are listed (PROTOCOL S35).
+    fn check_exportable(&self, id: ShardId) -> Result<(), TransferError> {
+        match self.damage.condition(id) {
+            ShardCondition::Intact => Ok(()),
+            ShardCondition::Damaged if self.device.medium.is_read_only() => Ok(()),
+            ShardCondition::Damaged | ShardCondition::Unlisted => Err(TransferError::Damaged),
+        }
     }
 
     /// Implements [`crate::lane::Lane::export`].
@@ -39,19 +47,23 @@ impl<W: World> Transfers<W> {
         self.layers.wait_for_reclaim_step(id).await?;
         let slot = self.exports.export_slot(id)?;
         let _pin = self.index.pin_index(slot).await?;
-        if self.damage.condition(id) != ShardCondition::Intact {
-            return Err(TransferError::Damaged);
-        }
+        self.check_exportable(id)?;
         let may_have_data = |index, blocks| {
             let extent = self.tables.borrow().find(ExtentId { segment: id.segment, index });
             extent.is_some_and(|extent| self.checksums.has_data(extent, blocks) != Some(false))
         };
         let PendingChanges { freed, ranges } = self.exports.next_changes(id, may_have_data)?;
+        let may_give_up = |extent, block| {
+            bad_sectors == BadSectors::MarkLost
+                || self.exports.is_accepted(slot, self.logical_address(extent, block))
+        };
         let reads = ranges.into_iter().map(|(index, blocks)| async move {
             let extent = ExtentId { segment: id.segment, index };
             match self.read_runs(extent, blocks).await {
-                Err(LaneError::Disk(_)) if bad_sectors == BadSectors::MarkLost => {
-                    self.salvage(extent, blocks).await
+                Err(LaneError::Disk(_))
+                    if (blocks.first()..blocks.end()).any(|block| may_give_up(extent, block)) =>
+                {
+                    self.salvage(extent, blocks, may_give_up).await
                 }
                 result => result,
             }
@@ -68,20 +80,28 @@ impl<W: World> Transfers<W> {
         let extents = self.shards.extents_and_packs(slot);
         let lineage = self.layers.lineage(slot);
         let report = self.shards.report(id);
-        Ok(ShardMetadata { marks, extents, uncommitted, report, deleted, lineage })
+        self.check_exportable(id)?;
+        let damage = self.damage.export_damage(id);
+        Ok(ShardMetadata { marks, extents, uncommitted, report, deleted, lineage, damage })
     }
 
-    /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable.
+    /// Returns the block of the segment that a block of an extent or a pack holds.
+    fn logical_address(&self, id: ExtentId, block: u32) -> LogicalBlock {
+        self.index.tag(id, block).map_or(LogicalBlock { extent: id.index, block }, Tag::address)
+    }
+
+    /// Reads blocks with their stored checksums. Corrupt blocks are copied as they are, so they stay detectable. So
+    /// are uncertain ones: a plain read would tell the lane that the volume has no layers in which they are uncertain.
     async fn read_runs(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
         let checksummer = Checksummer::new(id);
         let mut attempts = 0;
         loop {
-            let stored = self.reader.checksums(id).await?;
+            let stored = self.checksums.stored_checksums(id).await?;
             if !stored[blocks.indices()].iter().any(|checksum| checksum.has_data()) {
                 return Ok(self.split(id, blocks, &stored[blocks.indices()], None));
             }
             attempts += 1;
-            let Unverified { buffer, checksums } = match self.reader.read_unverified(id, blocks).await {
+            let Unverified { buffer, checksums } = match self.reader.read_stored(id, blocks).await {
                 Ok(Some(read)) => read,
                 // The blocks were zeroed meanwhile.
                 Ok(None) => continue,
@@ -89,8 +109,7 @@ impl<W: World> Transfers<W> {
                 Err(error) => return Err(error),
             };
             let matches = |block, bytes: &[u8], checksum: Checksum| {
-                let address =
-                    self.index.tag(id, block).map_or(LogicalBlock { extent: id.index, block }, Tag::address);
+                let address = self.logical_address(id, block);
                 !checksum.has_data()
                     || checksummer.for_extent(address.extent).verify(address.block, bytes, checksum)
             };
@@ -104,18 +123,23 @@ impl<W: World> Transfers<W> {
     }
 
     /// Reads block by block, and replaces the unreadable ones with zeroes that fail their checksums. Those can still
-    /// prove that a returning replica has the current data (PROTOCOL R27).
-    async fn salvage(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
+    /// prove that a returning replica has the current data (PROTOCOL R27). Fails at one that must not be given up.
+    async fn salvage(
+        &self,
+        id: ExtentId,
+        blocks: Blocks,
+        may_give_up: impl Fn(ExtentId, u32) -> bool,
+    ) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
         let mut runs = Vec::new();
         for block in blocks.singles() {
             let salvaged = match self.read_runs(id, block).await {
-                Err(LaneError::Disk(error)) => {
+                Err(LaneError::Disk(error)) if may_give_up(id, block.first()) => {
                     tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
                     let mut zeroes = self.device.world.spare_buffer(1);
                     zeroes.fill(0);
                     let stored = self
-                        .reader
-                        .checksums(id)
+                        .checksums
+                        .stored_checksums(id)
                         .await
                         .map_or(Checksum::LOST, |all| all[block.first() as usize]);
                     self.split(id, block, &[stored], Some(&zeroes.freeze()))

@@ -89,7 +89,7 @@ impl<W: World> Transfers<W> {
         id: ShardId,
         metadata: ShardMetadata,
     ) -> Result<(), TransferError> {
-        let ShardMetadata { marks, extents, uncommitted, report, deleted, lineage } = metadata;
+        let ShardMetadata { marks, extents, uncommitted, report, deleted, lineage, damage } = metadata;
         let guard = self.shards.import_lock().lock().await;
         let slot = self.incoming(id)?;
         let _pin = self.pin_incoming(id, slot).await?;
@@ -108,6 +108,10 @@ impl<W: World> Transfers<W> {
             }
         }
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let is_damaged = damage.is_some();
+        if let Some(damage) = damage {
+            self.damage.import_damage(id, damage);
+        }
         let end = self.journal.barrier().record;
         self.shards
             .update(slot, |state| {
@@ -118,6 +122,10 @@ impl<W: World> Transfers<W> {
             .await?;
         // Recovery would take a corrupt block of an in-doubt first write for one that was never written (S2).
         self.journal_sync.wait_landed(end).await?;
+        if is_damaged {
+            // Only a root says which blocks are certain, and they include those that hosts have written since the loss.
+            self.checkpointer.wait_for_root().await?;
+        }
         if self.has_stranded_blocks(id, slot) { Err(TransferError::Unwritable) } else { Ok(()) }
     }
 

@@ -11,6 +11,7 @@ use ashlar_io::{Data, World};
 
 use super::allocator::Allocator;
 use super::base::LaneBase;
+use super::checkpoint::Checkpointer;
 use super::checksums::Checksums;
 use super::damage::DamageTracker;
 use super::device::LaneDevice;
@@ -31,13 +32,15 @@ use super::tables::shards::Uncommitted;
 use super::types::{ExtentReport, ShardMarks, ShardReport};
 use super::write::BlockWriter;
 use crate::checksum::Checksum;
-use crate::format::Tag;
+use crate::format::{ShardDamage, Tag};
 use crate::ids::{Blocks, ExtentIndex, ShardId};
 
 /// Handling of blocks that the source device cannot read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadSectors {
-    /// Fail, because the device may have the only copy.
+    /// Fail, because the device may have the only copy, unless [`Lane::accept_unreadable`] has named the blocks.
+    ///
+    /// [`Lane::accept_unreadable`]: crate::lane::Lane::accept_unreadable
     Fail,
     /// Copy them as corrupt blocks, so that they are repaired from another replica.
     MarkLost,
@@ -82,6 +85,8 @@ pub struct ShardMetadata {
     report: Option<ShardReport>,
     deleted: Option<DeletedSnapshots>,
     lineage: Lineage,
+    /// The uncertain blocks of a shard that leaves a read-only lane.
+    damage: Option<ShardDamage>,
 }
 
 /// Copies shards from and to other lanes, and deletes them.
@@ -101,6 +106,7 @@ pub(super) struct Transfers<W: World> {
     writer: Rc<BlockWriter<W>>,
     shards: Rc<Shards<W>>,
     layers: Rc<Layers<W>>,
+    checkpointer: Rc<Checkpointer<W>>,
     /// The shards being imported. An import cannot continue after recovery, which may have lost batches.
     imports: RefCell<BTreeSet<ShardId>>,
 }
@@ -113,6 +119,7 @@ impl<W: World> Transfers<W> {
         writer: &Rc<BlockWriter<W>>,
         shards: &Rc<Shards<W>>,
         layers: &Rc<Layers<W>>,
+        checkpointer: &Rc<Checkpointer<W>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             device: Rc::clone(&base.device),
@@ -130,6 +137,7 @@ impl<W: World> Transfers<W> {
             writer: Rc::clone(writer),
             shards: Rc::clone(shards),
             layers: Rc::clone(layers),
+            checkpointer: Rc::clone(checkpointer),
             imports: RefCell::default(),
         })
     }
