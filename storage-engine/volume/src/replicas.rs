@@ -295,6 +295,37 @@ impl<P: Platform> Replicas<P> {
         Ok(())
     }
 
+    /// Returns the segments of which a pool has damaged shards, but no replica. A rollback of a device may have undone
+    /// their deletion, but the node state may also have missed their creation (PROTOCOL S25).
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn revived_segments(&self) -> Result<BTreeSet<(SegmentId, PoolId)>, EngineError> {
+        let map = self.placement.lock().await;
+        let state = self.metadata.state()?;
+        let revived = map.revived().map(|(segment, _, pool)| (segment, pool));
+        Ok(revived.filter(|&(segment, pool)| state.replica_in(segment, pool).is_none()).collect())
+    }
+
+    /// Frees one of the [`Self::revived_segments`], unless it has got a replica in the pool since.
+    ///
+    /// # Errors
+    /// Fails if a device fails.
+    pub async fn free_revived(&self, segment: SegmentId, pool: PoolId) -> Result<(), EngineError> {
+        // The lock keeps a new replica from taking over the shards meanwhile.
+        let mut map = self.placement.lock().await;
+        if self.metadata.state()?.replica_in(segment, pool).is_some() {
+            return Ok(());
+        }
+        let copies = map.revived().filter(|&(other, _, owner)| other == segment && owner == pool);
+        for (_, device, _) in Vec::from_iter(copies) {
+            free_on_device(&self.platform, device, Deletion::Segment(segment)).await?;
+            map.remove_segment_from_device(device, segment);
+            tracing::info!(%segment, %device, "freed deleted replica that its device had brought back");
+        }
+        Ok(())
+    }
+
     /// Closes the replicas of deleted volumes and replaces their metadata with tombstones for [`Self::free_deleted`].
     ///
     /// # Errors

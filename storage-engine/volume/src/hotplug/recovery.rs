@@ -76,10 +76,12 @@ impl<P: Platform> Recovery<P> {
         Ok(())
     }
 
-    /// Records which segments may lack shards after a device was attached, and retires damaged copies of moved shards.
+    /// Records which segments may lack shards or have been revived after a device was attached, and retires damaged
+    /// copies of moved shards.
     async fn record_damage(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
         let mut segments = BTreeMap::<DeviceId, Vec<SegmentId>>::new();
-        for (&volume, replicas) in &self.metadata.state()?.replicas {
+        let state = self.metadata.state()?;
+        for (&volume, replicas) in &state.replicas {
             for (index, replicas) in (0..).map(SegmentIndex).zip(replicas) {
                 for device in replicas.iter().flat_map(|replica| &replica.devices) {
                     segments.entry(*device).or_default().push(SegmentId { volume, index });
@@ -93,7 +95,11 @@ impl<P: Platform> Recovery<P> {
             for segment in damage.incomplete_segments {
                 map.record_incomplete(segment, lane);
             }
+            let pool = map.devices()[&lane.device].pool;
             for shard in damage.shards {
+                if state.replica_in(shard.segment, pool).is_none() {
+                    map.record_revived(shard.segment, lane.device);
+                }
                 // The lane has lost the records that ended a move (PROTOCOL V4).
                 if !map.is_duplicate(shard, lane) {
                     continue;

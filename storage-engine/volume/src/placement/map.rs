@@ -104,6 +104,8 @@ pub(crate) struct PlacementMap {
     remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
     /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
     incomplete: BTreeSet<(SegmentId, LaneId)>,
+    /// The segments that a device had as damaged when it was attached, although its pool had no replica of them.
+    revived: BTreeSet<(SegmentId, DeviceId)>,
     /// Determines the quotas. A shard of an unknown volume has none.
     layouts: BTreeMap<VolumeId, Layout>,
     /// Overrides the quotas of shards with snapshots or ancestors.
@@ -147,6 +149,16 @@ impl PlacementMap {
     /// Records that a lane may have lost whole shards of a segment (PROTOCOL S22).
     pub(crate) fn record_incomplete(&mut self, segment: SegmentId, lane: LaneId) {
         self.incomplete.insert((segment, lane));
+    }
+
+    /// Records that lost metadata or a rollback may have undone the deletion of a segment from a device (PROTOCOL S25).
+    pub(crate) fn record_revived(&mut self, segment: SegmentId, device: DeviceId) {
+        self.revived.insert((segment, device));
+    }
+
+    /// Returns what [`Self::record_revived`] has recorded for the attached devices, with their pools.
+    pub(crate) fn revived(&self) -> impl Iterator<Item = (SegmentId, DeviceId, PoolId)> {
+        self.revived.iter().filter_map(|&(segment, id)| Some((segment, id, self.devices.get(&id)?.pool)))
     }
 
     /// Returns whether any device, attached or not, is known to have a shard of a segment.
@@ -498,10 +510,11 @@ impl PlacementMap {
     fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, DeviceId) -> bool) {
         self.remnants
             .retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.device)));
-        self.incomplete.retain(|&(segment, lane)| {
-            !(shards.contains(&ShardId { segment, index: ShardIndex::FIRST })
-                && matches(segment, lane.device))
-        });
+        let is_removed = |segment, device| {
+            shards.contains(&ShardId { segment, index: ShardIndex::FIRST }) && matches(segment, device)
+        };
+        self.incomplete.retain(|&(segment, lane)| !is_removed(segment, lane.device));
+        self.revived.retain(|&(segment, device)| !is_removed(segment, device));
         for (shard, lane) in self.placements(shards) {
             if matches(shard.segment, lane.device) {
                 self.forget(shard, lane);

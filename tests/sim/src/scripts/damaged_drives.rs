@@ -1,14 +1,16 @@
-//! Data that has to leave a damaged drive, although nothing can repair it there (PROTOCOL S22, S35).
+//! Data that has to leave a damaged drive, although nothing can repair it there (PROTOCOL S22, S25, S35).
 
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::integrity::IntegrityCommand;
+use ashlar_control::operator::Request;
 use ashlar_control::snapshots::Access;
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_sim::disk::Refusal;
 use ashlar_store::EXTENT_BLOCKS;
 
-use super::moves::{add_drive, start_removal, wait_for_removal};
+use super::moves::{add_drive, copies, start_removal, wait_for_removal};
 use crate::drive::Drive;
 use crate::harness::Harness;
 
@@ -101,4 +103,44 @@ pub(super) async fn unreadable_block_leaves_read_only_drive(h: &Harness) {
     h.read(0, block + 1).await;
     // The model does not know the accepted contents.
     h.write(0, block).await;
+}
+
+/// Rolls the drive of a node back to before `change` has freed its replica. Returns once the replica is back.
+async fn revive_replica(h: &Harness, node: usize, change: impl AsyncFnOnce()) {
+    let drive = h.drive(node, 0);
+    let has_shard = || !copies(h, node, h.volume_id()).is_empty();
+    let image = drive.device.image();
+    change().await;
+    h.wait("the replica to be freed", || !has_shard() && h.cluster.state().tombstones.is_empty()).await;
+    h.sleep_ms(POSITIONS_MS).await;
+    h.cut_power(node);
+    drive.device.roll_back(image);
+    h.start(node);
+    while !has_shard() {
+        h.cluster.simulation.after_steps(1).await;
+    }
+}
+
+async fn write_durably(h: &Harness) {
+    h.overwrite().await;
+    h.ensure(h.path(h.primary().await).flush().await.is_ok(), "the flush failed").await;
+    h.sleep_ms(POSITIONS_MS).await;
+}
+
+/// A rollback brings back the replica of a deleted volume.
+pub(super) async fn revived_volume_is_freed(h: &Harness) {
+    let [_, node] = h.roles().await;
+    write_durably(h).await;
+    revive_replica(h, node, async || h.delete_volume().await).await;
+    h.wait("the revived replica to be freed", || copies(h, node, h.volume_id()).is_empty()).await;
+}
+
+/// A rollback brings back a replica that its volume has given up.
+pub(super) async fn revived_replica_is_freed(h: &Harness) {
+    let [_, node] = h.roles().await;
+    write_durably(h).await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(1), ..SpecPatch::default() });
+    revive_replica(h, node, async || h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await)
+        .await;
+    h.wait("the revived replica to be freed", || copies(h, node, h.volume_id()).is_empty()).await;
 }

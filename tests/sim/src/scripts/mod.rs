@@ -201,6 +201,8 @@ scripts! {
         Setup { cache: Cache::Volatile, slabs: FAMILY.slabs, ..ONE_SHARD },
     damaged_drives::damaged_shard_leaves_read_only_drive: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     damaged_drives::unreadable_block_leaves_read_only_drive: Setup { extents: 4, slabs: FAMILY.slabs, ..ONE_SHARD },
+    damaged_drives::revived_volume_is_freed: PAIR,
+    damaged_drives::revived_replica_is_freed: PAIR,
     refused_writes::read_only_drive_gets_snapshot: Setup { slabs: FAMILY.slabs, ..ONE_SHARD },
     refused_writes::takeover_reveals_read_only_drive: Setup { cache: Cache::Durable, ..FAMILY },
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },

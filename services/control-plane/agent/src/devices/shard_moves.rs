@@ -13,6 +13,7 @@ use ashlar_store::qos::BackgroundShare;
 use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
 
 use crate::conversions::layout;
+use crate::devices::revived_replicas::free_revived_replicas;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
@@ -92,6 +93,8 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
     policy.is_rebalance_paused = state.rebalance.is_paused;
     let moves = node.engine().mover().reconcile_moves(policy).await;
     start_due_scrubs(node, &state).await?;
+    // Their shards belong to no replica, so they cannot move, and would keep their device from being drained.
+    free_revived_replicas(node, &state).await?;
     Ok(moves?)
 }
 
