@@ -1,15 +1,20 @@
-//! Data that has to leave a damaged drive, although nothing can repair it there (PROTOCOL S22, S25, S35).
+//! Damaged drives that are full, take no writes, or have brought deleted replicas back (PROTOCOL S22, S25, S35).
 
 use std::collections::BTreeSet;
 
+use ashlar_agent::ImportOptions;
 use ashlar_control::Command;
 use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::snapshots::Access;
+use ashlar_control::state::BLOCK_BYTES;
 use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_sim::disk::Refusal;
+use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
+use ashlar_volume::data_core::IoError;
 
+use super::import::{import, move_drives};
 use super::moves::{add_drive, copies, start_removal, wait_for_removal};
 use crate::drive::Drive;
 use crate::harness::Harness;
@@ -37,23 +42,19 @@ async fn replace_read_only(h: &Harness, drive: &Drive) {
 }
 
 async fn accept_lost_blocks(h: &Harness) {
-    h.wait("the record of the loss", || !h.volume().integrity.lost.is_empty()).await;
     let accept =
         IntegrityCommand::AcceptLost { volume: h.volume_id(), blocks: 0..u64::MAX, sources: BTreeSet::new() };
     h.ensure(h.operator.propose(Command::Integrity(accept)).await, "failed to accept the loss").await;
 }
 
-/// The only replica is rolled back, and then its drive takes no writes. Its shard moves with the uncertain blocks, and
-/// with one that was written in between.
+/// The only replica is rolled back, and then its drive takes no writes. Its shard moves with its clone, with the uncertain
+/// blocks of all layers, and with one that was written in between.
 pub(super) async fn damaged_shard_leaves_read_only_drive(h: &Harness) {
     let drive = h.drive(0, 0);
     h.overwrite().await;
-    let mut family = None;
-    if h.random().coin() {
-        let snapshot = h.snapshot().await;
-        family = Some((snapshot, h.clone_snapshot(snapshot, Access::ReadWrite).await));
-        h.overwrite().await;
-    }
+    let snapshot = h.snapshot().await;
+    let clone = h.clone_snapshot(snapshot, Access::ReadWrite).await;
+    h.overwrite().await;
     flush(h).await;
     h.sleep_ms(POSITIONS_MS).await;
     let image = drive.device.image();
@@ -75,18 +76,18 @@ pub(super) async fn damaged_shard_leaves_read_only_drive(h: &Harness) {
     h.read(0, 0).await;
     // The model does not expect lost blocks.
     h.delete_volume().await;
-    if let Some((snapshot, clone)) = family {
-        h.select(clone);
-        h.delete_volume().await;
-        h.delete_snapshot(snapshot).await;
-    }
+    h.select(clone);
+    h.wait("the clone's takeover", || h.serving().is_some()).await;
+    h.ensure(!is_readable(h, 0).await, "a clone serves an uncertain block after its move (S22)").await;
+    h.delete_volume().await;
+    h.delete_snapshot(snapshot).await;
 }
 
 /// The only replica has a bad sector on a drive that takes no writes. It moves once the operator accepts the loss.
 pub(super) async fn unreadable_block_leaves_read_only_drive(h: &Harness) {
     let drive = h.drive(0, 0);
     // In the last segment, whose blocks the lane counts from another origin than the operator.
-    let block = h.volume().bytes / ashlar_control::state::BLOCK_BYTES - u64::from(EXTENT_BLOCKS);
+    let block = h.volume().bytes / BLOCK_BYTES - u64::from(EXTENT_BLOCKS);
     h.write_block(block + 1).await;
     let value = h.write_block(block).await;
     flush(h).await;
@@ -143,4 +144,61 @@ pub(super) async fn revived_replica_is_freed(h: &Harness) {
     revive_replica(h, node, async || h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await)
         .await;
     h.wait("the revived replica to be freed", || copies(h, node, h.volume_id()).is_empty()).await;
+}
+
+/// A drive that takes no writes cannot be imported. A copy of it can, which differs only in that it takes them.
+pub(super) async fn copy_of_read_only_drive_is_imported(h: &Harness) {
+    let [from, to] = h.roles().await;
+    let drive = h.drive(from, 0);
+    write_durably(h).await;
+    drive.device.set_refusal(Some(Refusal::Writes));
+    h.crash(from);
+    let drives = move_drives(h, from, to).await;
+    let is_imported = h.operator.import(&h.cluster.machine(to), &drives, ImportOptions::default()).await;
+    h.ensure(!is_imported, "a drive was imported although it names its old owner (R22)").await;
+    drive.device.set_refusal(None);
+    import(h, to, &drives).await;
+    h.read(h.primary().await, 0).await;
+}
+
+/// The only replica is damaged and full. A write gets the error for which that of a reserved volume waits (SNAPSHOTS
+/// F10), changes nothing however often it is repeated, and succeeds once there is space.
+pub(super) async fn damaged_replica_runs_out_of_space(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let volume = h.volume_id();
+    let capacity_bytes = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).sum::<u64>();
+    let spec = SpecPatch { is_thin: Some(true), has_thick_snapshots: Some(false), ..SpecPatch::default() };
+    h.execute(Request::UpdateVolume { volume, patch: spec.into() }).await;
+    let patch = VolumePatch { bytes: Some(capacity_bytes * 2), ..VolumePatch::default() };
+    h.execute(Request::UpdateVolume { volume, patch }).await;
+    h.settle().await;
+    let write = async |block| h.path(0).write(block..block + 1, h.value()).await;
+    let mut block = 0;
+    while write(block).await.is_ok() {
+        block += u64::from(EXTENT_BLOCKS);
+    }
+    flush(h).await;
+    h.sleep_ms(POSITIONS_MS).await;
+    let image = drive.device.image();
+    h.write(0, 0).await;
+    flush(h).await;
+    h.sleep_ms(POSITIONS_MS).await;
+    h.cut_power(0);
+    drive.device.roll_back(image);
+    h.start(0);
+    h.write_block(0).await;
+    h.sleep_ms(POSITIONS_MS).await;
+    let epoch = h.volume().primary_epoch;
+    for _ in 0..20 {
+        let result = write(block).await;
+        h.ensure(matches!(result, Err(IoError::NoSpace)), &format!("the write returned {result:?}")).await;
+        h.sleep_ms(500).await;
+    }
+    h.ensure(!is_readable(h, block).await, "a refused write has made an uncertain block readable").await;
+    h.ensure(h.volume().primary_epoch == epoch, "a lack of space has caused a takeover").await;
+    h.ensure(h.path(0).write(0..EXTENT_BLOCKS.into(), Value::Zero).await.is_ok(), "the discard failed").await;
+    h.write_block(block).await;
+    h.read(0, block).await;
+    // The model does not expect lost blocks.
+    h.delete_volume().await;
 }
