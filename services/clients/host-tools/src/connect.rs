@@ -227,6 +227,12 @@ fn classify_status(status: Status) -> (Exit, Option<&'static str>) {
         Status::UNRECOVERED_WRITE => {
             (Exit::Failed, Some("run `ashlar cluster check` and `ashlar events` for the cause"))
         }
+        Status::INTERNAL_PATH_ERROR => (
+            Exit::Unavailable,
+            Some(
+                "the volume may be waiting for space; run `ashlar cluster check`, or increase --reconnect to wait longer",
+            ),
+        ),
         _ if status.is_path_related() => (Exit::Unavailable, Some("use another path to the namespace")),
         _ => (Exit::Failed, None),
     }
