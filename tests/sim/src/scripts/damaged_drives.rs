@@ -47,8 +47,8 @@ async fn accept_lost_blocks(h: &Harness) {
     h.ensure(h.operator.propose(Command::Integrity(accept)).await, "failed to accept the loss").await;
 }
 
-/// The only replica is rolled back, and then its drive takes no writes. Its shard moves with its clone, with the uncertain
-/// blocks of all layers, and with one that was written in between.
+/// The only replica is rolled back, and then its drive takes no writes. Its shard moves with its clone, with the
+/// uncertain blocks of all layers, and with one that was written in between.
 pub(super) async fn damaged_shard_leaves_read_only_drive(h: &Harness) {
     let drive = h.drive(0, 0);
     h.overwrite().await;
