@@ -238,9 +238,16 @@ pub enum ImportError {
     /// The device's contents must not be used.
     #[error(
         "cannot import {}: its data is stale, because it was removed from its pool or is a copy of a device that is \
-         used elsewhere; to erase and reuse it, run `ashlar device add --force`", .0.display()
+         used elsewhere; `ashlar device salvage` can read it, and `ashlar device add --force` erases and reuses it", .0.display()
     )]
     Stale(PathBuf),
+    /// Another node has seen the devices of the named pool further ahead. The second name is that of their owner.
+    #[error(
+        "cannot import pool {0}: these devices are an older image, and lack later writes; import the current ones. If \
+         those are lost, declare that with `ashlar node mark-lost {1}`, or with `ashlar device remove` if the \
+         node is running, and repeat the import"
+    )]
+    OlderImage(String, String),
     /// The named pool is in use on its node.
     #[error("cannot import pool {0}: its node still has devices of it; move all of them, or stop the node")]
     InUse(String),

@@ -105,12 +105,17 @@ impl JournalPositions {
     }
 
     /// Keeps one lane of each of the devices in `current`: the one that has changed last. An image of the device that
-    /// lacks any earlier change lacks that one too.
+    /// lacks any earlier change lacks that one too. Until a change is known, the opening of a lane stands for it.
     pub fn keep_latest(&mut self, changed: &Self, current: &Self) {
         self.0.retain(|lane, _| current.0.contains_key(lane));
         for (lane, position) in &changed.0 {
             self.0.retain(|other, _| other.device != lane.device);
             self.0.insert(*lane, *position);
+        }
+        for (lane, position) in &current.0 {
+            if self.0.range(LaneId::all_on(lane.device)).next().is_none() {
+                self.0.insert(*lane, *position);
+            }
         }
     }
 

@@ -157,7 +157,7 @@ async fn ensure_acceptance_is_refused(h: &Harness) {
     h.ensure(!is_accepted, "an acceptance was permitted before the resync (R38)").await;
 }
 
-async fn mark_lost(h: &Harness, node: usize) {
+pub(super) async fn mark_lost(h: &Harness, node: usize) {
     let is_marked =
         h.operator.propose(Command::Recovery(RecoveryCommand::MarkNodeLost { node: h.node_id(node) })).await;
     h.ensure(is_marked, "failed to declare a node lost").await;

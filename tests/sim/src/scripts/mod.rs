@@ -136,6 +136,7 @@ scripts! {
     restored_node::restored_voter_is_repaired: PAIR,
     restored_node::restored_drives_of_a_reinstalled_node_are_recognized: Setup { replicas: 1, ..PAIR },
     restored_node::snapshots_that_an_image_lacks_are_deleted: Setup { replicas: 1, ..FAMILY },
+    restored_node::stale_replica_that_is_newer_than_the_image_is_kept: DURABLE_PAIR,
     restored_node::imported_image_is_recognized: Setup { replicas: 1, ..PAIR },
     restored_node::resumed_node_notices_its_rollback: Setup { replicas: 1, ..PAIR },
     rollback::older_drive_heals_when_replica_returns: PAIR,

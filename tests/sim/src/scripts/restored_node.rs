@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_agent::ImportOptions;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::operator::Request;
 use ashlar_control::raft::MemberChange;
@@ -10,6 +11,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use serde_json::{Value, json};
 
 use super::import::{import, move_drives};
+use super::integrity::mark_lost;
 use super::moves::on_agent;
 use crate::cluster::MachineImage;
 use crate::harness::Harness;
@@ -77,6 +79,15 @@ async fn follow_remedy(h: &Harness, node: usize) {
     h.cluster.history(h.volume_id()).writes.clear();
     write_durably(h).await;
     read_back(h).await;
+}
+
+/// Imports the restored drives of `from`, which takes a declaration that its current ones are lost.
+async fn import_image(h: &Harness, from: usize, to: usize) {
+    let drives = move_drives(h, from, to).await;
+    let is_imported = h.operator.import(&h.cluster.machine(to), &drives, ImportOptions::default()).await;
+    h.ensure(!is_imported, "an image was imported although its node may have newer drives (R40)").await;
+    mark_lost(h, from).await;
+    import(h, to, &drives).await;
 }
 
 /// Only the node without a replica knows of the rollback. The volume waits for the other replica.
@@ -207,7 +218,7 @@ pub(super) async fn snapshots_that_an_image_lacks_are_deleted(h: &Harness) {
         for machine in h.cluster.machines().iter().filter(|machine| machine.index != older) {
             h.start(machine.index);
         }
-        import(h, other, &move_drives(h, older, other).await).await;
+        import_image(h, older, other).await;
         node = other;
     }
     h.heal();
@@ -216,12 +227,36 @@ pub(super) async fn snapshots_that_an_image_lacks_are_deleted(h: &Harness) {
     h.ensure(listed == [kept.snapshot], "the snapshots are not those of the image (R40)").await;
 }
 
+/// The restored replica is the one that is listed as in sync, and the operator names its node.
+pub(super) async fn stale_replica_that_is_newer_than_the_image_is_kept(h: &Harness) {
+    let [older, newer] = h.roles().await;
+    let images = take_images(h, &[older]).await;
+    h.make_stale(newer).await;
+    write_durably(h).await;
+    restore(h, images);
+    h.heal();
+    h.wait("the remedy", || offered_node(h) == Some(newer)).await;
+    h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(older) }).await;
+    h.ensure(h.is_in_sync(newer), "the image was preferred to a newer replica (R40)").await;
+    h.cluster.history(h.volume_id()).writes.clear();
+    write_durably(h).await;
+    read_back(h).await;
+}
+
+/// In some runs, the node has lost its own marks since its last write.
 pub(super) async fn imported_image_is_recognized(h: &Harness) {
     let [older, to] = h.roles().await;
-    for (node, image) in take_images(h, &[older]).await {
+    let images = take_images(h, &[older]).await;
+    if h.random().coin() {
+        h.kill(older);
+        h.cluster.machine(older).progress.replace(Some(Vec::new()));
+        h.settle().await;
+        h.sleep_ms(2_000).await;
+    }
+    for (node, image) in images {
         h.cluster.restore_image(&h.cluster.machine(node), image);
     }
-    import(h, to, &move_drives(h, older, to).await).await;
+    import_image(h, older, to).await;
     h.ensure_unavailable("an imported image is served (R40)").await;
     follow_remedy(h, to).await;
 }

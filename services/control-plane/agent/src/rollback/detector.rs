@@ -27,7 +27,7 @@ use super::image;
 use super::record::{Forgotten, ProgressRecord};
 use crate::agent_request::{AgentRequest, CallError, Mark, Operation};
 use crate::environment::{ControlError, Environment, VersionedState};
-use crate::error::AgentError;
+use crate::error::{AgentError, ImportError};
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
 
@@ -99,7 +99,7 @@ impl<E: Environment> RollbackDetector<E> {
         self.load().await;
         self.node.spawn(Rc::clone(&self).keep_admitted(failures));
         let mut positions = JournalPositions::default();
-        for round in 0_usize.. {
+        for round in 0..=usize::MAX {
             let current = self.node.engine().lanes().next_journal_positions().await;
             // Without a member, no peer would accept a call.
             if let Ok(VersionedState { state, .. }) = self.node.env().read_local().await
@@ -389,8 +389,8 @@ impl<E: Environment> RollbackDetector<E> {
             pool: None,
             has_served: rollback.has_served,
             deleted: image::deleted_replicas(&local, &versioned),
-            missed: at_start
-                .map(|image| image::missed_snapshots(&image, &versioned.state))
+            segments: at_start
+                .map(|image| image::restored_segments(&image, &versioned.state))
                 .unwrap_or_default(),
         };
         self.node.commit(Command::Integrity(report)).await?;
@@ -454,8 +454,8 @@ impl<E: Environment> RollbackDetector<E> {
         self.call(state, witness, Operation::SwapMark { node, old: None, new: None }).await
     }
 
-    /// Has the control plane stop relying on the replicas in a pool that is about to be imported, if any node has seen
-    /// its devices further ahead.
+    /// Refuses to import devices that any node has seen further ahead, because the current ones could not follow them.
+    /// If those have been declared lost, it has the control plane stop relying on the pool's replicas instead.
     pub(crate) async fn check_import(
         &self,
         state: &State,
@@ -472,13 +472,19 @@ impl<E: Environment> RollbackDetector<E> {
         let witnesses = state.nodes.keys().filter(|id| **id != node && !state.is_down(**id));
         let marks = join_all(witnesses.map(|witness| self.mark_of(state, node, *witness))).await;
         if marks.iter().flatten().flatten().any(|mark| found.is_behind(&mark.changes)) {
+            let mut devices = state.devices.values().filter(|device| device.pool == pool);
+            if state.nodes.get(&node).is_some_and(|owner| !owner.is_lost)
+                && !devices.all(|device| device.is_lost)
+            {
+                return Err(ImportError::OlderImage(state.pool_name(pool), state.node_name(node)).into());
+            }
             tracing::error!(%pool, "the imported devices are an image: another node has seen them further ahead");
             let report = IntegrityCommand::ReportRestoredNode {
                 node,
                 pool: Some(pool),
                 has_served: false,
                 deleted: Vec::new(),
-                missed: image::missed_snapshots(&imported.previous, state),
+                segments: image::restored_segments(&imported.previous, state),
             };
             self.node.commit(Command::Integrity(report)).await?;
         }

@@ -1,9 +1,8 @@
 //! Compares the node state that came with an image with the state of the cluster.
 
-use std::collections::BTreeMap;
-
 use ashlar_control::command::ITEMS_MAX;
-use ashlar_control::ids::{Layer, PoolId, ReplicaId, VolumeId};
+use ashlar_control::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
+use ashlar_control::integrity::RestoredSegment;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_volume::state::State as NodeState;
@@ -30,18 +29,36 @@ pub(super) fn deleted_replicas(
     deleted.map(|(segment, replica)| (segment.volume, replica.pool, replica.id)).take(REPORTED_MAX).collect()
 }
 
-/// Returns the first layer whose snapshot was taken after the image, for each volume of its node that has one.
-pub(super) fn missed_snapshots(image: &NodeState, state: &State) -> BTreeMap<VolumeId, Layer> {
-    let own = state
-        .volumes
-        .iter()
-        .filter(|(_, volume)| volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(image.node)));
-    let missed = own.filter_map(|(id, volume)| {
-        let head = match image.volume_records.get(id) {
-            Some(record) => serde_json::from_str::<Volume>(&record.spec).ok()?.history.head,
-            None => Layer::default(),
-        };
-        Some((*id, *volume.history.snapshots.range(head..).next()?.0))
-    });
-    missed.take(REPORTED_MAX).collect()
+/// Dates the image by its own records, for each segment whose in-sync replicas are all on its node.
+pub(super) fn restored_segments(image: &NodeState, state: &State) -> Vec<(SegmentId, RestoredSegment)> {
+    let mut found = Vec::new();
+    for (&id, volume) in &state.volumes {
+        let mut segments = Vec::from_iter((0..).zip(&volume.segments));
+        segments.retain(|(_, segment)| {
+            let mut in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+            in_sync.all(|replica| state.node_of(replica.pool) == Some(image.node))
+        });
+        if segments.is_empty() {
+            continue;
+        }
+        // Without a record, the image is older than the volume.
+        let record = image.volume_records.get(&id).map(|record| serde_json::from_str::<Volume>(&record.spec));
+        let Ok(record) = record.transpose() else { continue };
+        let head = record.as_ref().map_or_else(Layer::default, |record| record.history.head);
+        let missed = volume.history.snapshots.range(head..).next().map(|(layer, _)| *layer);
+        for (index, segment) in segments {
+            let recorded = record.as_ref().and_then(|record| record.segments.get(index as usize));
+            let epoch = recorded.map(|recorded| recorded.membership_epoch);
+            let newer = segment.replicas.values().filter(|replica| {
+                let is_complete = replica.left_at.is_some() && !replica.is_blank;
+                is_complete && replica.left_at >= epoch && state.node_of(replica.pool) != Some(image.node)
+            });
+            let newer = newer.max_by_key(|replica| replica.left_at).map(|replica| replica.pool);
+            if missed.is_some() || newer.is_some() {
+                found.push((SegmentId { volume: id, index }, RestoredSegment { missed, newer }));
+            }
+        }
+    }
+    found.truncate(REPORTED_MAX);
+    found
 }

@@ -1,12 +1,12 @@
 //! The commands for lost blocks and requested scrubs (CONTROL C43).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{LostRange, ScrubCounts};
-use crate::ids::{Layer, NodeId, PoolId, ReplicaId, VolumeId};
+use super::{LostRange, RestoredSegment, ScrubCounts};
+use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::revision::StateRevision;
 use crate::snapshots::Proposer;
 
@@ -57,9 +57,9 @@ pub enum IntegrityCommand {
         has_served: bool,
         /// Its replicas of volumes that were deleted after the image was taken.
         deleted: Vec<(VolumeId, PoolId, ReplicaId)>,
-        /// The first layer whose snapshot the image lacks, for the volumes that have one.
-        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-        missed: BTreeMap<VolumeId, Layer>,
+        /// What the image's own records tell about the segments that have no other in-sync replica, in order.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        segments: Vec<(SegmentId, RestoredSegment)>,
     },
     /// Starts a scrub of each record that holds data of a volume, unless it has a running one.
     StartScrub { volume: VolumeId },

@@ -15,6 +15,6 @@ pub(crate) use overdue_scrubs::check_scrubs;
 pub use queries::{LostData, data_holders, describe_deletion, lost_data, repair_sources};
 pub(crate) use queries::{describe_wait, stranded_volumes};
 pub use state::{
-    Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts,
-    ScrubStage, merge_lost_ranges,
+    Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, RestoredSegment, Scrub,
+    ScrubCounts, ScrubStage, merge_lost_ranges,
 };

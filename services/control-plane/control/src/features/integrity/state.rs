@@ -34,16 +34,25 @@ pub struct Integrity {
     /// primary until an operator chooses a side (PROTOCOL R33).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub newer_pools: BTreeSet<PoolId>,
-    /// The segments whose in-sync replicas were restored from an image. They stop the volume too (PROTOCOL R40). Each has
-    /// the first layer whose snapshot the image is known to lack.
+    /// The segments whose in-sync replicas were restored from an image. They stop the volume too (PROTOCOL R40).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub restored_segments: BTreeMap<u32, Option<Layer>>,
+    pub restored_segments: BTreeMap<u32, RestoredSegment>,
     /// The last time that a remedy may have changed the contents of the volume, or of a snapshot that it inherits from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alteration: Option<Alteration>,
     /// What the last restore has left out, until an operator acknowledges it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unrestored: Option<Unrestored>,
+}
+
+/// What is known about the age of the image from which the in-sync replica of a segment was restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RestoredSegment {
+    /// The first layer whose snapshot the image lacks.
+    pub missed: Option<Layer>,
+    /// The pool of a stale replica that was in sync when the image was taken, or later.
+    pub newer: Option<PoolId>,
 }
 
 /// A change of contents that no write has made, so that no list of changed ranges has it (BACKUP B15).

@@ -56,6 +56,8 @@ pub(crate) fn assess_recovery(
     let given_up = replicas.filter(|replica| replica.in_sync.is_some() && !is_usable(replica));
     let mut awaited = BTreeSet::from_iter(given_up.map(|replica| replica.pool));
     awaited.extend(affected.iter().flat_map(|segment| newer_than_usable(state, volume, segment, is_usable)));
+    let newer_than_images = volume.integrity.restored_segments.values().filter_map(|restored| restored.newer);
+    awaited.extend(newer_than_images.filter(|pool| !view.is_pool_live(*pool) || failed.contains(pool)));
     awaited.retain(|pool| !is_declared_lost(view, *pool));
     if !awaited.is_empty() && !state.has_bug(Bug::RecoverWithoutDeclaration) {
         return Assessment::Premature(integrity::describe_wait(state, &awaited, |node| view.is_live(node)));

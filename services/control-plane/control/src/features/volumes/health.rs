@@ -279,10 +279,10 @@ impl<'a> VolumeCheck<'a> {
 
     /// Describes the choice after the only current replica was restored from an image (PROTOCOL R40).
     fn restored_image(&self) -> Option<Condition> {
-        let (index, missed) = self.volume.integrity.restored_segments.first_key_value()?;
+        let (index, image) = self.volume.integrity.restored_segments.first_key_value()?;
         let segment = self.volume.segments.get(*index as usize)?;
         let restored = BTreeSet::from_iter(in_sync_pools(segment));
-        let snapshots = match missed {
+        let snapshots = match image.missed {
             Some(_) => ", which deletes the snapshots that are newer than the image",
             None if self.volume.history.listed().next().is_none() => "",
             None => ", and then delete any snapshot that is newer than the image",
@@ -294,7 +294,17 @@ impl<'a> VolumeCheck<'a> {
         let mut faults = Faults::new();
         faults.extend(restored.iter().map(|pool| (Object::Pool(*pool), "has older contents".to_owned())));
         let mut others = segment.replicas.values();
-        if let Some(other) = others.find(|replica| replica.in_sync.is_none() && !replica.is_blank) {
+        if let Some(newer) = image.newer.filter(|pool| segment.replica_in(*pool).is_some()) {
+            faults.insert(Object::Pool(newer), "has newer data".to_owned());
+            remedy = if self.view.is_pool_live(newer) {
+                format!(
+                    "stop the hosts, and continue with the newer data with {}",
+                    self.recovery_command(Some(&newer))
+                )
+            } else {
+                format!("bring back pool {}; only if it is lost, {remedy}", self.view.state.pool_name(newer))
+            };
+        } else if let Some(other) = others.find(|replica| replica.in_sync.is_none() && !replica.is_blank) {
             faults.insert(Object::Pool(other.pool), "may have newer data".to_owned());
             let command = self.recovery_command(Some(&other.pool));
             remedy = format!(

@@ -37,10 +37,10 @@ pub(crate) fn apply(state: &mut State, change: &IntegrityCommand) -> Result<(), 
             served_by(state, *proposer)?;
             stop_rolled_back(state, proposer.volume, newer_pools)?;
         }
-        IntegrityCommand::ReportRestoredNode { node, pool, has_served, deleted, missed } => {
+        IntegrityCommand::ReportRestoredNode { node, pool, has_served, deleted, segments } => {
             restored_node::report(
                 state,
-                restored_node::Image { node: *node, pool: *pool, missed },
+                restored_node::Image { node: *node, pool: *pool, segments },
                 *has_served,
                 deleted,
             )?;

@@ -4,9 +4,8 @@
 //! resynced. A segment that has no other in-sync replica has lost writes. Its volume stops until an operator chooses
 //! the replica with which to continue.
 
-use std::collections::BTreeMap;
-
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::integrity::RestoredSegment;
 use crate::replicas::{self, PrimaryChange};
 use crate::state::{NodeChange, PrimaryChangeCause, Rejection, ReplicaChange, State};
 use crate::volumes::{self, Replica, Segment, Volume, add_tombstone};
@@ -17,7 +16,7 @@ use crate::{backups, recovery, snapshots};
 pub(super) struct Image<'a> {
     pub(super) node: NodeId,
     pub(super) pool: Option<PoolId>,
-    pub(super) missed: &'a BTreeMap<VolumeId, Layer>,
+    pub(super) segments: &'a [(SegmentId, RestoredSegment)],
 }
 
 impl Image<'_> {
@@ -83,7 +82,10 @@ fn withdraw_replicas(
     for (index, segment) in (0..).zip(&before.segments) {
         if has_lost_writes(state, segment, image, has_served) {
             let known = volumes::find_mut(state, id)?.integrity.restored_segments.entry(index).or_default();
-            *known = known.iter().chain(image.missed.get(&id)).min().copied();
+            let segment = SegmentId { volume: id, index };
+            if let Ok(position) = image.segments.binary_search_by_key(&segment, |(segment, _)| *segment) {
+                *known = image.segments[position].1;
+            }
             continue;
         }
         // A blank replica has nothing to lose.

@@ -41,6 +41,8 @@ struct Losses {
     discarded: Vec<DiscardedReplica>,
     /// The first layer that each newly authoritative replica has missed.
     missed: BTreeSet<Layer>,
+    /// Whether a segment was restored from an image, which loses writes even if no replica is discarded.
+    has_image: bool,
 }
 
 /// A replica that has left its in-sync set.
@@ -129,8 +131,11 @@ fn select_replica(
     is_usable: impl Fn(&Replica) -> bool,
 ) -> Result<(ReplicaId, Replica), Rejection> {
     let segment = &volume.segments[index];
-    let is_operators_choice = is_rolled_back(state, segment, &volume.integrity, from)
-        || volume.integrity.restored_segments.contains_key(&(index as u32));
+    let restored = volume.integrity.restored_segments.get(&(index as u32));
+    let is_newer = |replica: &Replica| restored.is_some_and(|restored| restored.newer == Some(replica.pool));
+    let is_superseded = segment.replicas.values().any(|replica| is_newer(replica) && is_usable(replica));
+    let is_operators_choice =
+        is_rolled_back(state, segment, &volume.integrity, from) || (restored.is_some() && !is_superseded);
     let name = state.node_name(from);
     let candidates = segment.replicas.iter().filter(|(_, replica)| {
         (!replica.is_blank || replica.in_sync.is_some())
@@ -204,12 +209,13 @@ pub(crate) fn accept_data_loss(
                 let (kept, replica) = select_replica(state, &before, index, from, is_usable)?;
                 snapshots::check_recovery(state, segment_id, replica.pool)?;
                 let missed = std::mem::take(&mut segment.history.missed).remove(&kept);
-                let missed_by_image = replica.in_sync.and(restored.flatten());
+                let missed_by_image = replica.in_sync.and(restored).and_then(|restored| restored.missed);
                 if let Some(first) = missed.into_iter().chain(missed_by_image).min() {
                     segment.history.written_since.take_if(|layer| *layer >= first);
                     losses.missed.insert(first);
                 }
                 segment.history.partial.clear();
+                losses.has_image |= restored.is_some();
                 let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
                 losses.discarded.extend(others.map(|(other, replica)| DiscardedReplica {
                     segment: segment_id,
@@ -266,7 +272,7 @@ pub(crate) fn accept_data_loss(
 
 /// Records the events and tombstones of a recovered volume, and removes what depended on the lost data.
 fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
-    let Losses { mut evicted, discarded, mut missed } = losses;
+    let Losses { mut evicted, discarded, mut missed, has_image } = losses;
     evicted.sort_by_key(|replica| replica.pool);
     for EvictedReplica { segment, pool, id: replica } in evicted {
         backups::on_out_of_sync(state, segment, replica);
@@ -275,7 +281,7 @@ fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
         }
         state.record_replica_event(id, pool, ReplicaChange::OutOfSync);
     }
-    if !discarded.is_empty() {
+    if !discarded.is_empty() || has_image {
         state.record_volume_event(id, VolumeChange::Recovered);
     }
     for DiscardedReplica { segment, pool, id: replica, bytes } in discarded {
