@@ -3,7 +3,7 @@
 use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
-use crate::format::{JournalBlock, Root, Slot, Superblock};
+use crate::format::{JournalBlock, Root, Superblock};
 use crate::lane::recovery::scan;
 use crate::lane::{JournalPosition, LaneLocation, copies};
 
@@ -37,8 +37,7 @@ pub async fn read_position<W: World>(
     disk: &W::Disk,
     site: &LaneLocation,
 ) -> Result<Option<JournalPosition>, DiskError> {
-    let even = copies::read_root(world, disk, site, Slot::Even).await?;
-    let roots = [even, copies::read_root(world, disk, site, Slot::Odd).await?];
+    let roots = copies::read_roots(world, disk, site).await?;
     let Some((root, _)) = copies::newest(&roots, |root| root.generation) else { return Ok(None) };
     Ok(Some(scan::journal(world, disk, site, root, JournalPosition::default(), |_| {}).await?.found))
 }

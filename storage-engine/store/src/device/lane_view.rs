@@ -108,11 +108,9 @@ impl LaneView {
         lane: u32,
     ) -> Result<Self, DiskError> {
         let site = LaneLocation { device: superblock.device, layout: superblock.layout, lane };
-        let even = copies::read_root(blocks.world, blocks.disk, &site, Slot::Even).await?;
-        let odd = copies::read_root(blocks.world, blocks.disk, &site, Slot::Odd).await?;
         let mut view = Self {
             lane,
-            roots: [even, odd],
+            roots: copies::read_roots(blocks.world, blocks.disk, &site).await?,
             journal: None,
             slabs: BTreeMap::new(),
             shards: BTreeMap::new(),

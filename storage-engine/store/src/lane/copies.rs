@@ -138,6 +138,15 @@ pub(crate) async fn read_blocks<W: World>(
     Ok(Ok(bytes))
 }
 
+/// Reads the even and the odd root of a lane.
+pub(crate) async fn read_roots<W: World>(
+    world: &W,
+    disk: &W::Disk,
+    site: &LaneLocation,
+) -> Result<[Copies<Root>; 2], DiskError> {
+    Ok([read_root(world, disk, site, Slot::Even).await?, read_root(world, disk, site, Slot::Odd).await?])
+}
+
 /// Reads a root slot of a lane.
 pub(crate) async fn read_root<W: World>(
     world: &W,

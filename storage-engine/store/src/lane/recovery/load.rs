@@ -9,7 +9,7 @@ use super::error::OpenError;
 use super::losses::Losses;
 use super::replay::Replay;
 use super::scan;
-use crate::format::{BadBlock, Entry, Root, Slab, SlabEntry, Slot, TablePage};
+use crate::format::{BadBlock, Entry, Root, Slab, SlabEntry, TablePage};
 use crate::lane::checksum_cache::ChecksumCache;
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::copies::{self, BadCopy};
@@ -73,12 +73,10 @@ pub(super) async fn read_root<W: World>(
     access: Access,
     losses: &mut Losses,
 ) -> Result<Root, OpenError> {
-    let even = copies::read_root(world, disk, site, Slot::Even).await?;
-    let odd = copies::read_root(world, disk, site, Slot::Odd).await?;
-    if let (Err(even), Err(odd)) = (&even.contents, &odd.contents) {
+    let slots = copies::read_roots(world, disk, site).await?;
+    if let [Err(even), Err(odd)] = slots.each_ref().map(|slot| &slot.contents) {
         return Err(OpenError::NoRoot { lane: site.lane, even: *even, odd: *odd });
     }
-    let slots = [even, odd];
     let (root, bad) = copies::newest(&slots, |root| root.generation).expect("one slot is valid");
     // This cannot wait for a checkpoint. If a crash has interrupted the root's write, its predecessor still stands in
     // for the second copy, but only until the journal or a page is overwritten (PROTOCOL S33).
