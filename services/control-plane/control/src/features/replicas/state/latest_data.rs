@@ -144,7 +144,7 @@ pub(crate) fn retained_under(state: &State, replica: &Replica, instance: Instanc
     let member = replica.in_sync?;
     let pool = state.pools.get(&replica.pool)?;
     // The present cache mode of a drive says nothing about an instance that the record does not cover.
-    let is_unknown = state.feature_level >= FeatureLevel::V0_7 && cache_use_of(state, replica).is_none();
+    let is_unknown = cache_use_of(state, replica).is_none();
     if member == instance || !(is_unknown || pool.can_lose_writes_of(member)) {
         return Some(Retained::All);
     }
@@ -180,6 +180,12 @@ pub(crate) fn may_have_lost_writes(state: &State, id: SegmentId) -> bool {
 
 /// Like [`retained_under`], for the instance that the replica's node has registered.
 fn retained_now(state: &State, replica: &Replica) -> Option<Retained> {
+    // Members of 0.6 apply the same commands, and judge an unknown history by the present cache mode.
+    if state.feature_level < FeatureLevel::V0_7
+        && !state.pools.get(&replica.pool)?.can_lose_writes_of(replica.in_sync?)
+    {
+        return Some(Retained::All);
+    }
     retained_under(state, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
 }
 

@@ -16,7 +16,7 @@ use crate::replicas::{
 };
 use crate::state::{EventKind, PrimaryChangeCause, VolumeChange};
 use crate::volumes::{Primary, SpecPatch, VolumePatch, WriteCache};
-use crate::{Command, Entry, Outcome, Rejection, apply};
+use crate::{Command, Entry, FeatureLevel, Outcome, Rejection, apply};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
@@ -129,6 +129,18 @@ fn volume_without_unflushed_writes_neither_waits_nor_reports_a_loss() {
         let volume = &state.volumes[&VOLUME];
         assert_eq!(retained_writes(&state, volume, &reached), Retained::All, "{index}");
         assert!(begin_takeover(&state, VOLUME, volume, &reached).is_ok(), "{index}");
+    }
+}
+
+#[test]
+fn takeover_assumes_a_loss_for_an_unknown_cache_history_at_every_feature_level() {
+    for feature_level in [FeatureLevel::OLDEST, FeatureLevel::NEWEST] {
+        let mut state = State { feature_level, ..after_outage() };
+        state.pools.get_mut(&PoolId(id(1))).expect("pool exists").cache = None;
+        report(&mut state, "new", WaitStage::Returned);
+        state.pools.get_mut(&PoolId(id(1))).expect("pool exists").is_volatile = false;
+        let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
+        assert_eq!(retained_writes(&state, &state.volumes[&VOLUME], &reached), Retained::Flushed);
     }
 }
 
