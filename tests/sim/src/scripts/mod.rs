@@ -333,6 +333,7 @@ scripts! {
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,
     recovery::restore_after_deletion: PAIR,
+    recovery::restore_keeps_the_feature_level: PAIR,
     recovery::restore_revives_closed_volume: PAIR,
     recovery::deletion_before_last_report: PAIR,
     recovery::restore_during_replica_creation: PAIR,

@@ -2,6 +2,7 @@
 
 use ashlar_agent::VersionedState;
 use ashlar_control::Command;
+use ashlar_control::cluster::FeatureLevel;
 use ashlar_control::nodes::NodeCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::recovery::{self, Backup, RecoveryCommand, Revision};
@@ -25,6 +26,19 @@ pub(super) async fn restore_after_resize(h: &Harness) {
     h.ensure(h.volume().bytes == bytes, "the resize was lost").await;
     let is_blank = h.volume().segments[1].replicas.values().any(|replica| replica.is_blank);
     h.ensure(!is_blank, "a served segment is still marked as blank (R10)").await;
+}
+
+/// The backup precedes the finalization of an upgrade, on which the guarantees of the running cluster depend.
+pub(super) async fn restore_keeps_the_feature_level(h: &Harness) {
+    let mut backup = h.cluster.versioned_state();
+    backup.state.feature_level = FeatureLevel::OLDEST;
+    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+    h.wait("the adoption", || {
+        h.cluster.state().node_reports.is_some() && !h.cluster.state().volumes.is_empty()
+    })
+    .await;
+    h.ensure(h.cluster.state().feature_level == FeatureLevel::NEWEST, "the finalization was undone (C13)")
+        .await;
 }
 
 /// The backup lists a replica as in sync that has missed writes since.

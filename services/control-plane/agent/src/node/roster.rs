@@ -93,10 +93,9 @@ pub(crate) async fn save_roster<E: Environment>(
     Ok(node.engine().metadata().update(store).await?)
 }
 
-/// Returns the ledger that this node has last stored for its cluster.
-pub(super) fn stored_ledger(local: &NodeState) -> Option<Ledger> {
-    let roster = Backup::decode(local.rosters.get(&local.cluster?)?.as_bytes()).ok()?;
-    Some(roster.state.ledger.get(&())?.newest.clone())
+/// Returns the roster that this node has last stored for its cluster.
+pub(super) fn stored_roster(local: &NodeState) -> Option<State> {
+    Some(Backup::decode(local.rosters.get(&local.cluster?)?.as_bytes()).ok()?.state)
 }
 
 /// Implements [`crate::Agent::stored_clusters`].

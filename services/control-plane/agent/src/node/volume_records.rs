@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
-use ashlar_control::cluster::FeatureLevel;
+use ashlar_control::cluster::ClusterCommand;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::recovery::{self, RecoveryCommand, Revision, VolumeReport};
 use ashlar_control::revision::StateRevision;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::environment::{ControlError, Environment, VersionedState};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
-use crate::node::roster::stored_ledger;
+use crate::node::roster::stored_roster;
 
 /// Approximate number of segments and snapshots per report command. Each takes a few hundred bytes.
 const SEGMENTS_PER_BATCH: usize = 4096;
@@ -196,11 +196,17 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
     if local.cluster != node.env().identity().map(|identity| identity.cluster) {
         return Err(ControlError::NotInCluster.into());
     }
-    if node.env().read_local().await?.state.feature_level >= FeatureLevel::V0_7
-        && let Some(ledger) = stored_ledger(&local)
-    {
-        let report = RecoveryCommand::ReportLedger { node: node.id(), ledger: Box::new(ledger) };
-        node.commit(Command::Recovery(report)).await?;
+    if let Some(roster) = stored_roster(&local) {
+        // A backup from before the finalization must not undo it: the nodes have stored and promised more since.
+        let level = roster.feature_level;
+        if level > node.env().read_local().await?.state.feature_level {
+            node.commit(Command::Cluster(ClusterCommand::SetFeatureLevel { level })).await?;
+        }
+        if let Some(known) = roster.ledger.get(&()) {
+            let report =
+                RecoveryCommand::ReportLedger { node: node.id(), ledger: Box::new(known.newest.clone()) };
+            node.commit(Command::Recovery(report)).await?;
+        }
     }
     let ids: BTreeSet<VolumeId> = local.replicas.keys().chain(local.volume_records.keys()).copied().collect();
     let mut volumes = Vec::new();

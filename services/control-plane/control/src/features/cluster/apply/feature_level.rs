@@ -3,7 +3,8 @@
 use crate::cluster::FeatureLevel;
 use crate::state::{ClusterChange, EventKind, Rejection, State};
 
-/// Raises the feature level. The proposer has checked that all members support it.
+/// Raises the feature level. The proposer has checked that all members support it, or knows that the cluster had it
+/// before a recovery.
 pub(super) fn set(state: &mut State, level: FeatureLevel) -> Result<(), Rejection> {
     let before = state.feature_level;
     if level < before {

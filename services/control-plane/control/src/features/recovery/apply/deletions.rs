@@ -1,12 +1,14 @@
 //! Repeats in a recovered state what the newest ledger says has happened since (CONTROL C13).
 
+use std::collections::BTreeSet;
+
 use ashlar_io::Bug;
 
-use crate::credentials::{self, CredentialCommand};
+use crate::credentials::{self, Credential, CredentialCommand};
 use crate::ids::{NodeId, VolumeId};
 use crate::recovery::ledger::hash_of;
 use crate::recovery::{Adoption, Ledger, ReportStatus, Revision, queries};
-use crate::state::{Rejection, State};
+use crate::state::{ClusterChange, EventKind, Rejection, State};
 use crate::{encryption, snapshots, trash};
 
 pub(super) fn report_ledger(state: &mut State, node: NodeId, ledger: &Ledger) -> Result<(), Rejection> {
@@ -14,8 +16,11 @@ pub(super) fn report_ledger(state: &mut State, node: NodeId, ledger: &Ledger) ->
         return Err(Rejection::Invalid(format!("no report is expected from node {node}")));
     }
     let is_ignored = state.has_bug(Bug::IgnoreLedger);
-    // A control plane that was recovered before the upgrade has none.
-    let Some(known) = state.ledger.get_mut(&()) else { return Ok(()) };
+    if state.ledger.is_empty() {
+        // The recovered state was below the feature level that has a ledger, so that of any node is newer.
+        state.ledger.get_or_default(()).restored_credentials = credentials_before_recovery(state);
+    }
+    let known = state.ledger.get_or_default(());
     known.is_awaited = false;
     if ledger.as_of <= known.newest.as_of || is_ignored {
         return Ok(());
@@ -30,6 +35,22 @@ pub(super) fn report_ledger(state: &mut State, node: NodeId, ledger: &Ledger) ->
         encryption::adopt_default(state, settings);
     }
     Ok(())
+}
+
+/// Returns the hashes of the credentials that came with the recovered state. Its time is that of the recovery's event.
+fn credentials_before_recovery(state: &State) -> BTreeSet<u64> {
+    let recovery = state.events.values().rev().find(|event| {
+        matches!(
+            event.kind,
+            EventKind::Cluster { change: ClusterChange::Restored | ClusterChange::Recovered }
+        )
+    });
+    let Some(recovery) = recovery else { return BTreeSet::new() };
+    // A lifetime is rounded down to seconds.
+    let is_older = |credential: &&Credential| {
+        credential.expires_at_ms.saturating_sub(recovery.timestamp_ms) / 1000 <= credential.ttl_s
+    };
+    state.credentials.values().filter(is_older).map(hash_of).collect()
 }
 
 /// Stops waiting for a ledger once no node is left that could have one.
@@ -86,12 +107,40 @@ mod tests {
 
     use super::*;
     use crate::Command;
-    use crate::cluster::ControlMember;
+    use crate::cluster::{ClusterCommand, ControlMember, FeatureLevel};
+    use crate::credentials::CredentialRole;
     use crate::fixture::{apply_ok, cluster, id};
     use crate::ids::{DiskId, MemberId, PoolId, ReplicaId};
     use crate::recovery::{self, RecoveryCommand, VolumeReport};
     use crate::revision::StateRevision;
-    use crate::state::ClusterChange;
+
+    #[test]
+    fn ledger_deletes_the_credentials_of_a_state_from_before_the_upgrade() {
+        let credential = |name: &str, created_ms: u64| Credential {
+            certificate: name.to_owned(),
+            role: CredentialRole::Admin,
+            expires_at_ms: created_ms + 3_600_999,
+            ttl_s: 3_600,
+            host: None,
+            project: None,
+        };
+        let mut state = State { feature_level: FeatureLevel::OLDEST, now_ms: 5_500, ..cluster(3) };
+        for name in ["deleted", "kept"] {
+            state.credentials.insert(name.to_owned(), credential(name, state.now_ms));
+        }
+        let ledger = Ledger {
+            as_of: Revision { incarnation: 1, revision: StateRevision(state.revision.0 + 1) },
+            credentials: [hash_of(&state.credentials["kept"])].into(),
+            ..Ledger::default()
+        };
+        let member = ControlMember::new(DiskId(id(9)), String::new());
+        recovery::reset_for_recovery(&mut state, 1, MemberId(9), member, ClusterChange::Restored);
+        state.credentials.insert("new".to_owned(), credential("new", 60_000));
+        apply_ok(&mut state, Command::Cluster(ClusterCommand::SetFeatureLevel { level: FeatureLevel::V0_7 }));
+        let report = RecoveryCommand::ReportLedger { node: NodeId(id(3)), ledger: Box::new(ledger) };
+        apply_ok(&mut state, Command::Recovery(report));
+        assert_eq!(Vec::from_iter(state.credentials.keys()), ["kept", "new"]);
+    }
 
     #[test]
     fn ledger_repeats_only_the_deletions_that_are_newer_than_the_records() {
