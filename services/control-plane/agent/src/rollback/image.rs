@@ -3,6 +3,7 @@
 use ashlar_control::command::ITEMS_MAX;
 use ashlar_control::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::integrity::RestoredSegment;
+use ashlar_control::replicas;
 use ashlar_control::state::State;
 use ashlar_control::volumes::Volume;
 use ashlar_volume::state::State as NodeState;
@@ -49,11 +50,10 @@ pub(super) fn restored_segments(image: &NodeState, state: &State) -> Vec<(Segmen
         for (index, segment) in segments {
             let recorded = record.as_ref().and_then(|record| record.segments.get(index as usize));
             let epoch = recorded.map(|recorded| recorded.membership_epoch);
-            let newer = segment.replicas.values().filter(|replica| {
-                let is_complete = replica.left_at.is_some() && !replica.is_blank;
-                is_complete && replica.left_at >= epoch && state.node_of(replica.pool) != Some(image.node)
+            let newer = replicas::newest_stale_replica(state, volume, segment, None, |replica| {
+                replica.left_at >= epoch && state.node_of(replica.pool) != Some(image.node)
             });
-            let newer = newer.max_by_key(|replica| replica.left_at).map(|replica| replica.pool);
+            let newer = newer.map(|(_, replica)| replica.pool);
             if missed.is_some() || newer.is_some() {
                 found.push((SegmentId { volume: id, index }, RestoredSegment { missed, newer }));
             }

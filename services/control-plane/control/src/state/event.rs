@@ -357,7 +357,7 @@ pub enum NodeChange {
     MaintenanceEnded,
     /// The node was removed from the cluster.
     Removed,
-    /// The node was restored from an image, so its replicas are outdated.
+    /// The node, or a pool that is being imported from it, was restored from an image.
     RolledBack,
 }
 
@@ -402,7 +402,7 @@ impl NodeChange {
             Self::Draining => "is being drained",
             Self::MaintenanceStarted => "entered maintenance",
             Self::MaintenanceEnded => "left maintenance",
-            Self::RolledBack => "was restored from an image, so its replicas are outdated",
+            Self::RolledBack => "has outdated replicas, which were restored from an image",
             Self::Removed => "was removed",
         }
     }

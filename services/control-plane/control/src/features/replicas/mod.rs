@@ -14,6 +14,7 @@ mod takeover;
 pub(crate) use apply::apply;
 #[cfg(test)]
 pub(crate) use apply::data_loss::accept_data_loss;
+pub use apply::data_loss::newest_stale_replica;
 pub(crate) use apply::membership::{change_primary, check_instance};
 pub use command::unflushed::UnflushedChange;
 pub use command::{InSyncChange, PrimaryChange, ReplicaCommand, UnwrittenSet};

@@ -104,7 +104,7 @@ fn evict_unusable(
 
 /// Returns the stale replica that was in sync last, among those that `is_candidate` admits and that a recovery could
 /// use. Of several, it is the one on node `from`. Returns `None` if none is known to have been in sync.
-pub(crate) fn newest_stale_replica(
+pub fn newest_stale_replica(
     state: &State,
     volume: &Volume,
     segment: &Segment,
@@ -234,7 +234,13 @@ pub(crate) fn accept_data_loss(
     let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
     let ends_rollback = volume.integrity != before.integrity;
     if losses.evicted.is_empty() && losses.discarded.is_empty() && !ends_rollback {
-        return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
+        return Err(if before.integrity.is_stopped() {
+            Rejection::Invalid(format!(
+                "node {name} has no replica of the data in question; `ashlar cluster check` names the nodes to choose from"
+            ))
+        } else {
+            Rejection::InUse("the latest data is still available on reachable nodes".to_owned())
+        });
     }
     // The next resync would stop the volume again.
     if losses.discarded.is_empty()
