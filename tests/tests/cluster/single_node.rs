@@ -167,17 +167,35 @@ fn decimal_sizes_are_rounded_up() {
     }
 }
 
+/// Fills the first block of `db` with `a`, and the second with `b`.
+fn write_two_blocks(cluster: &Cluster) {
+    let mut write = cluster.command(&["io", "write", "--yes", "--volume", "db"]);
+    let mut host = write.stdin(Stdio::piped()).spawn().expect("start host");
+    let data = [[b'a'; 4096], [b'b'; 4096]].concat();
+    host.stdin.take().expect("stdin is piped").write_all(&data).expect("write");
+    assert!(host.wait().expect("wait for host").success());
+}
+
+#[test]
+fn removal_of_a_replica_is_an_operation_that_lost_blocks_hold_back() {
+    let (cluster, devices) = mirror([1, 1]);
+    write_two_blocks(&cluster);
+    for device in &devices {
+        assert_eq!(corrupt(device, b'b'), 1);
+    }
+    cluster.run(&["volume", "set", "db", "--replicas", "1"]);
+    let operations = || query(&cluster, &["operation", "list"]).to_string();
+    wait_until("the removal is blocked", || operations().contains("it may have the only copy"));
+    assert!(operations().contains("REMOVE_REPLICA"), "{}", operations());
+    cluster.run(&["volume", "accept-lost-blocks", "db", "--accept-data-loss"]);
+    assert!(cluster.run(&["volume", "wait", "db"]).contains("1 of 1 replicas in sync"));
+    assert!(!operations().contains("REMOVE_REPLICA"), "{}", operations());
+}
+
 #[test]
 fn scrub_lists_lost_blocks_until_they_are_accepted() {
     let (mut cluster, [first, second]) = mirror([1, 1]);
-    let mut write = cluster.command(&["io", "write", "--yes", "--volume", "db"]);
-    let mut host = write.stdin(Stdio::piped()).spawn().expect("start host");
-    host.stdin
-        .take()
-        .expect("stdin is piped")
-        .write_all(&[[b'a'; 4096], [b'b'; 4096]].concat())
-        .expect("write");
-    assert!(host.wait().expect("wait for host").success());
+    write_two_blocks(&cluster);
     assert_eq!(corrupt(&first, b'a'), 1);
     assert_eq!(corrupt(&first, b'b'), 1);
     assert_eq!(corrupt(&second, b'b'), 1);

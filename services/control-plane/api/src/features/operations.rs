@@ -1,6 +1,7 @@
 //! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, reverts,
-//! backups, restores, requested scrubs, the acceptance of lost blocks, rebalancing and CA rotation.
+//! backups, restores, requested scrubs, the acceptance of lost blocks, removals of replicas, rebalancing and CA rotation.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_control::cluster::{ClusterCommand, ClusterUpdate};
@@ -31,7 +32,7 @@ use tonic::{Request, Response, Status};
 use crate::authorization::acquire_watch_slot;
 use crate::context::Api;
 use crate::features::rebalance::settings::{self, rebalance_settings, update_rebalance};
-use crate::features::volumes::requests::select_volumes;
+use crate::features::volumes::requests::{resource_name, select_volumes};
 use crate::features::volumes::status::add_observed_status;
 use crate::pagination::truncate_page;
 use crate::scoping::project_slots::Slot;
@@ -53,6 +54,15 @@ fn has_operation(volume: &volumes::Volume) -> bool {
         || volume.integrity.running_scrub().is_some()
         || volume.integrity.acceptance.is_some()
         || replicas.any(|replica| replica.in_sync.is_none())
+        || is_removing_replica(volume)
+}
+
+/// Returns whether a removal has been requested, or is held back by lost blocks.
+fn is_removing_replica(volume: &volumes::Volume) -> bool {
+    (0..).zip(&volume.segments).any(|(index, segment)| {
+        let has_surplus = segment.in_sync().count() > volume.spec.replica_count as usize;
+        !segment.removals.is_empty() || (has_surplus && volume.has_lost_blocks_in(index))
+    })
 }
 
 /// Returns the part of an operation's name that identifies its volume. A hidden one shares its UID with others.
@@ -202,6 +212,17 @@ fn accept_operation(volume: &Volume) -> Option<Operation> {
     })
 }
 
+fn removal_operation(volume: &Volume) -> Operation {
+    Operation {
+        name: format!("operations/remove-replica-{}", volume_key(volume)),
+        r#type: OperationType::RemoveReplica.into(),
+        message: format!("verifying the replicas of volume {} before one is removed", volume.display_name),
+        volume: volume.display_name.clone(),
+        blocked_reason: blocked_reason(volume),
+        ..Operation::default()
+    }
+}
+
 /// Returns the resyncs of `volumes` whose size is known.
 fn resyncs(volumes: &[Volume]) -> Resyncs {
     let mut all = Resyncs::new();
@@ -324,6 +345,9 @@ async fn current_operations(api: &Api, source: Source) -> Result<Vec<Operation>,
     ] {
         all.extend(volumes.iter().filter_map(operation));
     }
+    let removing = state.volumes.iter().filter(|(_, volume)| is_removing_replica(volume));
+    let removing = BTreeSet::from_iter(removing.map(|(id, volume)| resource_name(*id, volume)));
+    all.extend(volumes.iter().filter(|volume| removing.contains(&volume.name)).map(removal_operation));
     if api.scope.limit().is_none() {
         all.extend(cluster_operations(api, source, &resyncs(&volumes)).await?);
     }
