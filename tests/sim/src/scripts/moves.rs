@@ -261,7 +261,10 @@ pub(super) async fn grow_over_mixed_drives(h: &Harness) {
         }
         add_custom_drive(h, h.random().between(3, 7), h.cluster.settings.drive.clone()).await;
         h.sleep_ms(h.random().below(4_000)).await;
-        grow_to_capacity(h).await;
+        // Three lanes can need all of the smallest drive for their write logs and their margins.
+        if h.cluster.state().pools.values().all(|pool| pool.capacity_bytes != h.volume().bytes) {
+            grow_to_capacity(h).await;
+        }
     }
     fill(h).await;
 }
