@@ -101,7 +101,6 @@ fn replacement_device_is_rebuilt() {
 fn requests_wait_for_the_last_device_to_return() {
     let mut node = SingleNode::with_files(1);
     node.write(1);
-    fs::copy(&node.devices[0], node.aside(0)).expect("copy");
     let portals = node.daemon().portals();
     let subsystem = nqn(&node.subsystem);
     let (progress, reads) = mpsc::channel();
@@ -116,7 +115,8 @@ fn requests_wait_for_the_last_device_to_return() {
         session.close().await.expect("disconnect");
     });
     reads.recv().expect("the host starts reading");
-    fail(&node.devices[0]);
+    // A late write would extend a truncated file, whose zeroes are then rightly reported as damage.
+    node.unplug(0);
     node.daemon().log_line("device failed");
     wait_until("the outage is reported", || count_events(&node, EventType::VolumeUnavailable) > 0);
     node.wait_for(Unavailable);
