@@ -112,10 +112,10 @@ impl FlushChecker {
         }
     }
 
-    /// Expects nothing more of the writes to `blocks` so far.
+    /// Expects nothing more of the writes to `blocks` so far. Those in flight can still replace a later one.
     pub(crate) fn forget_blocks(&mut self, blocks: &[u64]) {
         for address in blocks {
-            self.blocks.remove(address);
+            self.blocks.entry(*address).or_default().acknowledged = None;
         }
     }
 }
