@@ -1,5 +1,5 @@
 //! `OperationService`: long-running operations, namely node and device drains, resyncs, rebuilds, flattening, reverts,
-//! backups, restores, requested scrubs, the acceptance of lost blocks, removals of replicas, rebalancing and CA rotation.
+//! backups, restores, requested scrubs, the acceptance of lost blocks, replica removals, rebalancing and CA rotation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
