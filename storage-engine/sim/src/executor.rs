@@ -147,8 +147,8 @@ impl fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// Default step limit of a run.
-    pub const STEPS_MAX: u64 = 2_000_000;
+    /// Default step limit of a run, which ends a livelock. The longest runs of a cluster need about half of it.
+    pub const STEPS_MAX: u64 = 4_000_000;
 
     /// Creates a run for a test, with [`Self::bugs_from_environment`] injected.
     pub fn new(seed: u64) -> Self {

@@ -68,7 +68,7 @@ pub(crate) fn excluded_devices<E: Environment>(
     let local = node.engine().state()?;
     let unannounced = local.devices.iter().filter(|(id, device)| {
         node.engine().devices().can_lose_writes(**id)
-            && state.pools.get(&device.pool).is_some_and(|pool| !pool.can_lose_writes_of(node.instance()))
+            && state.pools.get(&device.pool).is_some_and(|pool| !pool.is_volatile_for(node.instance()))
     });
     Ok(draining.map(|(id, _)| *id).chain(unannounced.map(|(id, _)| *id)).collect())
 }

@@ -154,14 +154,24 @@ pub struct Device {
 }
 
 impl Pool {
-    /// Returns whether a power failure can lose writes that `instance` has accepted in this pool (PROTOCOL R3).
-    pub fn can_lose_writes_of(&self, instance: Instance) -> bool {
+    /// Returns how `instance` has used the write caches of this pool, or `None` if that is not on record.
+    pub fn cache_use_of(&self, instance: Instance) -> Option<CacheUse> {
         if instance == Instance::REOPENED {
             // The device may have returned with its cache turned off.
-            return true;
+            return Some(CacheUse::Used);
         }
-        let reported = self.cache.as_ref().and_then(|cache| cache.cache_use(instance));
-        reported.map_or(self.is_volatile, |cache_use| cache_use != CacheUse::Unused)
+        self.cache.as_ref()?.cache_use(instance)
+    }
+
+    /// Returns whether a power failure can lose writes that `instance` has accepted in this pool (PROTOCOL R3). Unless
+    /// the instance has reported otherwise it can, whatever the present cache mode of the drives.
+    pub fn can_lose_writes_of(&self, instance: Instance) -> bool {
+        self.cache_use_of(instance) != Some(CacheUse::Unused)
+    }
+
+    /// Like [`Self::can_lose_writes_of`], but judges an unknown instance by the present cache mode, as 0.6 does.
+    pub fn is_volatile_for(&self, instance: Instance) -> bool {
+        self.cache_use_of(instance).map_or(self.is_volatile, |cache_use| cache_use != CacheUse::Unused)
     }
 
     /// Returns `bytes` in parts per million of the capacity.

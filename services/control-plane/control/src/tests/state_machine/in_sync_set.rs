@@ -105,6 +105,15 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
             let node = NodeId(uuid(1, number));
             let class = "nvme".to_owned();
             let pool = PoolId(uuid(2, number));
+            let report = replicas::CacheReport {
+                instance: state.nodes[&node].instance,
+                cache_use: if is_volatile { replicas::CacheUse::Used } else { replicas::CacheUse::Unused },
+                devices: BTreeMap::new(),
+                flushed_by: Vec::new(),
+                wait_s: None,
+                stage: replicas::WaitStage::Returned,
+            };
+            let cache = Command::Node(NodeCommand::ReportCache { pool, report });
             let name = "fast".to_owned();
             let capacity_bytes = 4 * SEGMENT_BYTES;
             let pool =
@@ -117,7 +126,7 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
                 addresses: Vec::new(),
                 topology: BTreeMap::new(),
             });
-            for command in [pool, started] {
+            for command in [pool, cache, started] {
                 assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::FeatureLevel;
 use crate::ids::{Instance, NodeId, SegmentId};
+use crate::nodes::Pool;
 use crate::replicas::{CacheUse, WaitStage};
 use crate::state::State;
 use crate::volumes::{Replica, Segment, Volume};
@@ -126,7 +127,7 @@ pub(crate) fn standing_under(
     if member == instance {
         return Some(Standing::Running);
     }
-    if !pool.can_lose_writes_of(member) || !may_diverge_on_restart(state, volume, segment) {
+    if !depends_on_cache(state, pool, member) || !may_diverge_on_restart(state, volume, segment) {
         return Some(Standing::Intact);
     }
     let Some(cache) = pool.cache.as_ref().filter(|cache| cache.report.instance == instance) else {
@@ -143,9 +144,7 @@ pub(crate) fn standing_under(
 pub(crate) fn retained_under(state: &State, replica: &Replica, instance: Instance) -> Option<Retained> {
     let member = replica.in_sync?;
     let pool = state.pools.get(&replica.pool)?;
-    // The present cache mode of a drive says nothing about an instance that the record does not cover.
-    let is_unknown = cache_use_of(state, replica).is_none();
-    if member == instance || !(is_unknown || pool.can_lose_writes_of(member)) {
+    if member == instance || !pool.can_lose_writes_of(member) {
         return Some(Retained::All);
     }
     Some(match pool.cache.as_ref().filter(|cache| cache.report.instance == instance) {
@@ -167,7 +166,16 @@ pub(crate) fn may_have_cached_writes(state: &State, volume: &Volume, segment: &S
 
 /// Returns how the process with which a replica is in sync has used the caches of its pool.
 fn cache_use_of(state: &State, replica: &Replica) -> Option<CacheUse> {
-    state.pools.get(&replica.pool)?.cache.as_ref()?.cache_use(replica.in_sync?)
+    state.pools.get(&replica.pool)?.cache_use_of(replica.in_sync?)
+}
+
+/// [`Pool::can_lose_writes_of`] for the state machine, whose results must equal those of members that run 0.6.
+fn depends_on_cache(state: &State, pool: &Pool, instance: Instance) -> bool {
+    if state.feature_level < FeatureLevel::V0_7 {
+        pool.is_volatile_for(instance)
+    } else {
+        pool.can_lose_writes_of(instance)
+    }
 }
 
 /// Returns whether the in-sync replicas of a segment may all have lost acknowledged writes (PROTOCOL R36).
@@ -180,10 +188,7 @@ pub(crate) fn may_have_lost_writes(state: &State, id: SegmentId) -> bool {
 
 /// Like [`retained_under`], for the instance that the replica's node has registered.
 fn retained_now(state: &State, replica: &Replica) -> Option<Retained> {
-    // Members of 0.6 apply the same commands, and judge an unknown history by the present cache mode.
-    if state.feature_level < FeatureLevel::V0_7
-        && !state.pools.get(&replica.pool)?.can_lose_writes_of(replica.in_sync?)
-    {
+    if !depends_on_cache(state, state.pools.get(&replica.pool)?, replica.in_sync?) {
         return Some(Retained::All);
     }
     retained_under(state, replica, state.nodes.get(&state.node_of(replica.pool)?)?.instance)
@@ -200,6 +205,6 @@ pub(crate) fn may_diverge_on_restart(state: &State, volume: &Volume, segment: &S
         .values()
         .filter_map(|replica| Some((replica.in_sync?, state.pools.get(&replica.pool)?)));
     let first = members.clone().next().map(|(_, pool)| pool.node);
-    members.clone().any(|(instance, pool)| pool.can_lose_writes_of(instance))
+    members.clone().any(|(instance, pool)| depends_on_cache(state, pool, instance))
         && members.any(|(_, pool)| Some(pool.node) != first)
 }

@@ -145,6 +145,24 @@ fn takeover_assumes_a_loss_for_an_unknown_cache_history_at_every_feature_level()
 }
 
 #[test]
+fn replica_with_an_unknown_cache_history_waits_although_no_drive_has_a_cache_now() {
+    let mut state = after_outage();
+    let pools = [1, 2].map(|number| PoolId(id(number)));
+    for pool in pools {
+        state.pools.get_mut(&pool).expect("pool exists").cache = None;
+    }
+    report(&mut state, "new", WaitStage::Waiting);
+    for pool in pools {
+        state.pools.get_mut(&pool).expect("pool exists").is_volatile = false;
+    }
+    let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
+    assert_eq!(
+        begin_takeover(&state, VOLUME, &state.volumes[&VOLUME], &reached),
+        Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: 0, replica: ReplicaId(id(12)) })
+    );
+}
+
+#[test]
 fn running_replica_is_not_trusted_after_its_device_was_reopened() {
     let mut state = after_outage();
     let instance = state.nodes[&NodeId(id(2))].instance;
