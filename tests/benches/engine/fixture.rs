@@ -148,7 +148,7 @@ async fn format<W: OpenDevice>(disk: &W::Disk, lanes: u32) -> Result<(), String>
         label: Label::new("bench").ok_or("invalid label")?,
         formatted_at: 1,
         torn: TornBlocks::Assume,
-        existing: ExistingData::Overwrite,
+        existing: ExistingData::Overwrite { signatures: Vec::new() },
     };
     device::format(&W::default(), disk, &options).await.map(drop).map_err(error_context("format a device"))
 }

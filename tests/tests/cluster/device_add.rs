@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed};
@@ -28,7 +29,7 @@ fn first_mib(file: &File) -> Vec<u8> {
 fn device_with_data_is_formatted_only_if_forced() {
     let cluster = Cluster::start(1);
     for (name, offset, data, expected) in [
-        ("fs", 0, b"XFSB", "xfs"),
+        ("esxi", 1 << 20, &0xc001_d00d_u32.to_le_bytes(), "vmfs"),
         ("raw", 700_000, b"data", "unrecognized"),
         ("middle", 300 << 20, b"data", "unrecognized"),
         ("end", (1 << 30) - 4, b"data", "unrecognized"),
@@ -39,7 +40,11 @@ fn device_with_data_is_formatted_only_if_forced() {
         assert!(error.to_lowercase().contains(expected) && error.contains("--force"), "{error}");
         cluster.expect_failure(&["device", "add", &path, "--force", "--pool", "Not a name"], 2);
         assert!(first_mib(&file) == before, "a refused device was modified");
+        let refused = ashlar().args(["device", "format", &path]).output().expect("run command");
+        let error = String::from_utf8_lossy(&refused.stderr).to_lowercase();
+        assert!(refused.status.code() == Some(4) && error.contains(expected), "{error}");
         cluster.run(&["device", "add", &path, "--force"]);
+        assert_eq!(succeed(Command::new("/sbin/wipefs").arg(&path)), "", "a signature remains");
     }
 }
 
@@ -109,9 +114,7 @@ fn disks_of_other_nodes_are_scanned_added_and_replaced() {
     // The nodes share this machine, so each sees both.
     let blank = LoopDevice::sparse(1024).expect("create loop device");
     let swap = LoopDevice::sparse(1024).expect("create loop device");
-    let file = File::options().write(true).open(swap.path()).expect("open loop device");
-    file.write_all_at(b"SWAPSPACE2", 4086).expect("write signature");
-    drop(file);
+    succeed(Command::new("/sbin/mkswap").arg(swap.path()));
     let scan = |args: &[&str], path: &Path| {
         let output = cluster.run(&[&["device", "scan", "-o", "json"][..], args].concat());
         let response: Value = serde_json::from_str(&output).expect("parse JSON");
@@ -123,7 +126,7 @@ fn disks_of_other_nodes_are_scanned_added_and_replaced() {
     let node = found[1]["node"].as_str().expect("disk has a node");
     let last_node = found[2]["node"].as_str().expect("disk has a node");
     assert!(scan(&[], swap.path()).is_empty());
-    assert_eq!(scan(&["--all", node], swap.path())[0]["reason"], "not blank: swap space");
+    assert_eq!(scan(&["--all", node], swap.path())[0]["reason"], "not blank: a signature of type swap");
 
     let old = format!("{node}:{}", found[1]["path"].as_str().expect("disk has a path"));
     let (_, spare) = disk(&cluster, "spare", 0, &[]);

@@ -37,7 +37,7 @@ use ashlar_io::trace::Step;
 use ashlar_io::{BLOCK_BYTES, Buffer, Data, Instant, World};
 
 pub use any::{AnyDevice, AnyDisk};
-pub use blank::is_blank;
+pub use blank::{describe_data, signature_offsets};
 pub use device::{ClaimError, FileDevice};
 pub use disk::FileDisk;
 pub use link::{TcpDialer, TcpLink};

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use ashlar_io::{BLOCK_BYTES, DiskError, NodeId, PoolId, Tearing, World};
 
 use super::block_io::BlockIo;
-use super::signature::{self, SignatureMatch};
+use super::signature::{self, Signature};
 use crate::format::catalog::CatalogTooLarge;
 use crate::format::root::RootTooLarge;
 use crate::format::{CatalogImage, DeviceId, Label, Layout, LayoutError, Root, Superblock};
@@ -19,12 +19,15 @@ use crate::format::{CatalogImage, DeviceId, Label, Layout, LayoutError, Root, Su
 const DISCARD_BLOCKS: u64 = 1 << 22;
 
 /// Policy for a disk that already contains data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExistingData {
-    /// Fail without modifying the disk.
+    /// Fail without modifying the disk if it has a superblock. The caller checks for the data of other programs.
     Refuse,
     /// Destroy the existing data.
-    Overwrite,
+    Overwrite {
+        /// The byte offsets of other programs' signatures, which are erased so that none of them takes the disk.
+        signatures: Vec<u64>,
+    },
 }
 
 /// Policy for a disk without atomic 4 KiB writes (PROTOCOL S2).
@@ -59,15 +62,9 @@ pub struct FormatOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FormatError {
-    /// The disk contains a recognized signature.
-    #[error(
-        "disk is not empty: found {list}; use --force to overwrite it",
-        list = signature::list(.found)
-    )]
-    NotEmpty {
-        /// The detected signatures.
-        found: Vec<SignatureMatch>,
-    },
+    /// The disk has a superblock.
+    #[error("disk is not empty: found {0}; use --force to overwrite it")]
+    NotEmpty(Signature),
     /// The disk size or lane count is unsupported.
     #[error(transparent)]
     Layout(#[from] LayoutError),
@@ -110,8 +107,14 @@ pub async fn format<W: World>(
     let may_tear = geometry.tearing != Tearing::Atomic;
     let layout = Layout::plan_for(geometry, options.lanes)?;
     let found = signature::find(world, disk).await.map_err(disk_error("scan for existing signatures"))?;
-    if !found.is_empty() && options.existing == ExistingData::Refuse {
-        return Err(FormatError::NotEmpty { found });
+    let mut wiped = BTreeSet::from_iter(found.keys().copied().chain(layout.superblocks()));
+    match (&options.existing, found.values().min()) {
+        (ExistingData::Refuse, Some(signature)) => return Err(FormatError::NotEmpty(*signature)),
+        (ExistingData::Refuse, None) => {}
+        (ExistingData::Overwrite { signatures }, _) => {
+            let signature_blocks = signatures.iter().map(|offset| offset / BLOCK_BYTES as u64);
+            wiped.extend(signature_blocks.filter(|block| *block < blocks.count()));
+        }
     }
     let mut superblock = Superblock {
         generation: 1,
@@ -127,7 +130,7 @@ pub async fn format<W: World>(
         // Preallocate the fixed metadata areas so that writing them never runs out of space.
         ashlar_io::Disk::reserve(disk, area).await?;
     }
-    wipe(&blocks, &layout, &found).await.map_err(disk_error("wipe existing signatures"))?;
+    wipe(&blocks, wiped).await.map_err(disk_error("wipe existing signatures"))?;
     discard_slabs(disk, &layout).await;
     write_contents(&blocks, &superblock).await?;
     let operation = "write superblock";
@@ -137,15 +140,8 @@ pub async fn format<W: World>(
     Ok(superblock)
 }
 
-/// Zeroes the detected signatures and the superblock locations. Proceeds back to front, so a previous Ashlar device
-/// remains valid until its last superblock is wiped.
-async fn wipe<W: World>(
-    blocks: &BlockIo<'_, W>,
-    layout: &Layout,
-    found: &[SignatureMatch],
-) -> Result<(), DiskError> {
-    let mut wiped: BTreeSet<u64> = signature::blocks(found);
-    wiped.extend(layout.superblocks());
+/// Zeroes blocks from back to front, so a previous Ashlar device remains valid until its last superblock is wiped.
+async fn wipe<W: World>(blocks: &BlockIo<'_, W>, wiped: BTreeSet<u64>) -> Result<(), DiskError> {
     for block in wiped.into_iter().rev() {
         blocks.write(block, &[0; BLOCK_BYTES]).await?;
     }

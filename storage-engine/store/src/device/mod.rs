@@ -34,4 +34,4 @@ pub use inspect::{DeviceReport, history, inspect};
 pub use journal_scan::read_position;
 pub use open::{CopyState, OpenDevice, OpenError, open};
 pub use salvage::{Defect, DefectRange, LaneFault, Salvage, SalvagePlan, SegmentPlan};
-pub use signature::{Signature, SignatureMatch};
+pub use signature::{Signature, Signatures};

@@ -7,7 +7,6 @@
 use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
-use super::signature::{self, SignatureMatch};
 use crate::format::{BadBlock, BadSuperblock, DeviceId, Superblock};
 
 /// State of one superblock copy.
@@ -47,11 +46,8 @@ pub enum OpenError {
     #[error("failed to read superblock: {0}")]
     Disk(#[from] DiskError),
     /// There is no superblock.
-    #[error("not an Ashlar device: found {}; run `ashlar device format` to format it", describe_contents(.found))]
-    NotFormatted {
-        /// Other signatures detected on the disk.
-        found: Vec<SignatureMatch>,
-    },
+    #[error("not an Ashlar device; run `ashlar device format` to format it")]
+    NotFormatted,
     /// All superblock copies are corrupt.
     #[error(
         "all superblock copies are corrupt (first error: {first}); run `ashlar device format --force` and \
@@ -95,10 +91,6 @@ pub enum OpenError {
     },
 }
 
-fn describe_contents(found: &[SignatureMatch]) -> String {
-    if found.is_empty() { "no known signature".to_owned() } else { signature::list(found) }
-}
-
 /// Address and decoding result of a superblock copy.
 type DecodedCopy = (u64, Result<Superblock, BadSuperblock>);
 
@@ -110,7 +102,7 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     let blocks = BlockIo::new(world, disk);
     let count = blocks.count();
     if count < 2 {
-        return Err(OpenError::NotFormatted { found: Vec::new() });
+        return Err(OpenError::NotFormatted);
     }
     let ends = [0, 1, count.saturating_sub(2), count.saturating_sub(1)];
     let mut copies: Vec<DecodedCopy> = Vec::new();
@@ -147,7 +139,7 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     let Some(superblock) = good.max_by_key(|copy| copy.generation).cloned() else {
         return Err(match first_io_error {
             Some(error) => OpenError::Disk(error),
-            None => no_superblock(world, disk, &copies).await?,
+            None => no_superblock(&copies),
         });
     };
     let expected = superblock.layout.device_blocks();
@@ -185,17 +177,10 @@ async fn read_copy<W: World>(
 }
 
 /// Builds the error for a disk without a valid superblock.
-async fn no_superblock<W: World>(
-    world: &W,
-    disk: &W::Disk,
-    copies: &[DecodedCopy],
-) -> Result<OpenError, DiskError> {
+fn no_superblock(copies: &[DecodedCopy]) -> OpenError {
     let first_error = copies.iter().find_map(|(_, copy)| match copy {
         Err(BadSuperblock::Block(BadBlock::Magic { .. })) | Ok(_) => None,
         Err(bad) => Some(*bad),
     });
-    Ok(match first_error {
-        Some(first) => OpenError::AllBad { first },
-        None => OpenError::NotFormatted { found: signature::find(world, disk).await? },
-    })
+    first_error.map_or(OpenError::NotFormatted, |first| OpenError::AllBad { first })
 }

@@ -27,7 +27,7 @@ pub(crate) fn options(id: u128) -> FormatOptions {
 }
 
 pub(crate) fn overwriting(id: u128) -> FormatOptions {
-    FormatOptions { existing: ExistingData::Overwrite, ..options(id) }
+    FormatOptions { existing: ExistingData::Overwrite { signatures: Vec::new() }, ..options(id) }
 }
 
 pub(crate) fn format(disk: &SimDisk, options: &FormatOptions) -> Result<Superblock, FormatError> {
@@ -77,8 +77,9 @@ fn a_device_is_not_formatted_again_unless_forced() {
     let (disk, superblock) = formatted();
     let before = disk.content();
     let rejected = format(&disk, &options(8));
-    let Err(FormatError::NotEmpty { found }) = rejected else { panic!("{rejected:?}") };
-    assert!(found.iter().all(|found| found.signature == Signature::Ashlar(superblock.device)), "{found:?}");
+    let Err(FormatError::NotEmpty(found)) = rejected else { panic!("{rejected:?}") };
+    assert_eq!(found, Signature::Ashlar(superblock.device));
+    let found = run(device::signature::find(&world(), &disk)).expect("disk I/O succeeds");
     assert_eq!(found.len(), 4, "every copy is found: {found:?}");
     assert_eq!(disk.content(), before, "nothing was written");
 
@@ -139,9 +140,8 @@ fn crash_leaves_unformatted_or_complete_device() {
                 assert_eq!(opened.superblock.device, options.device);
                 assert_complete(disk, &opened.superblock);
             }
-            Err(OpenError::NotFormatted { found }) => {
+            Err(OpenError::NotFormatted) => {
                 unformatted += 1;
-                assert_eq!(found, [], "no signatures remain");
                 format(disk, &options).expect("format again without force");
             }
             Err(error) => panic!("{error}"),
@@ -167,10 +167,7 @@ fn crash_during_reformat_leaves_old_new_or_no_device() {
                 assert_complete(disk, &opened.superblock);
                 1
             }
-            Err(OpenError::NotFormatted { found }) => {
-                assert_eq!(found, []);
-                2
-            }
+            Err(OpenError::NotFormatted) => 2,
             Err(error) => panic!("{error}"),
         };
         seen[state] += 1;

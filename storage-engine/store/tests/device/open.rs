@@ -34,7 +34,7 @@ fn put(disk: &SimDisk, superblock: &Superblock, address: u64, change: impl FnOnc
 fn tiny_file_is_not_a_device() {
     for blocks in 0..2 {
         let error = open(&blank_disk(blocks)).expect_err("disk is too small");
-        assert!(matches!(error, OpenError::NotFormatted { .. }), "{error:?}");
+        assert!(matches!(error, OpenError::NotFormatted), "{error:?}");
     }
 }
 
@@ -84,7 +84,7 @@ fn unreadable_superblocks_report_io_error() {
 #[test]
 fn empty_disk_is_not_a_device() {
     let error = open(&blank_disk(BLOCKS)).expect_err("disk is empty");
-    assert!(matches!(&error, OpenError::NotFormatted { found } if found.is_empty()), "{error:?}");
+    assert!(matches!(error, OpenError::NotFormatted), "{error:?}");
     assert!(error.to_string().contains("ashlar device format"), "{error}");
 }
 

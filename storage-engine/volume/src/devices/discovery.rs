@@ -42,7 +42,7 @@ fn log_skipped(state: &State, path: &Path, error: &DeviceError) {
         state.devices.iter().find(|(_, device)| device.path == path && !device.presence.is_removed());
     match (error, previous) {
         // The advice to format would destroy an unrelated disk.
-        (DeviceError::Open(OpenError::NotFormatted { .. }), Some((id, _))) => tracing::warn!(
+        (DeviceError::Open(OpenError::NotFormatted), Some((id, _))) => tracing::warn!(
             path = %path.display(), device = %id,
             "another disk is at the last known path of a device, which may have been renamed; leaving it alone"
         ),

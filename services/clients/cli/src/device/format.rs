@@ -10,8 +10,8 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_io::{Disk as _, NodeId, PoolId};
-use ashlar_reactor::world::{FileDevice, ReactorWorld};
-use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
+use ashlar_reactor::world::{AnyDisk, FileDevice, ReactorWorld, describe_data, signature_offsets};
+use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format, signature};
 use ashlar_store::format::{DeviceId, Label, Layout};
 use clap::Args;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -83,6 +83,22 @@ fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
     }
 }
 
+/// Checks that a disk is blank, unless `force` is set. Its core has nothing else to do, and may block.
+async fn existing_data(action: &str, path: &Path, disk: &AnyDisk, force: bool) -> Outcome<ExistingData> {
+    let unreadable = |error| Failure::file(action, &error);
+    if force {
+        return Ok(ExistingData::Overwrite { signatures: signature_offsets(path).map_err(unreadable)? });
+    }
+    // Formatting refuses an Ashlar device, and names it.
+    if signature::find(&ReactorWorld, disk).await.is_ok_and(|found| found.is_empty())
+        && let Some(data) = describe_data(path).map_err(unreadable)?
+    {
+        return Err(Failure::new(Exit::Conflict, action, format!("disk is not empty: found {data}"))
+            .hint("use --force to overwrite it"));
+    }
+    Ok(ExistingData::Refuse)
+}
+
 /// Runs `ashlar device format`.
 pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
     let action = format!("formatting {}", args.path.display());
@@ -94,8 +110,12 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
     }
     let lanes = args.lanes;
     let torn = if args.non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect };
-    let existing = if args.force { ExistingData::Overwrite } else { ExistingData::Refuse };
+    let path = args.path.clone();
+    let force = args.force;
+    let is_new = args.create.is_some();
     let superblock = with_disk(&args.path, "formatting", move |disk| async move {
+        let existing =
+            if is_new { ExistingData::Refuse } else { existing_data(&action, &path, &disk, force).await? };
         let options = FormatOptions {
             device: DeviceId(Uuid::new_v4()),
             // Assigned by the first node that uses the device.
@@ -109,7 +129,7 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         };
         format(&ReactorWorld, &disk, &options).await.map_err(|error| {
             let exit = match error {
-                FormatError::NotEmpty { .. } => Exit::Conflict,
+                FormatError::NotEmpty(_) => Exit::Conflict,
                 FormatError::Layout(_) => Exit::Precondition,
                 _ => Exit::Failed,
             };

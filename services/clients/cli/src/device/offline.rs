@@ -43,12 +43,8 @@ pub(super) fn lock_failure(action: &str, error: &ClaimError) -> Failure {
 /// that only reads has most likely been given the wrong path.
 pub(super) fn open_failure(action: &str, error: &OpenError) -> Failure {
     let exit = match error {
-        OpenError::NotFormatted { found } => {
-            let reason = match found.first() {
-                Some(hit) => format!("not an Ashlar device: found {}", hit.signature),
-                None => "not an Ashlar device".to_owned(),
-            };
-            return Failure::new(Exit::NotFound, action, reason)
+        OpenError::NotFormatted => {
+            return Failure::new(Exit::NotFound, action, "not an Ashlar device")
                 .hint("check the path; disks may have been renamed");
         }
         OpenError::UnsupportedFormat(_) | OpenError::Obsolete | OpenError::Shrunk { .. } => {

@@ -123,7 +123,7 @@ pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
 /// Omits the usual advice to format the device, which may hold the last replica.
 fn describe_open_error(action: &str, error: &OpenError) -> Failure {
     let (reason, remedy) = match error {
-        OpenError::NotFormatted { .. } | OpenError::AllBad { .. } => {
+        OpenError::NotFormatted | OpenError::AllBad { .. } => {
             ("the device has no valid Ashlar superblock".to_owned(), "check the path, or omit the device")
         }
         OpenError::Shrunk { expected, found } => (

@@ -367,7 +367,7 @@ fn former_members(cluster: &Cluster) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::Member;
-    use ashlar_store::device::FormatError;
+    use ashlar_store::device::{FormatError, Signature};
 
     use super::*;
 
@@ -376,7 +376,7 @@ mod tests {
         let text = |reason: Reason, error: FormatError| {
             device_error(reason.status(error.to_string())).message().to_owned()
         };
-        let not_empty = || FormatError::NotEmpty { found: Vec::new() };
+        let not_empty = || FormatError::NotEmpty(Signature::AshlarUnreadable);
         assert!(text(Reason::DeviceNotEmpty, not_empty()).contains("blkdiscard --zeroout"));
         let unusable = text(Reason::DeviceUnusable, not_empty());
         assert!(!unusable.contains("erase") && !unusable.contains("--"), "{unusable}");

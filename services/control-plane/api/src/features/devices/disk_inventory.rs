@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_reactor::world::{is_blank, medium};
-use ashlar_store::device::{Signature, signature};
+use ashlar_reactor::world::{describe_data, medium};
+use ashlar_store::device::signature;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use rustix::fs::OFlags;
 
@@ -48,9 +48,7 @@ pub(crate) enum Unusable {
     #[error("removable")]
     Removable,
     #[error("not blank: {0}")]
-    Signature(Signature),
-    #[error("not blank: unrecognized data")]
-    Data,
+    Data(String),
     #[error("cannot be read: {0}")]
     Unreadable(String),
 }
@@ -203,10 +201,11 @@ pub(crate) fn check_contents(path: &Path, size_bytes: u64) -> Result<(), Unusabl
     check_unclaimed(path)?;
     let file = File::open(path)?;
     let found = signature::find_with(size_bytes, |bytes, offset| file.read_exact_at(bytes, offset))?;
-    if let Some(first) = found.first() {
-        return Err(Unusable::Signature(first.signature));
-    }
-    if is_blank(path)? { Ok(()) } else { Err(Unusable::Data) }
+    let data = match found.values().min() {
+        Some(signature) => Some(signature.to_string()),
+        None => describe_data(path)?,
+    };
+    data.map_or(Ok(()), |data| Err(Unusable::Data(data)))
 }
 
 #[cfg(test)]
@@ -286,12 +285,12 @@ mod tests {
             check_contents(disk.path(), SIZE_BYTES)
         };
         assert_eq!(check(0, b""), Ok(()));
-        assert_eq!(check(4086, b"SWAPSPACE2"), Err(Unusable::Signature(Signature::Swap)));
-        let zfs_label = SIZE_BYTES - (128 << 10);
+        let data = |text: &str| Err(Unusable::Data(text.to_owned()));
+        assert_eq!(check(0, b"ASLS"), data("unreadable Ashlar superblock"));
         assert_eq!(
-            check(zfs_label, &0x00ba_b10c_u64.to_le_bytes()),
-            Err(Unusable::Signature(Signature::Zfs))
+            check(1 << 20, &0xc001_d00d_u32.to_le_bytes()),
+            data("a signature of type VMFS_volume_member")
         );
-        assert_eq!(check(5 << 20, b"data"), Err(Unusable::Data));
+        assert_eq!(check(5 << 20, b"data"), data("unrecognized data"));
     }
 }

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ashlar_io::{Disk as _, NodeId, PoolId};
 use ashlar_proto::reason::Reason;
-use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
+use ashlar_reactor::world::{
+    AnyDevice, ClaimError, FileDevice, ReactorWorld, describe_data, signature_offsets,
+};
 use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_store::device::{
-    ExistingData, FormatError, FormatOptions, OpenError, Signature, SignatureMatch, TornBlocks, format, open,
-    signature,
+    ExistingData, FormatError, FormatOptions, OpenError, Signature, TornBlocks, format, open, signature,
 };
 use ashlar_store::format::{DeviceId, Label, Layout, Superblock};
 use uuid::Uuid;
@@ -37,9 +38,9 @@ pub enum PrepareError {
     /// The device could not be scanned for signatures.
     #[error("failed to scan for existing signatures: {0}")]
     Scan(#[from] ashlar_io::DiskError),
-    /// The device has no known signature, but is not blank.
-    #[error("disk is not empty: it contains unrecognized data; use --force to overwrite it")]
-    NotBlank,
+    /// The device holds the data of another program.
+    #[error("disk is not empty: found {0}; use --force to overwrite it")]
+    NotBlank(String),
     /// The device is a volume, or is stored on one.
     #[error(
         "it is an attached Ashlar volume, or is stored on one; see `ashlar device scan` for the blank disks"
@@ -85,15 +86,8 @@ pub enum PrepareError {
 
 impl PrepareError {
     pub(crate) fn reason(&self) -> Reason {
-        use Signature::{Ashlar, AshlarObsolete, AshlarUnreadable};
-        let is_foreign = |found: &SignatureMatch| {
-            !matches!(found.signature, Ashlar(_) | AshlarObsolete | AshlarUnreadable)
-        };
         match self {
-            Self::NotBlank => Reason::DeviceNotEmpty,
-            Self::Format(FormatError::NotEmpty { found }) if found.iter().all(is_foreign) => {
-                Reason::DeviceNotEmpty
-            }
+            Self::NotBlank(_) => Reason::DeviceNotEmpty,
             _ => Reason::DeviceUnusable,
         }
     }
@@ -129,15 +123,17 @@ pub(crate) async fn prepare_device(
         };
         let found = cores.run_on(CoreId(0), scan).await??;
         let existing = match overwrite.map(|policy| policy.decide(kind, &found)) {
-            Some(Verdict::Overwrite) => ExistingData::Overwrite,
+            Some(Verdict::Overwrite) => {
+                ExistingData::Overwrite { signatures: blocking(path, signature_offsets).await?? }
+            }
             Some(Verdict::InUse { device, node }) => return Err(PrepareError::InUse { device, node }),
             Some(Verdict::RequireBlank) => {
-                if !found.is_empty() || !blocking(path, is_blank).await?? {
+                if blocking(path, describe_data).await??.is_some() {
                     return Err(PrepareError::ProtectedFile);
                 }
                 ExistingData::Refuse
             }
-            None if found.iter().any(|found| matches!(found.signature, Signature::Ashlar(_))) => {
+            None if found.values().any(|found| matches!(found, Signature::Ashlar(_))) => {
                 if lanes.is_none() {
                     return Ok(());
                 }
@@ -147,16 +143,15 @@ pub(crate) async fn prepare_device(
                 };
                 return cores.run_on(CoreId(0), check).await?;
             }
-            None if found.iter().any(|found| found.signature == Signature::AshlarObsolete) => {
+            None if found.values().any(|found| *found == Signature::AshlarObsolete) => {
                 return Err(OpenError::Obsolete.into());
             }
-            None => {
-                // If there are signatures, formatting refuses the device and names them.
-                if found.is_empty() && !blocking(path, is_blank).await?? {
-                    return Err(PrepareError::NotBlank);
-                }
-                ExistingData::Refuse
-            }
+            // Formatting refuses a damaged superblock, and names it.
+            None if !found.is_empty() => ExistingData::Refuse,
+            None => match blocking(path, describe_data).await?? {
+                Some(data) => return Err(PrepareError::NotBlank(data)),
+                None => ExistingData::Refuse,
+            },
         };
         format_unowned(cores, device, existing, torn, lanes).await?;
         tracing::info!(path = %path.display(), "formatted device");
@@ -207,15 +202,4 @@ fn wait_until_released(path: &Path) {
     while matches!(FileDevice::claim(path), Err(ClaimError::InUse { .. })) && Instant::now() < deadline {
         std::thread::sleep(RELEASE_POLL_INTERVAL);
     }
-}
-
-#[cfg(test)]
-#[test]
-fn damaged_ashlar_device_is_not_reported_as_foreign_data() {
-    let reason = |signature| {
-        PrepareError::Format(FormatError::NotEmpty { found: vec![SignatureMatch { signature, offset: 0 }] })
-            .reason()
-    };
-    assert_eq!(reason(Signature::Xfs), Reason::DeviceNotEmpty);
-    assert_eq!(reason(Signature::AshlarUnreadable), Reason::DeviceUnusable);
 }

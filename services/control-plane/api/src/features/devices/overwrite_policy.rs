@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ashlar_io::{Bug, Bugs};
 use ashlar_reactor::file::FileKind;
-use ashlar_store::device::{Signature, SignatureMatch};
+use ashlar_store::device::{Signature, Signatures};
 
 /// How the request has reached the node that has the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,25 +40,19 @@ pub(crate) struct OverwritePolicy {
 }
 
 impl OverwritePolicy {
-    /// Decides on a file or block device that has the signatures in `found`.
-    pub(crate) fn decide(&self, kind: FileKind, found: &[SignatureMatch]) -> Verdict {
+    /// Decides on a file or block device that has the superblocks in `found`.
+    pub(crate) fn decide(&self, kind: FileKind, found: &Signatures) -> Verdict {
         let ignores_use = cfg!(debug_assertions) && self.bugs.contains(Bug::FormatDeviceInUse);
-        let mut is_ashlar_device = false;
-        for hit in found {
-            match hit.signature {
-                Signature::Ashlar(id) => {
-                    let device = id.to_string();
-                    if !ignores_use && let Some(node) = self.devices_in_use.get(&device) {
-                        return Verdict::InUse { device, node: node.clone() };
-                    }
-                    is_ashlar_device = true;
-                }
-                Signature::AshlarObsolete | Signature::AshlarUnreadable => is_ashlar_device = true,
-                _ => {}
+        for signature in found.values() {
+            if let Signature::Ashlar(id) = signature
+                && !ignores_use
+                && let Some(node) = self.devices_in_use.get(&id.to_string())
+            {
+                return Verdict::InUse { device: id.to_string(), node: node.clone() };
             }
         }
         // The daemon can write to its own state, and to the backups in directory targets.
-        if self.caller == Caller::Network && kind != FileKind::BlockDevice && !is_ashlar_device {
+        if self.caller == Caller::Network && kind != FileKind::BlockDevice && found.is_empty() {
             return Verdict::RequireBlank;
         }
         Verdict::Overwrite
@@ -75,28 +69,33 @@ mod tests {
     const USED: DeviceId = DeviceId(Uuid::from_u128(1));
     const UNUSED: DeviceId = DeviceId(Uuid::from_u128(2));
 
-    fn decide(caller: Caller, kind: FileKind, signature: Signature) -> Verdict {
+    fn decide(caller: Caller, kind: FileKind, signature: Option<Signature>) -> Verdict {
         let bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
         let devices_in_use = BTreeMap::from([(USED.to_string(), "b".to_owned())]);
-        OverwritePolicy { caller, devices_in_use, bugs }
-            .decide(kind, &[SignatureMatch { signature, offset: 0 }])
+        OverwritePolicy { caller, devices_in_use, bugs }.decide(kind, &(0..).zip(signature).collect())
     }
 
     #[test]
     fn device_in_use_is_never_overwritten() {
         for caller in [Caller::Socket, Caller::Network] {
-            let verdict = decide(caller, FileKind::BlockDevice, Signature::Ashlar(USED));
+            let verdict = decide(caller, FileKind::BlockDevice, Some(Signature::Ashlar(USED)));
             let expected = Verdict::InUse { device: USED.to_string(), node: "b".to_owned() };
             assert_eq!(verdict, expected, "a device in use would be formatted (C59)");
-            assert_eq!(decide(caller, FileKind::BlockDevice, Signature::Ashlar(UNUSED)), Verdict::Overwrite);
+            assert_eq!(
+                decide(caller, FileKind::BlockDevice, Some(Signature::Ashlar(UNUSED))),
+                Verdict::Overwrite
+            );
         }
     }
 
     #[test]
     fn only_a_local_caller_overwrites_other_files() {
-        assert_eq!(decide(Caller::Network, FileKind::Regular, Signature::Ext4), Verdict::RequireBlank);
-        assert_eq!(decide(Caller::Socket, FileKind::Regular, Signature::Ext4), Verdict::Overwrite);
-        assert_eq!(decide(Caller::Network, FileKind::BlockDevice, Signature::Ext4), Verdict::Overwrite);
-        assert_eq!(decide(Caller::Network, FileKind::Regular, Signature::Ashlar(UNUSED)), Verdict::Overwrite);
+        assert_eq!(decide(Caller::Network, FileKind::Regular, None), Verdict::RequireBlank);
+        assert_eq!(decide(Caller::Socket, FileKind::Regular, None), Verdict::Overwrite);
+        assert_eq!(decide(Caller::Network, FileKind::BlockDevice, None), Verdict::Overwrite);
+        assert_eq!(
+            decide(Caller::Network, FileKind::Regular, Some(Signature::Ashlar(UNUSED))),
+            Verdict::Overwrite
+        );
     }
 }
