@@ -191,7 +191,7 @@ fn cli_replaces_a_device() {
     // With a replica on every node, the data must stay in the pool, and the new device is too small for it.
     fixture.run(&["volume", "create", "everywhere", "--size", "864m", "--replicas", "3", "--host", HOST]);
     wait_until("all replicas are in sync", || fixture.is_healthy("everywhere"));
-    assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
+    assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("leaves pool fast again"));
     assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
     fixture.run(&["volume", "delete", "everywhere", "--yes", "--purge"]);
     fixture.run(&["volume", "create", "small", "--size", "32m", "--replicas", "3", "--host", HOST]);

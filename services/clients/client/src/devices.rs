@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
-use ashlar_proto::v1::{AddDeviceRequest, Device, RemoveDeviceRequest};
+use ashlar_proto::v1::{AddDeviceRequest, Device, DeviceHealth, RemoveDeviceRequest};
 use tonic::{Code, Status};
 
 use crate::api::is_outcome_unknown;
@@ -38,7 +38,8 @@ impl Replacement<'_> {
     /// Adds the new disk, starts removing the old device, and returns the new one.
     ///
     /// # Errors
-    /// If the removal is refused, the addition is rolled back. The message says whether the new device remains.
+    /// If the removal is refused, the new device is removed again, unless the old one is missing: the refused request
+    /// has then begun to rebuild what it can. The message says what becomes of the new device.
     pub async fn start(self, channel: Channel) -> Result<Device, Status> {
         let Self { old, new, devices, call_timeout } = self;
         let request = AddDeviceRequest { pool: old.pool.clone(), ..new };
@@ -53,13 +54,18 @@ impl Replacement<'_> {
             Err(error) => error,
         };
         // Do not roll back if the response was lost: the removal may have started.
-        let keep_new = is_outcome_unknown(&error) || devices.iter().any(|device| device.uid == new.uid);
-        let state = if !keep_new && within(call_timeout, remove_device(channel, &new.uid)).await.is_ok() {
-            "the replacement was rolled back".to_owned()
+        let keep_new = is_outcome_unknown(&error)
+            || old.health() == DeviceHealth::Missing
+            || devices.iter().any(|device| device.uid == new.uid);
+        let Device { path, pool, uid, .. } = &new;
+        let state = if !keep_new && within(call_timeout, remove_device(channel, uid)).await.is_ok() {
+            format!(
+                "The new device {path} leaves pool {pool} again; keep it attached while `ashlar device list` shows it"
+            )
         } else {
-            format!("device {} remains in pool {}", new.uid, new.pool)
+            format!("The new device {path} stays in pool {pool}, and may already hold replicas")
         };
-        let message = format!("{}; {state}", error.message());
+        let message = format!("failed to remove the old device {}: {}. {state}", old.uid, error.message());
         Err(Status::with_details(error.code(), message, error.details().to_vec().into()))
     }
 }

@@ -178,7 +178,7 @@ impl Action for Replace {
             parent: Link::new(&old.node, &url::node(&self.node.uid)),
             summary: format!(
                 "The new disk is added to pool `{}` first, and then the old one is removed. If the removal is \
-                 refused, the new disk is removed again.",
+                 refused, the new disk is removed again, unless the old one is missing.",
                 old.pool
             ),
             status: Some(blank_disks(&self.scan, std::slice::from_ref(&self.node), form_url)),
