@@ -13,7 +13,7 @@ use ashlar_client::credentials::{
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::units::parse_duration;
+use ashlar_client::units::parse_span;
 use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -57,7 +57,7 @@ pub(crate) struct CreateArgs {
     #[arg(long = "volume", value_name = "VOLUME", value_delimiter = ',', requires = "host")]
     volumes: Vec<String>,
     /// Credential lifetime [default: a year, or what remains of your own credential]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_span)]
     ttl: Option<Duration>,
     /// Let it expire later than your own credential. Only for cluster administrators
     #[arg(long)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
-use ashlar_client::units::parse_duration;
+use ashlar_client::units::parse_span;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     GetRebalanceSettingsRequest, OperationType, RebalanceSettings, UpdateRebalanceSettingsRequest,
@@ -50,7 +50,7 @@ struct Settings {
     #[arg(long, value_name = "COUNT")]
     concurrency: Option<u32>,
     /// Time for which a volume's only host must run on a storage node before a replica moves there, 1s to 1d
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_span)]
     locality_delay: Option<Duration>,
 }
 

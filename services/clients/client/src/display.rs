@@ -6,7 +6,7 @@ use ashlar_proto::names::{ATTACHMENT_NQN_PREFIX, parse_csi_host_nqn};
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use prost_types::Timestamp;
 
-use crate::units::{InvalidValue, parse_duration};
+use crate::units::{InvalidValue, parse_span};
 
 /// Returns the name in the NQN of an attachment, or else the NQN. `ashlar volume revoke` accepts both.
 pub fn host_name(nqn: &str) -> &str {
@@ -74,7 +74,7 @@ pub fn health_name(health: VolumeHealth) -> &'static str {
 }
 
 pub fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
-    u32::try_from(parse_duration(text)?.as_secs())
+    u32::try_from(parse_span(text)?.as_secs())
         .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
 }
 

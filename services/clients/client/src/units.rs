@@ -44,15 +44,29 @@ pub fn parse_count(text: &str) -> Result<u64, InvalidValue> {
     scaled(digits, factor).ok_or_else(|| InvalidValue::new("count", text, "a number that fits in 64 bits"))
 }
 
-/// Parses a duration such as `500ms`, `2m`, `1h30m` or `7d`, ignoring case. A bare number is seconds.
+/// Parses a span that people also count in days, such as a lifetime. Unlike a timeout, it needs a unit unless it is 0.
+pub fn parse_span(text: &str) -> Result<Duration, InvalidValue> {
+    match text.trim().parse::<u64>() {
+        Ok(n @ 1..) => {
+            Err(InvalidValue::new("duration", text, &format!("a unit, as in {n}s, {n}m, {n}h or {n}d")))
+        }
+        _ => parse_duration(text),
+    }
+}
+
+/// Parses a duration such as `500ms`, `2m`, `1h30m` or `7d`, ignoring case. A bare number is seconds. The unit `M` is
+/// refused, because it means months to some programs and minutes to others.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(InvalidValue::new("duration", text, "m for minutes, or days such as 30d for a month"));
+    }
     let normalized = text.trim().to_ascii_lowercase();
     let seconds = normalized.parse().map(Duration::from_secs);
     match seconds.or_else(|_| humantime::parse_duration(&normalized)) {
         // The bound keeps deadline arithmetic from overflowing.
         Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(duration),
         Ok(_) => Err(InvalidValue::new("duration", text, "less than 500 million years")),
-        Err(_) => Err(InvalidValue::new("duration", text, "seconds, or a number with ms, s, m, h or d")),
+        Err(_) => Err(InvalidValue::new("duration", text, "a number with ms, s, m, h, d, w or y")),
     }
 }
 
@@ -155,6 +169,16 @@ mod tests {
         assert_eq!(parse_duration("7d"), Ok(Duration::from_hours(7 * 24)));
         assert!(parse_duration("soon").is_err());
         assert!(parse_duration("").is_err());
+    }
+
+    #[test]
+    fn no_unit_of_a_span_is_guessed() {
+        let message = |text| parse_span(text).expect_err("span is ambiguous").to_string();
+        assert!(message("365").ends_with("365s, 365m, 365h or 365d"));
+        for text in ["6M", "6 M", "1y6M"] {
+            assert!(message(text).contains("m for minutes"), "{text}");
+        }
+        assert_eq!(["0", "1H", "15MIN"].map(parse_span), [0, 3600, 900].map(Duration::from_secs).map(Ok));
     }
 
     #[test]

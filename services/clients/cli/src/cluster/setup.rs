@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Format};
-use ashlar_client::units::parse_duration;
+use ashlar_client::units::parse_span;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::{Readiness, node_readiness};
 use ashlar_proto::reason::Reason;
@@ -66,7 +66,7 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=TOKENS_MAX))]
     count: Option<u8>,
     /// Token lifetime
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_span)]
     ttl: Duration,
     #[command(flatten)]
     node: ApiArgs,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
-use ashlar_client::units::parse_duration;
+use ashlar_client::units::parse_span;
 use ashlar_proto::login::link;
 use ashlar_proto::v1::CreateLoginRequest;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
@@ -20,7 +20,7 @@ pub(crate) struct LoginArgs {
     #[arg(value_name = "URL", value_parser = parse_origin)]
     origin: String,
     /// Time until the login expires, at most 90d. It never outlives your credential
-    #[arg(long, value_name = "TIME", default_value = "12h", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "12h", value_parser = parse_span)]
     ttl: Duration,
     #[command(flatten)]
     node: ApiArgs,
