@@ -81,12 +81,22 @@ fn network_seeds_reach_every_kind_of_run() {
     }
 }
 
-/// `ops/scripts/check-bugs` relies on these runs, so no injected bug may need a long script.
-#[test]
-fn every_script_passes() {
-    for script in SCRIPTS.iter().filter(|script| !script.is_long()) {
+/// Runs every second script, so that each test stays far from the time limit. `ops/scripts/check-bugs` relies on these
+/// runs, so no injected bug may need a long script.
+fn assert_scripts_pass(first: usize) {
+    for script in SCRIPTS.iter().filter(|script| !script.is_long()).skip(first).step_by(2) {
         assert_passes(script, 1);
     }
+}
+
+#[test]
+fn even_scripts_pass() {
+    assert_scripts_pass(0);
+}
+
+#[test]
+fn odd_scripts_pass() {
+    assert_scripts_pass(1);
 }
 
 #[test]
@@ -98,7 +108,7 @@ fn every_script_passes_with_more_seeds() {
 }
 
 #[test]
-#[ignore = "covers more timings than every_script_passes, at several times the cost"]
+#[ignore = "covers more timings than one seed of each script, at several times the cost"]
 fn reservation_scripts_pass_with_many_seeds() {
     let names = ["preempt", "reservation"];
     let scripts = SCRIPTS.iter().filter(|script| names.iter().any(|name| script.name().contains(name)));
