@@ -1,6 +1,7 @@
 //! The management API (`ashlar.v1`): messages, clients and servers generated from `ashlar/v1/*.proto`, plus error
 //! reasons, client connections, readiness checks and trace propagation.
 
+pub mod confirmation;
 pub mod credential;
 pub mod device_path;
 mod json;

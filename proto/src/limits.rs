@@ -297,6 +297,7 @@ mod tests {
                 ..Volume::default()
             }),
             update_mask: Some(FieldMask { paths: vec!["spec.labels".to_owned(); paths] }),
+            ..Default::default()
         }
     }
 

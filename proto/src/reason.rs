@@ -99,6 +99,8 @@ reasons! {
     HasFilesystem = "HAS_FILESYSTEM", FailedPrecondition;
     /// The resource was modified concurrently. A retry may succeed.
     Changed = "CHANGED", Aborted;
+    /// The change would destroy or end something, and was not made. See [`crate::confirmation`].
+    ConfirmationRequired = "CONFIRMATION_REQUIRED", FailedPrecondition;
     /// The name is already in use.
     NameTaken = "NAME_TAKEN", AlreadyExists;
     /// There is not enough capacity to place the replicas.

@@ -174,6 +174,16 @@ impl Reply {
         targets.filter(|target| target.starts_with('/')).collect()
     }
 
+    /// Returns the value that a check box submits.
+    ///
+    /// # Panics
+    /// If there is no such box.
+    #[must_use]
+    pub fn check_box(&self, name: &str) -> String {
+        let tag = self.tags("input").into_iter().find(|tag| attribute(tag, "name").as_deref() == Some(name));
+        tag.and_then(|tag| attribute(tag, "value")).expect("page has the check box")
+    }
+
     /// Returns the hidden fields of all forms.
     #[must_use]
     pub fn hidden_fields(&self) -> BTreeMap<String, String> {

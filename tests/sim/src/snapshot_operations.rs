@@ -184,7 +184,7 @@ impl Operator {
     pub(crate) async fn add_snapshot_policies(&self) {
         for (&volume, _) in self.cluster.state().volumes.iter().filter(|(_, volume)| !volume.is_hidden()) {
             self.outcome(
-                workflows::policies::set_policy(self, minutely_policy(&volume.to_string(), "")).await,
+                workflows::policies::set_policy(self, minutely_policy(&volume.to_string(), ""), None).await,
             );
         }
     }

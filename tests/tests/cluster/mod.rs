@@ -11,6 +11,7 @@ mod ca_rotation;
 mod capacity;
 mod cli_checks;
 mod cluster_of_0_6;
+mod confirmations;
 mod device_add;
 mod device_import;
 mod encrypted_volumes;

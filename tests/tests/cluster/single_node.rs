@@ -152,7 +152,7 @@ fn query_size_uses_the_default_failure_domain() {
 #[test]
 fn volume_wait_covers_a_replica_count_change() {
     let (cluster, _) = mirror([1, 1]);
-    cluster.run(&["volume", "set", "db", "--replicas", "1"]);
+    cluster.run(&["volume", "set", "db", "--replicas", "1", "--yes"]);
     let output = cluster.run(&["volume", "wait", "db"]);
     assert!(output.contains("1 of 1 replicas in sync"), "{output}");
 }
@@ -183,7 +183,7 @@ fn removal_of_a_replica_is_an_operation_that_lost_blocks_hold_back() {
     for device in &devices {
         assert_eq!(corrupt(device, b'b'), 1);
     }
-    cluster.run(&["volume", "set", "db", "--replicas", "1"]);
+    cluster.run(&["volume", "set", "db", "--replicas", "1", "--yes"]);
     let operations = || query(&cluster, &["operation", "list"]).to_string();
     wait_until("the removal is blocked", || operations().contains("it may have the only copy"));
     assert!(operations().contains("REMOVE_REPLICA"), "{}", operations());

@@ -227,7 +227,7 @@ fn check_groups_and_policies(cli: &Cli) {
     assert_eq!(cli.query("policy show db@rare")["policy"]["keep"]["last"], 2);
     assert_eq!(cli.names("policy list db", "policies"), ["rare"]);
     assert!(cli.names("policy list large", "policies").is_empty());
-    cli.run("policy delete db@rare");
+    cli.run("policy delete db@rare --yes");
     cli.refuses("policy delete db@rare", 3, "not found");
 }
 

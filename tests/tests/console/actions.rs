@@ -193,7 +193,13 @@ fn only_the_settings_that_were_filled_in_change() {
     assert_eq!(spec()["io_limits"]["iops"], 2000);
     assert_eq!(spec()["io_limits"]["bytes_per_second"], 1_572_864);
 
-    let page = user.submit(&form, &[("replicas", "1"), ("iops", "0"), ("bandwidth", "0")]);
+    let mut inputs = vec![("replicas", "1"), ("iops", "0"), ("bandwidth", "0")];
+    let question = post(&console, &user, &form, &user.fill(&form, &inputs));
+    assert!(question.body.contains("1 of the 2 replicas of volume db will be deleted"), "{}", question.body);
+    assert_eq!(spec()["replica_count"], 2);
+    let token = question.check_box("accepted");
+    inputs.push(("accepted", &token));
+    let page = user.submit(&form, &inputs);
     assert!(page.body.contains("was changed: 1 replica, no I/O limit."), "{}", page.body);
 }
 

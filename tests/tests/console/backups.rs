@@ -133,11 +133,14 @@ fn policies_are_added_for_a_directory_and_replace_none() {
         ("schedule", "* *", 409),
         ("zone", "Mars/Olympus", 409),
         ("label", "gold", 422),
-        ("keep-daily", "", 422),
+        ("keep-daily", "0", 422),
     ] {
         refusal(&console, &user, shared, &[("name", "new"), (field, value)], status);
     }
     assert_eq!(policy_settings(&cluster), before);
+
+    let page = user.submit(&own, &[("name", "frequent"), ("schedule", "4h")]).body;
+    assert!(page.contains("keeps 6 newest, 14 daily"), "{page}");
 
     run_shown(
         &cluster,

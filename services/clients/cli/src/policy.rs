@@ -6,13 +6,15 @@ use ashlar_client::describe::policy::full_name;
 use ashlar_client::display::{age, counted, format_interval, format_time, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::requests::requested_retention;
 use ashlar_client::units::daily_cron;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::{
     DeletePolicyRequest, GetPolicyRequest, GetPolicyResponse, ListPoliciesRequest, ListPoliciesResponse,
-    Policy, PolicyVolume, Retention, SetPolicyRequest,
+    Policy, PolicyVolume, SetPolicyRequest,
 };
 use clap::{Args, Subcommand};
+use prost_types::FieldMask;
 
 use crate::qualified::Qualified;
 use crate::volume::spec::parse_key_value;
@@ -28,10 +30,10 @@ pub(crate) enum PolicyCommand {
     List(ListArgs),
     /// Show a policy and the volumes that it covers
     Show(ExistingArgs),
-    /// Create a policy, or replace all its settings
+    /// Create a policy, or change the settings that you name
     Set(Box<SetArgs>),
     /// Delete a policy, but not its snapshots or backups
-    Delete(ExistingArgs),
+    Delete(DeleteArgs),
 }
 
 /// Options of `ashlar policy list`.
@@ -56,6 +58,16 @@ pub(crate) struct ExistingArgs {
     snapshots: bool,
     #[command(flatten)]
     named: NamedArgs,
+}
+
+/// Options of `ashlar policy delete`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteArgs {
+    /// Confirm that its volumes lose the policy
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    policy: ExistingArgs,
 }
 
 impl ExistingArgs {
@@ -87,17 +99,20 @@ pub(crate) struct SetArgs {
     action: ActionArgs,
     #[command(flatten)]
     timing: TimingArgs,
-    /// Time zone of --at and --cron, and of the days, weeks and months that are kept
-    #[arg(long, value_name = "ZONE", default_value = "UTC")]
-    time_zone: String,
+    /// Time zone of --at and --cron, and of the days, weeks and months that are kept. Defaults to UTC
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
     /// Spread the volumes over this much time after each of the policy's times. Defaults to 10m
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     window: Option<u32>,
     #[command(flatten)]
     retention: RetentionArgs,
-    /// Snapshot the volumes that have the same value of this label at the same instant
+    /// Snapshot the volumes that have the same value of this label at the same instant. '' ends that
     #[arg(long, value_name = "KEY")]
     group_by: Option<String>,
+    /// Confirm that snapshots or backups are deleted, or that volumes lose a policy
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     named: NamedArgs,
 }
@@ -111,13 +126,19 @@ struct ScopeArgs {
     /// Cover the volumes that have this label, now or later. If repeated, they must have all
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
-    /// Cover the volumes that have no other policy for this target, or for snapshots
+    /// Cover all volumes, except those with the label policies=none
     #[arg(long)]
     default: bool,
 }
 
+impl ScopeArgs {
+    fn is_given(&self) -> bool {
+        !self.volumes.is_empty() || !self.labels.is_empty() || self.default
+    }
+}
+
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 struct ActionArgs {
     /// Make backups in this target
     #[arg(long, value_name = "TARGET")]
@@ -128,7 +149,7 @@ struct ActionArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 struct TimingArgs {
     /// Run at this interval, at least 1m
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
@@ -142,9 +163,8 @@ struct TimingArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = true)]
 struct RetentionArgs {
-    /// Keep this many of the newest
+    /// Keep this many of the newest. Without any --keep option, a new policy keeps a day's runs and 14 daily ones
     #[arg(long, value_name = "COUNT")]
     keep: Option<u32>,
     /// Keep the last one of this many days
@@ -175,10 +195,14 @@ pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
             output::print(&format.render(found.get_ref(), render_one)?)
         }
         PolicyCommand::Set(args) => set(args),
-        PolicyCommand::Delete(args) => {
-            let NamedArgs { name, node } = &args.named;
-            let request = DeletePolicyRequest { name: format!("policies/{name}"), target: args.target() };
-            node.call(&format!("deleting policy {name}"), async |channel| {
+        PolicyCommand::Delete(DeleteArgs { yes, policy }) => {
+            let NamedArgs { name, node } = &policy.named;
+            node.call_confirmed(&format!("deleting policy {name}"), *yes, async |channel, confirmation| {
+                let request = DeletePolicyRequest {
+                    name: format!("policies/{name}"),
+                    target: policy.target(),
+                    confirmation,
+                };
                 PolicyServiceClient::new(channel).delete_policy(request).await
             })?;
             output::print_success(&format!("policy {name} deleted; its snapshots or backups remain"))
@@ -197,10 +221,9 @@ fn list(args: &ListArgs, format: Format) -> Outcome<String> {
 /// Returns a policy that has only its name, what it belongs to, and the volumes that it selects.
 fn named_policy(name: &str, scope: ScopeArgs) -> Outcome<Policy> {
     let action = format!("setting policy {name}");
-    let selects_volumes = !scope.volumes.is_empty() || !scope.labels.is_empty() || scope.default;
     if name.contains('@') {
         let Qualified { volume, name } = Qualified::parse(name)?;
-        if selects_volumes {
+        if scope.is_given() {
             return Err(Failure::usage(action, format!("it can cover only volume {volume}"))
                 .hint("omit --volume, --label and --default"));
         }
@@ -209,10 +232,6 @@ fn named_policy(name: &str, scope: ScopeArgs) -> Outcome<Policy> {
             owner_volume: volume.to_owned(),
             ..Policy::default()
         });
-    }
-    if !selects_volumes {
-        return Err(Failure::usage(action, "it selects no volumes")
-            .hint("use --volume, --label or --default, or name it VOLUME@NAME"));
     }
     let (project, name) = name.split_once('/').unwrap_or(("", name));
     Ok(Policy {
@@ -225,31 +244,52 @@ fn named_policy(name: &str, scope: ScopeArgs) -> Outcome<Policy> {
     })
 }
 
-fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { scope, action, timing, time_zone, window, retention, group_by, named } = args.clone();
-    let NamedArgs { name, node } = named;
+/// Returns the request for the options that are given.
+fn set_request(args: SetArgs) -> Outcome<SetPolicyRequest> {
+    let SetArgs { scope, action, timing, time_zone, window, retention, group_by, named, yes: _ } = args;
+    let cron = timing.cron.or(timing.at);
+    let RetentionArgs { keep, keep_daily, keep_weekly, keep_monthly } = retention;
+    let fields = [
+        ("volumes", scope.is_given()),
+        ("target", action.target.is_some() || action.snapshots),
+        ("interval_seconds", timing.every.is_some()),
+        ("cron", cron.is_some()),
+        ("time_zone", time_zone.is_some()),
+        ("window_seconds", window.is_some()),
+        ("keep.last", keep.is_some()),
+        ("keep.daily", keep_daily.is_some()),
+        ("keep.weekly", keep_weekly.is_some()),
+        ("keep.monthly", keep_monthly.is_some()),
+        ("group_by", group_by.is_some()),
+    ];
+    let paths =
+        fields.into_iter().filter(|(_, is_given)| *is_given).map(|(path, _)| path.to_owned()).collect();
     let policy = Policy {
-        target: match action {
-            ActionArgs { target: Some(target), snapshots: false } => format!("backupTargets/{target}"),
-            _ => String::new(),
-        },
+        target: action.target.map(|target| format!("backupTargets/{target}")).unwrap_or_default(),
         interval_seconds: timing.every.unwrap_or_default(),
-        cron: timing.cron.or(timing.at).unwrap_or_default(),
-        time_zone,
+        cron: cron.unwrap_or_default(),
+        time_zone: time_zone.unwrap_or_default(),
         window_seconds: window,
-        keep: Some(Retention {
-            last: retention.keep.unwrap_or_default(),
-            daily: retention.keep_daily.unwrap_or_default(),
-            weekly: retention.keep_weekly.unwrap_or_default(),
-            monthly: retention.keep_monthly.unwrap_or_default(),
-        }),
+        keep: requested_retention([keep, keep_daily, keep_weekly, keep_monthly]),
         group_by: group_by.unwrap_or_default(),
-        ..named_policy(&name, scope)?
+        ..named_policy(&named.name, scope)?
     };
-    let request = SetPolicyRequest { policy: Some(policy) };
-    let response = node.call(&format!("setting policy {name}"), async |channel| {
-        PolicyServiceClient::new(channel).set_policy(request).await
-    })?;
+    Ok(SetPolicyRequest {
+        policy: Some(policy),
+        update_mask: Some(FieldMask { paths }),
+        confirmation: String::new(),
+    })
+}
+
+fn set(args: &SetArgs) -> Outcome {
+    let NamedArgs { name, node } = &args.named;
+    let request = set_request(args.clone())?;
+    let response =
+        node.call_confirmed(&format!("setting policy {name}"), args.yes, async |channel, confirmation| {
+            PolicyServiceClient::new(channel)
+                .set_policy(SetPolicyRequest { confirmation, ..request.clone() })
+                .await
+        })?;
     let response = response.into_inner();
     let policy = response.policy.unwrap_or_default();
     let next = response.volumes.iter().filter_map(|volume| volume.next_time).min_by_key(|time| time.seconds);
@@ -368,12 +408,11 @@ mod tests {
     fn policy_either_belongs_to_a_volume_or_selects_volumes() {
         let none = ScopeArgs { volumes: Vec::new(), labels: Vec::new(), default: false };
         let default = ScopeArgs { default: true, ..none.clone() };
-        let own = named_policy("shop/db@hourly", none.clone()).expect("name is valid");
+        let own = named_policy("shop/db@hourly", none).expect("name is valid");
         assert_eq!([own.owner_volume, own.project, own.display_name], ["shop/db", "", "hourly"]);
         let shared = named_policy("shop/hourly", default.clone()).expect("name is valid");
         assert_eq!([shared.owner_volume, shared.project, shared.display_name], ["", "shop", "hourly"]);
         assert!(named_policy("db@hourly", default).is_err());
-        assert!(named_policy("hourly", none).is_err());
     }
 
     #[test]

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::confirm;
 use ashlar_client::describe;
-use ashlar_client::display::{age, allowed_hosts, format_age, format_interval, health_name, parse_interval};
-use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::display::{age, allowed_hosts, format_age, health_name, parse_interval};
+use ashlar_client::exit::Outcome;
 use ashlar_client::naming::{Naming, argument};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
@@ -79,6 +80,9 @@ pub(crate) struct UndeleteArgs {
     /// The StorageClass in these manifests. Without one, the claim cannot be expanded
     #[arg(long, value_name = "NAME")]
     storage_class: Option<String>,
+    /// Confirm that policies delete the snapshots or backups that they no longer keep
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -147,13 +151,11 @@ fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
 
 fn purge(args: &PurgeArgs) -> Outcome {
     let PurgeArgs { names, all, yes, node } = args;
-    if !yes {
-        return Err(Failure::usage(
-            "purging the trash",
-            "all data will be lost, except for backups and manual snapshots",
-        )
-        .hint("use --yes to confirm"));
-    }
+    confirm::require(
+        "purging the trash",
+        *yes,
+        "all data will be lost, except for backups and manual snapshots",
+    )?;
     let mut names = names.clone();
     if *all {
         let trash = node.call("listing the trash", fetch_trash)?;
@@ -177,19 +179,10 @@ fn purge(args: &PurgeArgs) -> Outcome {
 
 fn set(args: &SetArgs) -> Outcome {
     let action = "updating the settings of the trash";
-    let current_s = args.node.call(action, fetch_trash)?.settings.unwrap_or_default().retention_seconds;
-    if args.retention < current_s && !args.yes {
-        let problem = format!(
-            "a retention of less than the current {} purges the volumes in the trash that are older, in all projects",
-            format_interval(current_s)
-        );
-        return Err(Failure::usage(action, problem).hint("see `ashlar trash list`, and use --yes to confirm"));
-    }
     let settings = TrashSettings { retention_seconds: args.retention, ..TrashSettings::default() };
-    let paths = vec!["retention_seconds".to_owned()];
-    let request =
-        UpdateTrashSettingsRequest { settings: Some(settings), update_mask: Some(FieldMask { paths }) };
-    let response = args.node.call(action, async |channel| {
+    let response = args.node.call_confirmed(action, args.yes, async |channel, confirmation| {
+        let update_mask = Some(FieldMask { paths: vec!["retention_seconds".to_owned()] });
+        let request = UpdateTrashSettingsRequest { settings: Some(settings), update_mask, confirmation };
         TrashServiceClient::new(channel).update_trash_settings(request).await
     })?;
     let settings = response.into_inner().settings.unwrap_or_default();
@@ -204,11 +197,13 @@ fn claim_manifests(volume: &Volume, storage_class: &str) -> Option<String> {
 
 /// Runs `ashlar volume undelete`.
 pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
-    let request = UndeleteVolumeRequest {
-        name: format!("trash/{}", args.volume),
-        display_name: args.name.clone().unwrap_or_default(),
-    };
-    let response = args.node.call(&format!("undeleting volume {}", args.volume), async |channel| {
+    let action = format!("undeleting volume {}", args.volume);
+    let response = args.node.call_confirmed(&action, args.yes, async |channel, confirmation| {
+        let request = UndeleteVolumeRequest {
+            name: format!("trash/{}", args.volume),
+            display_name: args.name.clone().unwrap_or_default(),
+            confirmation,
+        };
         TrashServiceClient::new(channel).undelete_volume(request).await
     })?;
     let UndeleteVolumeResponse { volume, became_thin } = response.into_inner();

@@ -7,12 +7,14 @@
 //! | [`requests`], [`credentials`], [`devices`] | requests that several commands make |
 //! | [`project`], [`naming`] | the selected project, and how the names of volumes are spelled |
 //! | [`describe`], [`display`] | the wording of states, settings and times |
+//! | [`confirm`] | the question before a destructive change |
 //! | [`exit`] | error messages and exit codes |
 //! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
 //! | [`units`], [`stdio`] | sizes, counts, durations and file names in arguments |
 //! | [`image_format`], [`image_probe`] | what the name and the signatures of a disk image tell about it |
 
 pub mod api;
+pub mod confirm;
 pub mod contexts;
 pub mod credentials;
 pub mod describe;

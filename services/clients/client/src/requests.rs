@@ -13,7 +13,7 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     EndMaintenanceRequest, GetCapacityRequest, GetHealthRequest, GetHostKeysRequest, GetVolumeRequest,
     Health, HostKeys, ListNodesRequest, ListNodesResponse, ListProjectsRequest, ListProjectsResponse,
-    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest,
+    ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest, Retention, StartMaintenanceRequest,
     UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
@@ -86,15 +86,26 @@ pub async fn fetch_volume(channel: Channel, name: &str) -> Result<Volume, Status
 }
 
 /// Gives the `fields` of the volume that `desired` names the values that they have there.
-pub async fn update_volume(channel: Channel, desired: Volume, fields: &[&str]) -> Result<Volume, Status> {
+pub async fn update_volume(
+    channel: Channel,
+    desired: Volume,
+    fields: &[&str],
+    confirmation: String,
+) -> Result<Volume, Status> {
     let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
-    let request = UpdateVolumeRequest { volume: Some(desired), update_mask };
+    let request = UpdateVolumeRequest { volume: Some(desired), update_mask, confirmation };
     Ok(VolumeServiceClient::new(channel)
         .update_volume(request)
         .await?
         .into_inner()
         .volume
         .unwrap_or_default())
+}
+
+/// Returns the retention for the counts of the newest, days, weeks and months, or `None` if none is given.
+pub fn requested_retention(counts: [Option<u32>; 4]) -> Option<Retention> {
+    let [last, daily, weekly, monthly] = counts.map(Option::unwrap_or_default);
+    counts.iter().any(Option::is_some).then_some(Retention { last, daily, weekly, monthly })
 }
 
 /// Fetches a volume with its subsystem NQN and path addresses.

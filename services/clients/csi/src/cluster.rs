@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ashlar_attach::filesystem::FormatProgress;
 use ashlar_client::reconnecting::ReconnectingClient;
+use ashlar_proto::confirmation::CONFIRM_ANY;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
@@ -147,7 +148,9 @@ impl Cluster {
     pub(crate) async fn update(&self, id: &str, desired: Volume, fields: &[&str]) -> Result<Volume, Status> {
         let volume = Volume { name: format!("volumes/{id}"), ..desired };
         let update_mask = Some(FieldMask { paths: fields.iter().map(|field| (*field).to_owned()).collect() });
-        let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
+        // Kubernetes has no way to ask, and has accepted the change.
+        let request =
+            UpdateVolumeRequest { volume: Some(volume), update_mask, confirmation: CONFIRM_ANY.to_owned() };
         let response = self.volumes(async |mut client| client.update_volume(request).await).await?;
         Ok(response.volume.unwrap_or_default())
     }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ashlar_client::requests::update_volume;
+use ashlar_proto::confirmation::CONFIRM_ANY;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, Volume, VolumeSpec};
 use tonic::{Code, Status};
@@ -83,8 +84,7 @@ impl<N: Node> Storage<N> {
     pub async fn resize(&self, name: &DiskName, bytes: u64) -> Result<u64, Status> {
         let disk = self.disk(name).await?;
         let desired = Volume { name: disk.volume.name, size_bytes: bytes, ..Volume::default() };
-        let volume =
-            self.call(async |channel| update_volume(channel, desired, &["size_bytes"]).await).await?;
+        let volume = self.update(desired, &["size_bytes"]).await?;
         let start = Instant::now();
         while self.node.device_bytes(&volume)?.is_some_and(|bytes| bytes < volume.size_bytes) {
             if start.elapsed() > GROWTH_TIMEOUT {
@@ -184,6 +184,11 @@ impl<N: Node> Storage<N> {
         if disk.has_short_name() { self.set_name(&disk, disk.name.clone()).await } else { Ok(disk) }
     }
 
+    /// Confirms any consequences, because a plugin of Proxmox VE has no way to ask.
+    async fn update(&self, desired: Volume, fields: &[&str]) -> Result<Volume, Status> {
+        self.call(async |channel| update_volume(channel, desired, fields, CONFIRM_ANY.to_owned()).await).await
+    }
+
     /// Changes a volume's name and this plugin's labels in one step.
     async fn set_name(&self, disk: &Disk, name: DiskName) -> Result<Disk, Status> {
         let desired = Volume {
@@ -197,7 +202,7 @@ impl<N: Node> Storage<N> {
         };
         let label_fields = LABELS.map(|key| format!("spec.labels.{key}"));
         let fields = Vec::from_iter(label_fields.iter().map(String::as_str).chain(["display_name"]));
-        let volume = self.call(async |channel| update_volume(channel, desired, &fields).await).await?;
+        let volume = self.update(desired, &fields).await?;
         Ok(Disk { name, parent: disk.parent.clone(), volume })
     }
 

@@ -95,6 +95,10 @@ impl Command {
             Self::Batch { commands } => {
                 commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
             }
+            Self::Policy(command) => command.feature_level(),
+            Self::Backup(command) if matches!(**command, BackupCommand::RecordSeriesDeletion { .. }) => {
+                FeatureLevel::V0_7
+            }
             Self::Host(HostCommand::PinHolder(_))
             | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })
             | Self::Node(NodeCommand::SetMetadataCapacity { .. })

@@ -14,6 +14,7 @@
 //! | [`command`] | the entries of the Raft log |
 //! | [`operator`] | passes a request to the feature that plans it |
 //! | [`apply`](mod@apply) | passes a command to the feature that applies it |
+//! | [`consequences`] | what a change would destroy, so that an operator can confirm it |
 //! | [`invariants`] | what must hold after every command |
 //! | [`raft`], [`routes`] | the Raft member that replicates commands, and its choice between addresses |
 //! | [`report`] | volatile observations of nodes |
@@ -22,6 +23,7 @@
 
 pub mod apply;
 pub mod command;
+pub mod consequences;
 pub mod health;
 pub mod ids;
 pub mod invariants;

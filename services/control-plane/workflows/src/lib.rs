@@ -11,12 +11,14 @@
 //! |---|---|
 //! | `client` | the access to the cluster, the clock and random numbers |
 //! | `execution` | [`execute`] plans and commits a request; [`submit`] commits a command that needs no plan |
+//! | [`confirmation`] | holds back a command until the caller has confirmed its consequences |
 //! | [`scope`] | the projects that a caller can reach |
 //! | [`lookup`] | finding volumes, nodes and pools by name |
 //! | [`transfer`] | reading and writing the data of volumes |
 
 pub mod backups;
 mod client;
+pub mod confirmation;
 pub mod encryption;
 mod execution;
 pub mod failover;

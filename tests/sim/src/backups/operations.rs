@@ -153,7 +153,7 @@ impl Operator {
             9 => {
                 let policy = minutely_policy(volume.trim_start_matches("volumes/"), &target);
                 self.spawn_on_node(format!("set a backup policy for {volume}"), async move |client| {
-                    workflows::policies::set_policy(client, policy).await
+                    workflows::policies::set_policy(client, policy, None).await
                 });
             }
             10 if may_add => self.import_image(random),

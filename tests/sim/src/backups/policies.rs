@@ -47,7 +47,7 @@ impl Operator {
         } else {
             policy.interval_seconds = POLICY_INTERVAL_S;
         }
-        self.outcome(workflows::policies::set_policy(self, policy).await);
+        self.outcome(workflows::policies::set_policy(self, policy, None).await);
         self.wait_for_policies().await;
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod restore;
 mod target;
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::confirm;
 use ashlar_client::describe;
 use ashlar_client::display::format_time;
 use ashlar_client::exit::{Exit, Failure, Outcome};
@@ -236,9 +237,7 @@ fn verify(NamedArgs { backup, target, wait }: &NamedArgs) -> Outcome {
 fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
     let action = format!("deleting backup {backup}");
     let name = target.backup_name(backup);
-    if !yes {
-        return Err(Failure::usage(action, "this cannot be undone").hint("use --yes to confirm"));
-    }
+    confirm::require(&action, *yes, "this cannot be undone")?;
     let call =
         async |channel| BackupServiceClient::new(channel).delete_backup(DeleteBackupRequest { name }).await;
     wait.per_request().call(&action, call)?;
@@ -247,10 +246,9 @@ fn delete(DeleteArgs { backup, target, yes, wait }: &DeleteArgs) -> Outcome {
 
 fn delete_series(DeleteSeriesArgs { series, target, yes, wait }: &DeleteSeriesArgs) -> Outcome {
     let action = format!("deleting backup series {series}");
-    if !yes {
-        return Err(Failure::usage(action, "this deletes all its backups, and cannot be undone")
-            .hint("make sure that no cluster still adds to it, and use --yes to confirm"));
-    }
+    let consequence =
+        "this deletes all its backups, and cannot be undone; make sure that no cluster still adds to it";
+    confirm::require(&action, *yes, consequence)?;
     let request = DeleteBackupSeriesRequest { name: format!("{}/series/{series}", target.resource_name()) };
     let call = async |channel| BackupServiceClient::new(channel).delete_backup_series(request).await;
     wait.per_request().call(&action, call)?;

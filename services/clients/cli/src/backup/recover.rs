@@ -1,11 +1,11 @@
 //! `ashlar backup recover`: shows a plan, applies exactly that, waits for the data, and reports what is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::confirm;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Format};
@@ -116,15 +116,11 @@ fn fetch_plan(args: &RecoverArgs) -> Outcome<PlanRecoveryResponse> {
 
 /// Asks for a word on a terminal. Fails without one, and for any other answer.
 fn ask(question: &str, word: &str, format: Format) -> Outcome {
-    let refused = |reason: &str| Failure::usage(ACTION, format!("{reason}, and nothing was changed"));
-    if format != Format::Table || !io::stdin().is_terminal() {
-        return Err(refused("the plan is not confirmed")
+    if format != Format::Table || !confirm::can_ask() {
+        return Err(Failure::usage(ACTION, "the plan is not confirmed, and nothing was changed")
             .hint("check it, make sure that the old cluster is gone, and use --yes and --old-cluster-gone"));
     }
-    output::prompt(&format!("\n{question} Type \"{word}\": "));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).map_err(|error| Failure::new(Exit::Failed, ACTION, error))?;
-    if answer.trim() == word { Ok(()) } else { Err(refused("canceled")) }
+    confirm::ask(ACTION, &format!("\n{question}"), word)
 }
 
 fn confirm(args: &RecoverArgs, format: Format) -> Outcome {

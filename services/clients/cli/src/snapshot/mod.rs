@@ -5,7 +5,8 @@ mod list;
 pub(crate) mod names;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::confirm;
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
@@ -91,14 +92,13 @@ fn create(args: &CreateArgs) -> Outcome {
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting snapshot {}", args.name);
     let group = args.node.call(&action, async |channel| members(channel, &args.name).await)?;
-    if !args.yes {
-        if group.len() > 1 && group.iter().all(|member| member.uid == group[0].uid) {
-            let reason = format!("the snapshots of volumes {} will be lost", volume_names(&group));
-            let hint = format!("use --yes to confirm, or delete only one as VOLUME@{}", args.name);
-            return Err(Failure::usage(action, reason).hint(hint));
-        }
-        return Err(Failure::usage(action, "its data will be lost").hint("use --yes to confirm"));
-    }
+    let consequence = if group.len() > 1 && group.iter().all(|member| member.uid == group[0].uid) {
+        let volumes = volume_names(&group);
+        format!("the snapshots of volumes {volumes} will be lost; VOLUME@{} would delete only one", args.name)
+    } else {
+        "its data will be lost".to_owned()
+    };
+    confirm::require(&action, args.yes, &consequence)?;
     let request = DeleteSnapshotRequest { name: resource_name(&args.name) };
     args.node
         .call(&action, async |channel| SnapshotServiceClient::new(channel).delete_snapshot(request).await)?;

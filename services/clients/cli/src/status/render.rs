@@ -19,7 +19,7 @@ const SCREEN_COLUMNS: usize = 80;
 /// Height of that terminal, without the line of the next prompt.
 const SCREEN_LINES: usize = 23;
 
-/// Number of node names that are shown for each state.
+/// Number of names that are shown for each state.
 const NAMES_MAX: usize = 3;
 
 /// Number of further incidents that are shown in one line each.
@@ -119,15 +119,19 @@ fn control_plane(plane: &ControlPlane) -> String {
 }
 
 fn nodes(nodes: &Nodes) -> String {
-    let describe = |(state, names): (&&str, &Vec<String>)| {
-        let count = names.len();
-        match count {
-            0..=NAMES_MAX => format!("{count} {state} ({})", names.join(", ")),
-            _ if matches!(*state, "ready" | "reachable") => format!("{count} {state}"),
-            _ => format!("{count} {state} ({}, ...)", names[..NAMES_MAX].join(", ")),
-        }
-    };
-    Vec::from_iter(nodes.by_state.iter().map(describe)).join(", ")
+    let groups = nodes.by_state.iter().map(|(state, names)| match *state {
+        "ready" | "reachable" if names.len() > NAMES_MAX => format!("{} {state}", names.len()),
+        _ => named_group(state, names),
+    });
+    Vec::from_iter(groups).join(", ")
+}
+
+/// Counts the objects in a state, and names the first few.
+fn named_group(state: &str, names: &[String]) -> String {
+    match names.len() {
+        count @ 0..=NAMES_MAX => format!("{count} {state} ({})", names.join(", ")),
+        count => format!("{count} {state} ({}, ...)", names[..NAMES_MAX].join(", ")),
+    }
 }
 
 fn capacity(capacity: &Capacity) -> String {
@@ -155,7 +159,10 @@ fn volumes(volumes: &Volumes) -> String {
     }
     let states = Vec::from_iter(volumes.by_health.iter().map(|(health, count)| format!("{count} {health}")));
     let size = format_bytes(volumes.size_bytes);
-    format!("{}; {} connected; total size {size}", states.join(", "), volumes.in_use)
+    let gaps = String::from_iter(
+        volumes.by_policy_gap.iter().map(|(gap, names)| format!("\n{}", named_group(gap, names))),
+    );
+    format!("{}; {} connected; total size {size}{gaps}", states.join(", "), volumes.in_use)
 }
 
 fn trash(trash: &Trash) -> String {

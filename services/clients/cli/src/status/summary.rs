@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use ashlar_client::describe::capacity::Capacity;
 use ashlar_client::describe::node::State as NodeState;
+use ashlar_client::describe::policy;
 use ashlar_client::display::health_name;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::argument;
 use ashlar_client::output;
 use ashlar_proto::v1::{
     Cluster, GetIoStatisticsResponse, Health, MemberRole, Node, Operation, Project, TrashedVolume, Volume,
@@ -65,6 +67,8 @@ pub(super) struct Volumes {
     /// Number of volumes to which a host is connected.
     pub(super) in_use: usize,
     pub(super) by_health: BTreeMap<&'static str, usize>,
+    /// The volumes that no policy covers or backs up, by the description of that.
+    pub(super) by_policy_gap: BTreeMap<&'static str, Vec<String>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -216,13 +220,18 @@ fn summarize_trash(volumes: &[TrashedVolume]) -> Trash {
 
 fn summarize_volumes(volumes: &[Volume]) -> Volumes {
     let mut by_health = BTreeMap::<_, usize>::new();
+    let mut by_policy_gap = BTreeMap::<_, Vec<_>>::new();
     for volume in volumes {
         *by_health.entry(health_name(volume.health())).or_default() += 1;
+        if let Some(gap) = policy::gap(volume) {
+            by_policy_gap.entry(gap).or_default().push(argument(volume));
+        }
     }
     Volumes {
         total: volumes.len(),
         size_bytes: volumes.iter().map(|volume| volume.size_bytes).fold(0, u64::saturating_add),
         in_use: volumes.iter().filter(|volume| !volume.connected_host_nqns.is_empty()).count(),
         by_health,
+        by_policy_gap,
     }
 }

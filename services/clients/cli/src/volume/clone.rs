@@ -1,6 +1,7 @@
 //! `ashlar volume clone|flatten|revert`: volumes that share data with a snapshot.
 
 use ashlar_client::api::ApiArgs;
+use ashlar_client::confirm;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
@@ -141,10 +142,7 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let RevertArgs { name, yes, no_wait, wait } = args;
     let Qualified { volume: name, name: snapshot } = Qualified::parse(name)?;
     let action = format!("reverting volume {name} to snapshot {snapshot}");
-    if !yes {
-        return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
-            .hint("use --yes to confirm"));
-    }
+    confirm::require(&action, *yes, "the writes since its last snapshot will be lost")?;
     let request = RevertVolumeRequest { name: format!("volumes/{name}"), snapshot: snapshot.to_owned() };
     let started = wait.call_after_flatten(&action, async |channel| {
         Ok(VolumeServiceClient::new(channel).revert_volume(request.clone()).await?.into_inner())

@@ -15,7 +15,8 @@ mod update;
 mod wait;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::confirm;
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::all_snapshots;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -138,14 +139,12 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting volume {}", args.name);
-    if !args.yes {
-        let when = if args.purge { "" } else { ", once it is purged from the trash" };
-        return Err(Failure::usage(
-            action,
-            format!("all data will be lost, except for backups and manual snapshots{when}"),
-        )
-        .hint("use --yes to confirm"));
-    }
+    let when = if args.purge { "" } else { ", once it is purged from the trash" };
+    confirm::require(
+        &action,
+        args.yes,
+        &format!("all data will be lost, except for backups and manual snapshots{when}"),
+    )?;
     let request =
         DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force, purge: args.purge };
     let response = args

@@ -1,7 +1,8 @@
 //! The reservation table of `ashlar volume show`, and `ashlar volume clear-reservation`.
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::confirm;
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, render_table, table};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{ClearReservationRequest, ReservationType, Volume};
@@ -22,9 +23,7 @@ pub(crate) struct ClearArgs {
 
 pub(super) fn clear(args: &ClearArgs) -> Outcome {
     let action = format!("clearing the reservation of volume {}", args.name);
-    if !args.yes {
-        return Err(Failure::usage(action, "fenced hosts will be able to write").hint("use --yes to confirm"));
-    }
+    confirm::require(&action, args.yes, "fenced hosts will be able to write")?;
     let request = ClearReservationRequest { name: format!("volumes/{}", args.name) };
     args.node
         .call(&action, async |channel| VolumeServiceClient::new(channel).clear_reservation(request).await)?;

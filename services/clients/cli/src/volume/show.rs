@@ -127,6 +127,11 @@ fn notes(all: &[Volume]) -> String {
     }
     text.extend(all.iter().filter_map(describe_population));
     for volume in all {
+        if let Some(gap) = describe::policy::gap(volume) {
+            text += &format!("{}: {gap}\n", volume.display_name);
+        }
+    }
+    for volume in all {
         if let Some(origin) = describe::volume::origin(volume) {
             text += &format!("{}: {origin}\n", volume.display_name);
         }

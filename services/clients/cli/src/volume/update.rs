@@ -25,6 +25,9 @@ pub(crate) struct RenameArgs {
     name: String,
     /// New name. PROJECT/NAME moves the volume to that project, with its snapshots
     new_name: String,
+    /// Confirm that the volume loses a policy, snapshots or backups
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -38,6 +41,9 @@ pub(crate) struct ResizeArgs {
     /// New size, or +SIZE to add to the current size. Volumes cannot shrink
     #[arg(value_parser = NewSize::parse)]
     size: NewSize,
+    /// Confirm a size that is more than the cluster can store
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -66,7 +72,7 @@ pub(crate) struct SetArgs {
     name: String,
     #[command(flatten)]
     settings: ChangeArgs,
-    /// Confirm `--write-cache write-through`, which cannot be undone
+    /// Confirm that the volume loses a replica, a policy, snapshots or backups, or becomes write-through
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -144,8 +150,10 @@ pub(crate) struct RecoverArgs {
 }
 
 /// Calls UpdateVolume with `fields` as the update mask.
-fn update(node: &ApiArgs, action: &str, desired: Volume, fields: &[&str]) -> Outcome<Volume> {
-    node.call(action, async |channel| update_volume(channel, desired, fields).await)
+fn update(node: &ApiArgs, action: &str, yes: bool, desired: &Volume, fields: &[&str]) -> Outcome<Volume> {
+    node.call_confirmed(action, yes, async |channel, confirmation| {
+        update_volume(channel, desired.clone(), fields, confirmation).await
+    })
 }
 
 /// Warns if a volume lists one of `hosts` without keys, in a cluster with several projects.
@@ -163,7 +171,7 @@ pub(super) fn warn_of_hosts_without_keys(node: &ApiArgs, volume: &Volume, hosts:
 }
 
 /// Runs `ashlar volume rename`.
-pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcome {
+pub(super) fn rename(RenameArgs { name, new_name, yes, node }: &RenameArgs) -> Outcome {
     let mut desired =
         Volume { name: format!("volumes/{name}"), display_name: new_name.clone(), ..Volume::default() };
     let mut fields = vec!["display_name"];
@@ -172,11 +180,17 @@ pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcom
         bare_name.clone_into(&mut desired.display_name);
         fields.push("project");
     }
-    let volume = update(node, &format!("renaming volume {name}"), desired, &fields)?;
+    let volume = update(node, &format!("renaming volume {name}"), *yes, &desired, &fields)?;
     if fields.contains(&"project") {
         warn_of_hosts_without_keys(node, &volume, &volume.host_nqns);
     }
-    output::print_updated(&volume, &format!("volume {name} renamed to {}", argument(&volume)))
+    let mut summary = format!("volume {name} renamed to {}", argument(&volume));
+    if let Some(gap) = describe::policy::gap(&volume) {
+        summary += &format!(
+            "\nwarning: it is {gap}, because policies follow a volume, not its name; see `ashlar policy list`"
+        );
+    }
+    output::print_updated(&volume, &summary)
 }
 
 /// Runs `ashlar volume resize`.
@@ -185,7 +199,7 @@ pub(super) fn resize(args: &ResizeArgs) -> Outcome {
     let volume = match args.size {
         NewSize::Total(size_bytes) => {
             let desired = Volume { name: format!("volumes/{}", args.name), size_bytes, ..Volume::default() };
-            update(&args.node, &action, desired, &["size_bytes"])?
+            update(&args.node, &action, args.yes, &desired, &["size_bytes"])?
         }
         NewSize::Added(added_bytes) => grow_by(args, &action, added_bytes)?,
     };
@@ -199,7 +213,7 @@ fn grow_by(args: &ResizeArgs, action: &str, added_bytes: u64) -> Outcome<Volume>
     let size_bytes = current.size_bytes.saturating_add(added_bytes);
     let desired =
         Volume { name: current.name, size_bytes, padding_bytes: current.padding_bytes, ..Volume::default() };
-    update(&args.node, action, desired, &["size_bytes"]).map_err(|failure| match failure.exit() {
+    update(&args.node, action, args.yes, &desired, &["size_bytes"]).map_err(|failure| match failure.exit() {
         Exit::Unavailable => failure.hint(format!(
             "the volume may have grown already, so retry with `ashlar volume resize {} {size_bytes}B`",
             args.name
@@ -216,15 +230,11 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     let SetArgs { name, settings, yes, node } = args;
     let action = format!("updating volume {name}");
     let (spec, mask) = settings.to_spec()?;
-    if spec.write_through() && !yes {
-        return Err(Failure::usage(action, "a write-through volume can never become write-back again")
-            .hint("check with `ashlar device list` that its drives have no volatile cache, and use --yes to confirm"));
-    }
     let moves_replicas =
         PLACEMENT_FIELDS.iter().any(|field| mask.touches(field)) || !spec.pinned_node.is_empty();
     let desired = Volume { name: format!("volumes/{name}"), spec: Some(spec), ..Volume::default() };
     let paths = mask.paths();
-    let volume = update(node, &action, desired, &Vec::from_iter(paths.iter().map(String::as_str)))?;
+    let volume = update(node, &action, *yes, &desired, &Vec::from_iter(paths.iter().map(String::as_str)))?;
 
     let mut shown = describe::spec::settings(volume.spec());
     shown.retain(|setting| setting.is_notable || mask.touches(setting.field));
@@ -249,14 +259,14 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
         let desired =
             Volume { name: format!("volumes/{name}"), allow_any_host: *allow_any_host, ..Volume::default() };
         let action = format!("granting any host access to volume {name}");
-        return print_allowed_hosts(name, &update(node, &action, desired, &["allow_any_host"])?);
+        return print_allowed_hosts(name, &update(node, &action, false, &desired, &["allow_any_host"])?);
     };
     let action = format!("granting {host} access to volume {name}");
     let resource = format!("volumes/{name}");
     let host_nqn = host.clone();
     let volume = if *only {
         let desired = Volume { name: resource, host_nqns: vec![host_nqn], ..Volume::default() };
-        update(node, &action, desired, &["host_nqns", "allow_any_host"])?
+        update(node, &action, false, &desired, &["host_nqns", "allow_any_host"])?
     } else {
         node.call(&action, async |channel| {
             let request =
@@ -275,7 +285,10 @@ pub(super) fn revoke(args: &RevokeArgs) -> Outcome {
     let (Some(host), false) = (host, all) else {
         let desired = Volume { name: format!("volumes/{name}"), ..Volume::default() };
         let action = format!("revoking all access to volume {name}");
-        return print_allowed_hosts(name, &update(node, &action, desired, &["host_nqns", "allow_any_host"])?);
+        return print_allowed_hosts(
+            name,
+            &update(node, &action, false, &desired, &["host_nqns", "allow_any_host"])?,
+        );
     };
     let action = format!("revoking {host} access to volume {name}");
     let resource = format!("volumes/{name}");

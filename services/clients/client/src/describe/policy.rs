@@ -1,6 +1,6 @@
 //! What a policy selects, does and keeps.
 
-use ashlar_proto::v1::{Policy, Retention};
+use ashlar_proto::v1::{Policy, PolicyGap, Retention, Volume};
 
 use crate::display::format_interval;
 
@@ -19,12 +19,24 @@ pub fn scope(policy: &Policy) -> String {
     if !policy.owner_volume.is_empty() {
         return policy.owner_volume.clone();
     }
+    if policy.yields {
+        return "default, without another policy".to_owned();
+    }
     if policy.cluster_default {
         return "default".to_owned();
     }
     let mut labels = Vec::from_iter(policy.labels.iter().map(|(key, value)| format!("{key}={value}")));
     labels.sort();
     [policy.volumes.clone(), labels].concat().join(", ")
+}
+
+/// Says what a volume lacks, in a cluster that has policies.
+pub fn gap(volume: &Volume) -> Option<&'static str> {
+    match volume.policy_gap() {
+        PolicyGap::Unspecified => None,
+        PolicyGap::NoPolicy => Some("not covered by any policy"),
+        PolicyGap::NoBackups => Some("not backed up by any policy"),
+    }
 }
 
 pub fn action(policy: &Policy) -> String {

@@ -6,7 +6,7 @@ use maud::{Html, html};
 
 use super::form::{Confirmation, Field, Form, Input, Variant};
 use super::problem::Problem;
-use super::values::{CONFIRM, PREVIEW, REVIEWED, Values};
+use super::values::{ACCEPTED, CONFIRM, PREVIEW, REVIEWED, Values};
 use crate::context::Context;
 use crate::view::{self, ButtonStyle, Page, Section, Tone};
 
@@ -38,7 +38,15 @@ impl Shown {
 pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
     let form = &shown.form;
     let rendered_ns = cx.now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    let button_style = if form.confirmation.is_some() { ButtonStyle::Danger } else { ButtonStyle::Primary };
+    let token = match &shown.problem {
+        Some(Problem::Unconfirmed(question)) => Some(&question.token),
+        _ => None,
+    };
+    let button_style = if form.confirmation.is_some() || token.is_some() {
+        ButtonStyle::Danger
+    } else {
+        ButtonStyle::Primary
+    };
     let body = html! {
         form.card.action method="post" action=(cx.uri) data-preview {
             input type="hidden" name="csrf_token" value=(cx.csrf_token);
@@ -55,6 +63,13 @@ pub(super) fn form(cx: &Context, section: Section, shown: &Shown) -> Page {
             }
             @for field in &shown.fields { (input(shown, field)) }
             @if let Some(confirmation) = &form.confirmation { (confirm(shown, confirmation)) }
+            @if let Some(token) = token {
+                label.row {
+                    // Not required: a user who changes the fields instead gets a new question, or none.
+                    input type="checkbox" name=(ACCEPTED) value=(token) aria-describedby="problem";
+                    "I accept the consequences above"
+                }
+            }
             div.row {
                 (view::submit_button(cx, form.button, button_style))
                 a.button href=(form.parent.url) { "Cancel" }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use ashlar_client::describe::policy as describe;
 use ashlar_client::display::{counted, parse_interval};
+use ashlar_client::requests::requested_retention;
 use ashlar_client::units::daily_cron;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::{GetPolicyRequest, Policy, Retention, SetPolicyRequest};
@@ -59,18 +60,16 @@ fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-fn retention(values: &Values) -> Result<Retention, Problem> {
-    let count = |field| {
-        let count = values.parse_optional(field, |text| text.parse::<u32>().or(Err("Give a whole number")));
-        count.map(Option::unwrap_or_default)
-    };
-    let keep = Retention {
-        last: count("keep")?,
-        daily: count("keep-daily")?,
-        weekly: count("keep-weekly")?,
-        monthly: count("keep-monthly")?,
-    };
-    if keep == Retention::default() {
+fn retention(values: &Values) -> Result<Option<Retention>, Problem> {
+    let count =
+        |field| values.parse_optional(field, |text| text.parse::<u32>().or(Err("Give a whole number")));
+    let keep = requested_retention([
+        count("keep")?,
+        count("keep-daily")?,
+        count("keep-weekly")?,
+        count("keep-monthly")?,
+    ]);
+    if keep == Some(Retention::default()) {
         return Err(Problem::invalid("keep", "A policy must keep at least one snapshot or backup"));
     }
     Ok(keep)
@@ -89,7 +88,7 @@ impl Add {
         let mut policy = Policy {
             display_name: values.snapshot_name("name")?.to_owned(),
             time_zone: values.get("zone").to_owned(),
-            keep: Some(retention(values)?),
+            keep: retention(values)?,
             ..Policy::default()
         };
         if !values.get("target").is_empty() {
@@ -105,7 +104,7 @@ impl Add {
         let invalid = |error| Problem::invalid("schedule", error);
         match Timing::of(schedule) {
             Timing::Daily => policy.cron = daily_cron(schedule).map_err(invalid)?,
-            // The command would take `2` as two seconds, but here it probably means two o'clock.
+            // `2` could mean two o'clock.
             Timing::Interval if schedule.bytes().all(|byte| byte.is_ascii_digit()) => {
                 return Err(Problem::invalid(
                     "schedule",
@@ -118,7 +117,7 @@ impl Add {
         Ok(policy)
     }
 
-    /// SetPolicy would replace a policy of the same name, whose new retention could then delete its backups.
+    /// SetPolicy would replace a policy of the same name.
     async fn check_name(&self, cx: &Context, policy: &Policy) -> Result<(), Problem> {
         let name = self.full_name(&policy.display_name);
         let request = GetPolicyRequest {
@@ -157,19 +156,20 @@ impl Action for Add {
         }
         let mut fields = vec![Field::required("name", "Name").with_default("nightly"), target];
         if self.owner.is_none() {
-            fields.push(Field::optional("label", "Label of the volumes").with_help(
-                "Such as `tier=gold`. Without one, the policy covers the volumes that have no other policy for this \
-                 target, or for snapshots.",
-            ));
+            fields.push(
+                Field::optional("label", "Label of the volumes")
+                    .with_help("Such as `tier=gold`. Without one, the policy covers all volumes."),
+            );
         }
         fields.extend([
             Field::required("schedule", "Schedule").with_default("02:00").with_help(
                 "A time of day such as `02:00`, an interval such as `4h`, or a cron expression such as `0 2 * * SUN`.",
             ),
             Field::required("zone", "Time zone").with_default("UTC").with_help("Such as `Europe/Berlin`."),
-            Field::optional("keep", "Newest to keep"),
+            Field::optional("keep", "Newest to keep").with_help(
+                "Leave all four counts empty to keep all runs of a day, up to 96, and the last one of 14 days.",
+            ),
             Field::optional("keep-daily", "Days to keep")
-                .with_default("14")
                 .with_help("The last one of each day is kept. The same applies to weeks and months."),
             Field::optional("keep-weekly", "Weeks to keep"),
             Field::optional("keep-monthly", "Months to keep"),
@@ -219,7 +219,8 @@ impl Action for Add {
     async fn run(&self, cx: &Context, values: &Values) -> Result<Done, Problem> {
         let policy = self.policy(values)?;
         self.check_name(cx, &policy).await?;
-        let request = SetPolicyRequest { policy: Some(policy) };
+        let request =
+            SetPolicyRequest { policy: Some(policy), update_mask: None, confirmation: values.confirmation() };
         let added =
             cx.call(|channel| async { PolicyServiceClient::new(channel).set_policy(request).await }).await?;
         let policy = added.policy.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Why an action has not succeeded.
 
 use ashlar_client::api::is_outcome_unknown;
+use ashlar_proto::confirmation::Question;
 use ashlar_proto::reason::Reason;
 use axum::http::StatusCode;
 use tonic::{Code, Status};
@@ -20,6 +21,8 @@ pub(super) enum Problem {
     Unavailable(String),
     /// The consequences are no longer those that the user has read.
     Outdated,
+    /// The API wants the consequences confirmed.
+    Unconfirmed(Question),
     Refused(String),
     /// A call was sent, and may have taken effect.
     OutcomeUnknown(String),
@@ -53,6 +56,7 @@ impl Problem {
             Self::LoginTooOld(_) => "Log in again to do this",
             Self::Unavailable(_) => "The current state is unknown",
             Self::Outdated => "Something has changed since you opened this form",
+            Self::Unconfirmed(_) => "Confirm this change",
             Self::Refused(_) => "The request failed",
             Self::OutcomeUnknown(_) => "The outcome is unknown",
             Self::Blocked(_) => "Do not stop the node yet",
@@ -69,6 +73,7 @@ impl Problem {
             | Self::Refused(text)
             | Self::OutcomeUnknown(text) => std::slice::from_ref(text),
             Self::Outdated => &[],
+            Self::Unconfirmed(question) => &question.consequences,
             Self::Blocked(blockers) => blockers,
         }
     }
@@ -80,6 +85,9 @@ impl Problem {
             Self::NotFound(_) => Some("It may have been deleted since this page was opened."),
             Self::Unavailable(_) => Some("Try again when the cluster is reachable and has a quorum."),
             Self::Outdated => Some("Your request was not sent. Read the consequences again, and confirm."),
+            Self::Unconfirmed(_) => {
+                Some("Nothing has been changed yet. To accept this, check the box below.")
+            }
             Self::OutcomeUnknown(_) => {
                 Some("The change may have been made. Check whether it was before you try again.")
             }
@@ -92,7 +100,9 @@ impl Problem {
             Self::Invalid { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Forbidden(_) | Self::LoginTooOld(_) => StatusCode::FORBIDDEN,
-            Self::Outdated | Self::Refused(_) | Self::Blocked(_) => StatusCode::CONFLICT,
+            Self::Outdated | Self::Unconfirmed(_) | Self::Refused(_) | Self::Blocked(_) => {
+                StatusCode::CONFLICT
+            }
             Self::Unavailable(_) | Self::OutcomeUnknown(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
@@ -100,6 +110,9 @@ impl Problem {
 
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
+        if let Some(question) = Question::from_status(&status) {
+            return Self::Unconfirmed(question);
+        }
         let message = status.message().to_owned();
         match status.code() {
             _ if is_outcome_unknown(&status) => Self::OutcomeUnknown(message),

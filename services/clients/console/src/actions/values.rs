@@ -15,6 +15,9 @@ pub(super) const CONFIRM: &str = "confirm";
 /// The hidden field with the digest of the consequences that the form has shown.
 pub(super) const REVIEWED: &str = "reviewed";
 
+/// The check box with the token of the consequences that the API has previewed.
+pub(super) const ACCEPTED: &str = "accepted";
+
 /// Marks a submission that only updates the command.
 pub(super) const PREVIEW: &str = "preview";
 
@@ -30,7 +33,7 @@ pub(super) struct Values(BTreeMap<String, String>);
 impl Values {
     /// A link can fill in fields, but never the confirmation or a secret.
     pub(super) fn from_link(mut query: BTreeMap<String, String>) -> Self {
-        for name in [CONFIRM, REVIEWED, PREVIEW] {
+        for name in [CONFIRM, REVIEWED, ACCEPTED, PREVIEW] {
             query.remove(name);
         }
         query.retain(|name, _| !name.starts_with(SECRET_PREFIX));
@@ -87,6 +90,11 @@ impl Values {
         }
     }
 
+    /// Returns the `confirmation` of a request.
+    pub(super) fn confirmation(&self) -> String {
+        self.get(ACCEPTED).to_owned()
+    }
+
     /// Returns a parameter that identifies an object.
     pub(super) fn identifier(&self, name: &str) -> Result<String, Problem> {
         match self.get(name) {
@@ -136,9 +144,9 @@ mod tests {
 
     #[test]
     fn link_cannot_confirm() {
-        let values = Values::from_link(Values::of(&[("name", " db "), (CONFIRM, "db")]).0);
+        let values = Values::from_link(Values::of(&[("name", " db "), (CONFIRM, "db"), (ACCEPTED, "any")]).0);
         assert_eq!(values.get("name"), "db");
-        assert_eq!(values.get(CONFIRM), "");
+        assert_eq!([values.get(CONFIRM), &values.confirmation()], ["", ""]);
     }
 
     #[test]

@@ -95,7 +95,9 @@ impl Action for Edit {
         let desired =
             Volume { name: self.subject.volume.name.clone(), spec: Some(spec), ..Volume::default() };
         let updated = cx
-            .call(|channel| async { update_volume(channel, desired, &paths).await.map(Response::new) })
+            .call(|channel| async {
+                update_volume(channel, desired, &paths, values.confirmation()).await.map(Response::new)
+            })
             .await?;
         let mut changed = settings(updated.spec());
         changed.retain(|setting| paths.iter().any(|path| path.starts_with(setting.field)));

@@ -162,7 +162,9 @@ impl Action for Resize {
         let desired = Volume { name: volume.name.clone(), size_bytes, ..Volume::default() };
         let resized = cx
             .call(|channel| async {
-                update_volume(channel, desired, &["size_bytes"]).await.map(Response::new)
+                update_volume(channel, desired, &["size_bytes"], values.confirmation())
+                    .await
+                    .map(Response::new)
             })
             .await?;
         let message = format!("Volume {name} was resized to {}.", format_bytes(resized.size_bytes));
@@ -307,7 +309,11 @@ impl Action for Undelete {
 
     async fn run(&self, cx: &Context, values: &Values) -> Result<Done, Problem> {
         let name = values.volume_name("name")?;
-        let request = UndeleteVolumeRequest { name: self.volume.name.clone(), display_name: name.to_owned() };
+        let request = UndeleteVolumeRequest {
+            name: self.volume.name.clone(),
+            display_name: name.to_owned(),
+            confirmation: values.confirmation(),
+        };
         let response = cx
             .call(|channel| async { TrashServiceClient::new(channel).undelete_volume(request).await })
             .await?;

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ashlar_client::confirm;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::units::{parse_count, parse_duration, parse_size};
@@ -187,9 +188,8 @@ impl PerfArgs {
 pub fn run(args: &PerfArgs, format: Format) -> Outcome {
     let cpus = args.cpus()?;
     let plan = args.plan(cpus.len())?;
-    if !args.yes && plan.groups.iter().any(|group| group.load.rw != Rw::Read) {
-        return Err(Failure::usage("starting the benchmark", "its writes would destroy existing data")
-            .hint("use --yes to confirm"));
+    if plan.groups.iter().any(|group| group.load.rw != Rw::Read) {
+        confirm::require("starting the benchmark", args.yes, "its writes would destroy existing data")?;
     }
     let data_cores = DataCores::start(cpus.clone())?;
     let result = measure(args, &data_cores, &plan, &cpus);

@@ -355,6 +355,7 @@ mod tests {
         let request = UpdateVolumeRequest {
             volume: Some(Volume { name: "volumes/db".to_owned(), spec, ..Volume::default() }),
             update_mask: Some(prost_types::FieldMask { paths: paths.clone() }),
+            ..Default::default()
         };
         let volume = json!({ "name": "volumes/db", "spec": { "labels": ["Env=test"] } });
         let expected = json!({ "volume": volume, "update_mask": { "paths": paths } });

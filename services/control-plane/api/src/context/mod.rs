@@ -50,6 +50,8 @@ pub struct Api {
     pub(crate) origin: RequestOrigin,
     /// The projects of the caller. Each management call gets an `Api` of its own; see `scoping`.
     pub(crate) scope: Scope,
+    /// If set, a command is proposed only if this accepts its consequences.
+    pub(crate) confirmation: Option<String>,
     /// The slots of a remote client's call. Work that continues after the call is canceled keeps them, with its `Api`.
     pub(crate) _permit: Option<Arc<Permit>>,
     pub(crate) transfers: TransferThread,
@@ -86,6 +88,7 @@ impl Api {
             sampler,
             origin,
             scope: Scope::Cluster,
+            confirmation: None,
             _permit: None,
             transfers,
             listeners: Arc::new(Mutex::new(listeners)),

@@ -14,12 +14,20 @@ use ashlar_io::Instant;
 use ashlar_proto::control::v1::{ListLayerChangesRequest, ListLayerChangesResponse};
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::Client;
+use ashlar_workflows::confirmation::review;
 use ashlar_workflows::scope::Scope;
 use tonic::Status;
 use uuid::Uuid;
 
 use super::Api;
 use crate::features::snapshots::layers::primary_client;
+
+impl Api {
+    /// Returns the context for a request that has a `confirmation` field.
+    pub(crate) fn with_confirmation(&self, confirmation: String) -> Self {
+        Self { confirmation: Some(confirmation), ..self.clone() }
+    }
+}
 
 impl Client for Api {
     fn scope(&self) -> &Scope {
@@ -37,6 +45,11 @@ impl Client for Api {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
+        if let Some(confirmation) = &self.confirmation
+            && let Err(rejection) = review(self, &command, confirmation).await?
+        {
+            return Ok(Err(rejection));
+        }
         self.plane.propose_for_project(self.scope.limit(), command).await
     }
 

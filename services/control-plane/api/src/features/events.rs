@@ -177,11 +177,13 @@ fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
         EventKind::Volume { volume, .. }
         | EventKind::Access { volume, .. }
         | EventKind::Snapshot { volume, .. }
+        | EventKind::BackupDeleted { volume, .. }
         | EventKind::Integrity { volume, .. }
         | EventKind::Primary { volume, .. }
         | EventKind::Replica { volume, .. } => Some(volume),
         EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.as_ref(),
         EventKind::Incident(_)
+        | EventKind::SeriesDeleted { .. }
         | EventKind::Device { .. }
         | EventKind::Host { .. }
         | EventKind::Node { .. }
@@ -267,6 +269,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             state::SnapshotEvent::Deleted => EventType::SnapshotDeleted,
             state::SnapshotEvent::Released => EventType::SnapshotReleased,
         },
+        EventKind::BackupDeleted { .. } | EventKind::SeriesDeleted { .. } => EventType::BackupDeleted,
         EventKind::Integrity { change, .. } => integrity_event_type(*change),
         EventKind::Primary { from, to, cause, .. } => {
             proto.node = to.clone().unwrap_or_default();

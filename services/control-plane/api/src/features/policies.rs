@@ -16,7 +16,7 @@ use ashlar_proto::v1::policy_service_server::PolicyService;
 use ashlar_workflows as workflows;
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::{check_adopted, resolve_in, resource_id};
-use ashlar_workflows::policies::policy_to_proto;
+use ashlar_workflows::policies::{ambiguous_name, policy_to_proto};
 use ashlar_workflows::scope::{Scope, relative_name};
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
@@ -171,14 +171,7 @@ fn select<'a>(
     match candidates[..] {
         [] => Err(not_found(name)),
         [policy] => Ok(policy),
-        _ => {
-            let options = candidates.iter().map(|policy| match &policy.target {
-                Some(target) => format!("--target {target}"),
-                None => "--snapshots".to_owned(),
-            });
-            let options = Vec::from_iter(options).join(" or ");
-            Err(Reason::InvalidField.status(format!("several policies are named {name}; specify {options}")))
-        }
+        _ => Err(ambiguous_name(name, &candidates)),
     }
 }
 
@@ -226,8 +219,10 @@ fn get(
 #[tonic::async_trait]
 impl PolicyService for Api {
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Reply<v1::SetPolicyResponse> {
-        let policy = request.into_inner().policy.unwrap_or_default();
-        let reference = workflows::policies::set_policy(self, policy).await?;
+        let v1::SetPolicyRequest { policy, update_mask, confirmation } = request.into_inner();
+        let mask = update_mask.as_ref().map(|mask| mask.paths.as_slice());
+        let api = self.with_confirmation(confirmation);
+        let reference = workflows::policies::set_policy(&api, policy.unwrap_or_default(), mask).await?;
         let state = self.plane.read(State::clone).await?;
         let v1::GetPolicyResponse { policy, volumes, .. } =
             get(&state, &self.scope, &reference, self.now_ms())?;
@@ -262,9 +257,9 @@ impl PolicyService for Api {
         &self,
         request: Request<v1::DeletePolicyRequest>,
     ) -> Reply<v1::DeletePolicyResponse> {
-        let v1::DeletePolicyRequest { name, target } = request.get_ref();
+        let v1::DeletePolicyRequest { name, target, confirmation } = request.into_inner();
         let state = self.plane.read(State::clone).await?;
-        let policy = resolve(&state, &self.scope, name, target.as_deref())?;
+        let policy = resolve(&state, &self.scope, &name, target.as_deref())?;
         if let Some(project) = self.scope.project()
             && let PolicyRef::Shared(name) = &policy
             && !name.contains('/')
@@ -274,7 +269,8 @@ impl PolicyService for Api {
                  it without selecting a project"
             )));
         }
-        workflows::policies::change_policies(self, PolicyCommand::Delete { policy }).await?;
+        let api = self.with_confirmation(confirmation);
+        workflows::policies::change_policies(&api, PolicyCommand::Delete { policy }).await?;
         Ok(Response::new(v1::DeletePolicyResponse {}))
     }
 }

@@ -83,9 +83,10 @@ impl TrashService for Api {
         &self,
         request: Request<v1::UndeleteVolumeRequest>,
     ) -> Reply<v1::UndeleteVolumeResponse> {
-        let v1::UndeleteVolumeRequest { name, display_name } = request.into_inner();
+        let v1::UndeleteVolumeRequest { name, display_name, confirmation } = request.into_inner();
+        let api = self.with_confirmation(confirmation);
         let Undeleted { volume, became_thin } =
-            workflows::trash::undelete_volume(self, resource_id("trash", &name)?, &display_name).await?;
+            workflows::trash::undelete_volume(&api, resource_id("trash", &name)?, &display_name).await?;
         let volume = Some(describe_volume(self, volume).await?);
         Ok(Response::new(v1::UndeleteVolumeResponse { volume, became_thin }))
     }
@@ -102,7 +103,7 @@ impl TrashService for Api {
         &self,
         request: Request<v1::UpdateTrashSettingsRequest>,
     ) -> Reply<v1::UpdateTrashSettingsResponse> {
-        let v1::UpdateTrashSettingsRequest { settings, update_mask } = request.into_inner();
+        let v1::UpdateTrashSettingsRequest { settings, update_mask, confirmation } = request.into_inner();
         let settings = settings.unwrap_or_default();
         let mut trash = None;
         for path in update_mask.unwrap_or_default().paths {
@@ -118,7 +119,8 @@ impl TrashService for Api {
             }
         }
         let update = ClusterUpdate { trash, ..ClusterUpdate::default() };
-        workflows::submit(self, Command::Cluster(ClusterCommand::Update { update })).await?;
+        let api = self.with_confirmation(confirmation);
+        workflows::submit(&api, Command::Cluster(ClusterCommand::Update { update })).await?;
         let settings = self.plane.read(|state| state.trash).await?;
         Ok(Response::new(v1::UpdateTrashSettingsResponse { settings: Some(settings_to_proto(settings)) }))
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::health::{ConditionKey, IncidentNotice};
 use crate::hosts::ANY_HOST;
-use crate::ids::{DeviceId, VolumeId};
+use crate::ids::{DeviceId, SeriesId, VolumeId};
 use crate::integrity::IntegrityEvent;
 use crate::nodes::SchedulingState;
 use crate::revision::StateRevision;
@@ -71,6 +71,23 @@ pub enum EventKind {
         snapshot: String,
         /// The type of change.
         change: SnapshotEvent,
+    },
+    /// A complete backup was deleted.
+    BackupDeleted {
+        /// The backup's volume, which may no longer exist.
+        volume: VolumeRef,
+        /// The backup name.
+        backup: String,
+        target: String,
+        /// The policy that no longer kept it, or `None` if it was deleted on request.
+        policy: Option<String>,
+    },
+    /// The backups that another cluster had made of a volume were deleted.
+    SeriesDeleted {
+        series: SeriesId,
+        /// The name of the volume in that cluster.
+        volume_name: String,
+        target: String,
     },
     /// A volume was scrubbed on request, or its lost blocks were accepted.
     Integrity {
@@ -456,6 +473,14 @@ impl fmt::Display for EventKind {
             Self::Snapshot { volume, snapshot, change } => {
                 write!(f, "snapshot {snapshot} of volume {} {change}", volume.name)
             }
+            Self::BackupDeleted { volume, backup, target, policy } => {
+                write!(f, "backup {backup} of volume {} was deleted from target {target}", volume.name)?;
+                policy.as_ref().map_or(Ok(()), |policy| write!(f, " by policy {policy}"))
+            }
+            Self::SeriesDeleted { series, volume_name, target } => write!(
+                f,
+                "all backups of the foreign series {series}, of volume {volume_name}, were deleted from target {target}"
+            ),
             Self::Integrity { volume, change } => change.describe(&volume.name, f),
             Self::Primary { volume, from, to, cause } => {
                 let name = &volume.name;

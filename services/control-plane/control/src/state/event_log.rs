@@ -32,6 +32,7 @@ impl EventKind {
             Self::Volume { volume, .. }
             | Self::Access { volume, .. }
             | Self::Snapshot { volume, .. }
+            | Self::BackupDeleted { volume, .. }
             | Self::Integrity { volume, .. }
             | Self::Primary { volume, .. }
             | Self::Replica { volume, .. } => &volume.name,
@@ -40,7 +41,7 @@ impl EventKind {
             }
             Self::Reconcile { volume, .. } | Self::Condition { volume, .. } => &volume.as_ref()?.name,
             Self::Host { host, .. } => host,
-            Self::Incident(_) => return None,
+            Self::Incident(_) | Self::SeriesDeleted { .. } => return None,
             Self::Cluster { .. } | Self::Device { .. } | Self::Node { .. } => {
                 return None;
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
+use ashlar_control::FeatureLevel;
 use ashlar_control::backups::{
     self, Authority, BACKUP_PREFIX, BackupCommand, DeletionCause, Restore, SeriesChange,
 };
@@ -191,7 +192,16 @@ pub async fn delete_series(client: &impl DataClient, name: &str) -> Result<(), S
         );
     }
     check_unused(&state, series.id)?;
-    repository.delete_series(&series).await.map_err(target_status(&target))
+    repository.delete_series(&series).await.map_err(target_status(&target))?;
+    if state.feature_level < FeatureLevel::V0_7 {
+        return Ok(());
+    }
+    let volume_name = series.renamed_to.unwrap_or(series.volume);
+    change_backups(
+        client,
+        BackupCommand::RecordSeriesDeletion { series: SeriesId(series.id), volume_name, target },
+    )
+    .await
 }
 
 /// Creates a volume that its primary will populate from a backup.

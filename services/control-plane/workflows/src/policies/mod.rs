@@ -3,18 +3,22 @@
 //! [`set_policy`] converts a policy from its API form and commits it. Nothing here runs a policy: the leader of the
 //! control plane does.
 
+mod edit;
+
 use std::collections::BTreeSet;
 
-use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::policies::{self, Policy, PolicyCommand, PolicyRef, PolicyScope, Retention, Timing};
 use ashlar_control::projects::{QualifiedName, is_project_name};
 use ashlar_control::state::State;
+use ashlar_control::{Command, FeatureLevel};
 use ashlar_proto::names::{check_label, check_snapshot_name};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use tonic::Status;
 
+use self::edit::Mask;
+pub use self::edit::ambiguous_name;
 use crate::backups::select_writable;
 use crate::client::Client;
 use crate::execution::submit;
@@ -32,7 +36,13 @@ fn invalid(text: impl ToString) -> Status {
     Reason::InvalidField.status(text.to_string())
 }
 
+/// Returns the scope of a default policy.
+fn default_scope(state: &State, yields: bool) -> PolicyScope {
+    if yields || state.feature_level < FeatureLevel::V0_7 { PolicyScope::Default } else { PolicyScope::All }
+}
+
 fn parse_scope(
+    state: &State,
     policy: &v1::Policy,
     resolve: impl Fn(&str) -> Result<String, Status>,
 ) -> Result<PolicyScope, Status> {
@@ -47,17 +57,21 @@ fn parse_scope(
             Ok(PolicyScope::Volumes(names))
         }
         (false, false, true, false) => Ok(PolicyScope::Labels(parse_labels(policy.labels.clone())?)),
-        (false, false, false, true) => Ok(PolicyScope::Default),
+        (false, false, false, true) => Ok(default_scope(state, policy.yields)),
         _ => Err(invalid("specify exactly one of owner_volume, volumes, labels and cluster_default")),
     }
 }
 
+/// Validates a request, whose `mask` names what changes in the policy that it finds, if any.
 fn parse_policy(
     state: &State,
     caller: &Scope,
+    volume: Option<VolumeId>,
     mut policy: v1::Policy,
+    mask: Option<Mask<'_>>,
     now_ms: u64,
 ) -> Result<Policy, Status> {
+    policy.yields = false;
     if policy.project.is_empty() && policy.owner_volume.is_empty() {
         policy.project = caller.project().unwrap_or_default().to_owned();
     }
@@ -67,7 +81,19 @@ fn parse_policy(
         caller.check_project(&policy.project)?;
         owner = Scope::Limited(policy.project.clone());
     }
-    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, &owner, name)?)))?;
+    let mut kept_scope = None;
+    if let Some(mask) = mask
+        && let Some(current) = mask.find_edited(state, volume, &policy)?
+    {
+        policy = mask.merge(current, policy);
+        // The volumes that it names need not exist any more.
+        kept_scope = (!mask.names_scope()).then(|| current.scope.clone());
+    }
+    let scope = match kept_scope {
+        Some(PolicyScope::Default) => default_scope(state, false),
+        Some(scope) => scope,
+        None => parse_scope(state, &policy, |name| Ok(state.volume_name(resolve_in(state, &owner, name)?)))?,
+    };
     let target = match policy.target.as_str() {
         "" => None,
         name => Some(select_writable(state, &owner, name)?),
@@ -86,8 +112,13 @@ fn resolve_owner(state: &State, caller: &Scope, policy: &v1::Policy) -> Result<O
 }
 
 /// Validates a policy that is recovered from `target`. The volumes that it names need not exist yet.
-pub(crate) fn parse_recovered(policy: v1::Policy, target: &str, now_ms: u64) -> Result<Policy, Status> {
-    let scope = parse_scope(&policy, |name| {
+pub(crate) fn parse_recovered(
+    state: &State,
+    policy: v1::Policy,
+    target: &str,
+    now_ms: u64,
+) -> Result<Policy, Status> {
+    let scope = parse_scope(state, &policy, |name| {
         let QualifiedName { project, name } = QualifiedName::parse(name);
         parse_name(project, name)
     })?;
@@ -99,6 +130,23 @@ pub(crate) fn parse_recovered(policy: v1::Policy, target: &str, now_ms: u64) -> 
     parse_settings(policy, scope, target, now_ms)
 }
 
+/// Puts single spaces between the fields, and spells the step `N/STEP` of Quartz and Kubernetes as a range. Programs
+/// disagree on where that range ends for weekdays, so it stays invalid there.
+fn normalize_cron(expression: &str) -> String {
+    let mut ends = [59, 23, 31, 12].into_iter();
+    let fields = expression.split_whitespace().map(|field| {
+        let end = ends.next();
+        let parts = field.split(',').map(|part| match (part.split_once('/'), end) {
+            (Some((start, step)), Some(end)) if start.parse::<u8>().is_ok() => {
+                format!("{start}-{end}/{step}")
+            }
+            _ => part.to_owned(),
+        });
+        Vec::from_iter(parts).join(",")
+    });
+    Vec::from_iter(fields).join(" ")
+}
+
 fn parse_settings(
     policy: v1::Policy,
     scope: PolicyScope,
@@ -108,8 +156,7 @@ fn parse_settings(
     check_snapshot_name(&policy.display_name).map_err(invalid)?;
     let timing = match (policy.interval_seconds, policy.cron.len()) {
         (seconds, 0) => Timing::Interval(seconds),
-        // Listings print the expression, so it keeps no line breaks.
-        (0, 1..=CRON_BYTES_MAX) => Timing::Cron(Vec::from_iter(policy.cron.split_whitespace()).join(" ")),
+        (0, 1..=CRON_BYTES_MAX) => Timing::Cron(normalize_cron(&policy.cron)),
         (0, _) => return Err(invalid(format!("cron: must have at most {CRON_BYTES_MAX} bytes"))),
         _ => return Err(invalid("specify only one of interval_seconds and cron")),
     };
@@ -122,7 +169,7 @@ fn parse_settings(
         return Err(invalid("project: must be the name of a project, and empty if owner_volume is set"));
     }
     let v1::Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
-    let parsed = Policy {
+    let mut parsed = Policy {
         name: policy.display_name,
         project,
         scope,
@@ -135,6 +182,9 @@ fn parse_settings(
         updated_ms: 0,
     };
     policies::check_timing(&parsed, now_ms).map_err(invalid)?;
+    if policy.keep.is_none() {
+        parsed.retention = policies::default_retention(&parsed, now_ms).map_err(invalid)?;
+    }
     Ok(parsed)
 }
 
@@ -160,8 +210,9 @@ pub fn policy_to_proto(policy: &Policy, owner_volume: &str) -> v1::Policy {
         PolicyScope::Own => owner_volume.clone_into(&mut converted.owner_volume),
         PolicyScope::Volumes(names) => converted.volumes.extend(names.iter().cloned()),
         PolicyScope::Labels(labels) => converted.labels.extend(labels.clone()),
-        PolicyScope::Default => converted.cluster_default = true,
+        PolicyScope::Default | PolicyScope::All => converted.cluster_default = true,
     }
+    converted.yields = policy.scope == PolicyScope::Default;
     converted
 }
 
@@ -173,18 +224,34 @@ pub async fn change_policies(client: &impl Client, change: PolicyCommand) -> Res
     submit(client, Command::Policy(Box::new(change))).await
 }
 
-/// Creates or replaces a policy.
+/// Creates a policy, or changes the fields in `mask`. Without a mask, all settings are replaced.
 ///
 /// # Errors
 /// Fails if a setting is invalid, or the target or a named volume does not exist.
-pub async fn set_policy(client: &impl Client, policy: v1::Policy) -> Result<PolicyRef, Status> {
+pub async fn set_policy(
+    client: &impl Client,
+    policy: v1::Policy,
+    mask: Option<&[String]>,
+) -> Result<PolicyRef, Status> {
+    let mask = mask.map(Mask::parse).transpose()?;
     let state = client.read().await?;
     let volume = resolve_owner(&state, client.scope(), &policy)?;
-    let policy = parse_policy(&state, client.scope(), policy, client.now_ms())?;
+    let policy = parse_policy(&state, client.scope(), volume, policy, mask, client.now_ms())?;
     let reference = match volume {
         Some(volume) => PolicyRef::own(volume, &policy),
         None => PolicyRef::Shared(policy.key()),
     };
     change_policies(client, PolicyCommand::Set { policy, volume }).await?;
     Ok(reference)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_from_a_number_runs_to_the_end_of_its_field() {
+        assert_eq!(normalize_cron("0\t0/6  * * * "), "0 0-23/6 * * *");
+        assert_eq!(normalize_cron("5/20,7 */2 1-9/3 2/6 1/2"), "5-59/20,7 */2 1-9/3 2-12/6 1/2");
+    }
 }

@@ -169,6 +169,7 @@ fn host_credential_is_bound_to_its_nqn_and_to_the_ids_of_its_volumes() {
     let rename = UpdateVolumeRequest {
         volume: Some(Volume { name: DB.to_owned(), display_name: "old".to_owned(), ..Volume::default() }),
         update_mask: Some(FieldMask { paths: vec!["display_name".to_owned()] }),
+        ..Default::default()
     };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).update_volume(rename).await)
         .expect("rename volume");

@@ -165,6 +165,7 @@ fn removal_is_canceled_through_another_node() {
     let request = UpdateVolumeRequest {
         volume,
         update_mask: Some(FieldMask { paths: vec!["spec.resync_limit".to_owned()] }),
+        ..Default::default()
     };
     api(&members[primary].dir, async |channel| {
         VolumeServiceClient::new(channel).update_volume(request).await

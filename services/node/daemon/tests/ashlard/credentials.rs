@@ -246,7 +246,13 @@ fn csi_controller_cannot_widen_access() {
                 ..Volume::default()
             };
             let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
-            volumes.update_volume(UpdateVolumeRequest { volume: Some(volume), update_mask }).await
+            volumes
+                .update_volume(UpdateVolumeRequest {
+                    volume: Some(volume),
+                    update_mask,
+                    ..Default::default()
+                })
+                .await
         };
         for path in ["size_bytes", "spec.replica_count", "spec.io_limits.iops"] {
             update(path).await.expect(path);

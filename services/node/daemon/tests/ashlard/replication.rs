@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_initiator::{Fua, IoQueue, Payload};
 use ashlar_nvme::ids::Lba;
+use ashlar_proto::confirmation::CONFIRM_ANY;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -83,7 +84,8 @@ pub(crate) fn volume_named(member: &Member, name: &str) -> Result<Volume, Status
 pub(crate) fn update(member: &Member, desired: Volume, field: &str) -> Result<Volume, Status> {
     let volume = Volume { name: "volumes/db".to_owned(), ..desired };
     let update_mask = Some(FieldMask { paths: vec![field.to_owned()] });
-    let request = UpdateVolumeRequest { volume: Some(volume), update_mask };
+    let request =
+        UpdateVolumeRequest { volume: Some(volume), update_mask, confirmation: CONFIRM_ANY.to_owned() };
     api(&member.dir, async |channel| {
         let response = VolumeServiceClient::new(channel).update_volume(request).await?;
         Ok(response.into_inner().volume.unwrap_or_default())

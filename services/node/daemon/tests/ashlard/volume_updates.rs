@@ -17,7 +17,7 @@ async fn set_label(channel: Channel, key: &str, value: &str) -> Result<(), Statu
     let spec = VolumeSpec { labels: [(key.to_owned(), value.to_owned())].into(), ..VolumeSpec::default() };
     let volume = Volume { name: "volumes/db".to_owned(), spec: Some(spec), ..Volume::default() };
     let mask = FieldMask { paths: vec![format!("spec.labels.{key}")] };
-    let request = UpdateVolumeRequest { volume: Some(volume), update_mask: Some(mask) };
+    let request = UpdateVolumeRequest { volume: Some(volume), update_mask: Some(mask), ..Default::default() };
     VolumeServiceClient::new(channel).update_volume(request).await.map(drop)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use ashlar_client::describe::policy;
 use ashlar_client::describe::volume::is_served;
 use ashlar_client::describe::{spec as describe_spec, volume as describe};
 use ashlar_client::display::{counted, describe_population, percent};
@@ -19,7 +20,7 @@ use crate::cluster::query::{self, Subject};
 use crate::cluster::{Query, Reading};
 use crate::context::Context;
 use crate::names::alias;
-use crate::view::{self, ButtonStyle, Page, Section, url};
+use crate::view::{self, ButtonStyle, Page, Section, Tone, url};
 
 pub(super) async fn page(cx: Context, Path(uid): Path<String>) -> Response {
     let reading = cx.read(query::Volume { uid }).await;
@@ -69,6 +70,9 @@ async fn sections(cx: &Context, volume: &Volume, reading: &Reading<Volume>) -> H
             div.stack {
                 @if !volume.conditions.is_empty() {
                     (view::card("Conditions", view::conditions(cx, &volume.conditions, freshness)))
+                }
+                @if let Some(gap) = policy::gap(volume) {
+                    (view::callout(Tone::Warning, html! { "This volume is " (gap) ". " (policy_button(cx, volume)) }))
                 }
                 (view::card("Data path", topology::render(volume, surroundings, freshness)))
                 (hosts::card(cx, volume, &host_sources, freshness))

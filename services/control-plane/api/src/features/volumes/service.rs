@@ -289,7 +289,7 @@ impl VolumeService for Api {
         let role = request.extensions().get().copied();
         let is_shared_console = login::is_from_shared_console(&request);
         let may_lower_replicas = login::require_recent(&request, "lower the replica count of a volume");
-        let UpdateVolumeRequest { volume, update_mask } = request.into_inner();
+        let UpdateVolumeRequest { volume, update_mask, confirmation } = request.into_inner();
         let volume = volume.unwrap_or_default();
         let mask = update_mask.unwrap_or_default();
         let is_routine = |path: &String| {
@@ -316,7 +316,8 @@ impl VolumeService for Api {
                 return Err(refusal);
             }
         }
-        let volume = update_fields(self, resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
+        let api = self.with_confirmation(confirmation);
+        let volume = update_fields(&api, resource_id("volumes", &volume.name)?, &volume, &mask.paths).await?;
         Ok(Response::new(UpdateVolumeResponse { volume: Some(volume) }))
     }
 

@@ -6,13 +6,14 @@ use std::time::Duration;
 use ashlar_agent::VolumeSelection;
 use ashlar_control::health::Observation;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::policies::{PolicyGap, PolicyUse};
 use ashlar_control::rebalance::Localities;
 use ashlar_control::state::State;
 use ashlar_control::volumes::{Primary, in_sync_replica_count};
 use ashlar_proto::control::v1::DescribeRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{Volume, VolumeHealth};
+use ashlar_proto::v1::{self, Volume, VolumeHealth};
 use futures_util::future::join_all;
 use tonic::Status;
 use uuid::Uuid;
@@ -110,6 +111,7 @@ async fn observe_volumes(api: &Api, mut observation: Observation, volumes: &mut 
     }
     let conditions = observation.volume_checker();
     let localities = Localities::new(observation.view());
+    let policies = PolicyUse::of(state);
     for volume in volumes.iter_mut().filter(|volume| is_in(state, volume)) {
         let id = id_of(&volume.uid);
         let conditions = conditions(id);
@@ -124,6 +126,11 @@ async fn observe_volumes(api: &Api, mut observation: Observation, volumes: &mut 
         let unavailable = observation.unavailable_pools(&conditions);
         explain_in_sync_replicas(state, volume, &unavailable);
         if let Some(record) = state.volumes.get(&id) {
+            volume.set_policy_gap(match policies.gap_of(record) {
+                None => v1::PolicyGap::Unspecified,
+                Some(PolicyGap::Everything) => v1::PolicyGap::NoPolicy,
+                Some(PolicyGap::Backups) => v1::PolicyGap::NoBackups,
+            });
             volume.in_sync_replica_count =
                 in_sync_replica_count(observation.view(), record, |pool| unavailable.contains_key(&pool));
         }

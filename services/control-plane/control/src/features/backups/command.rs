@@ -104,6 +104,8 @@ pub enum BackupCommand {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         must_be_idle: bool,
     },
+    /// Records an event for the deletion of a foreign series, of which the state knows nothing else.
+    RecordSeriesDeletion { series: SeriesId, volume_name: String, target: String },
 }
 
 impl BackupCommand {
@@ -122,6 +124,7 @@ impl BackupCommand {
             | Self::ReleaseSnapshot { .. }
             | Self::Adopt { .. }
             | Self::RestoreInPlace { .. }
+            | Self::RecordSeriesDeletion { .. }
             | Self::Promote { .. } => false,
         }
     }

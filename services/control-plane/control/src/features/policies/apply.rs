@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Assignment, OPT_OUT_LABEL, Policy, PolicyCommand, PolicyRef, PolicyScope, Timing};
+use super::queries::{has_label, has_opted_out};
+use super::{Assignment, Policy, PolicyCommand, PolicyRef, PolicyScope, Timing};
 use crate::backups;
 use crate::ids::VolumeId;
 use crate::projects::{self, QualifiedName};
@@ -171,8 +172,6 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
     if !volume.is_writable() || volume.is_trashed() {
         return Vec::new();
     }
-    let [key, value] = OPT_OUT_LABEL;
-    let has_opted_out = has_label(volume, key, value);
     let mut found = own;
     let mut defaults = Vec::<Arc<Policy>>::new();
     // Like a volume's, a project's policy takes the place of the cluster's with the same name and target.
@@ -182,9 +181,9 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
         let is_namesake = |other: &Arc<Policy>| other.is(&policy.name, policy.target.as_deref());
         let is_selected = match &policy.scope {
             PolicyScope::Volumes(names) => names.contains(&volume.name),
-            _ if has_opted_out => false,
+            _ if has_opted_out(volume) => false,
             PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(volume, key, value)),
-            PolicyScope::Default => {
+            PolicyScope::Default | PolicyScope::All => {
                 if !defaults.iter().any(is_namesake) {
                     defaults.push(Arc::clone(policy));
                 }
@@ -196,14 +195,15 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
             found.push(Arc::clone(policy));
         }
     }
-    defaults.retain(|policy| found.iter().all(|other| other.target != policy.target));
+    defaults.retain(|default| !found.iter().any(|other| displaces(other, default)));
     found.extend(defaults);
     found.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.target.cmp(&b.target)));
     found
 }
 
-fn has_label(volume: &Volume, key: &str, value: &str) -> bool {
-    volume.spec.labels.get(key).is_some_and(|own| own == value)
+/// Returns whether a policy that selects a volume keeps a default policy from covering it.
+fn displaces(policy: &Policy, default: &Policy) -> bool {
+    policy.target == default.target && (policy.name == default.name || default.scope == PolicyScope::Default)
 }
 
 fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {

@@ -3,7 +3,7 @@
 //! This depends on the zone database in the binary, so the state machine never calls it. Times are in milliseconds
 //! since the Unix epoch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use croner::{Cron, CronError};
@@ -11,13 +11,16 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
-use super::{Policy, Timing};
+use super::{Policy, Retention, Timing};
 use crate::ids::VolumeId;
 use crate::state::State;
 use crate::volumes::Volume;
 
 /// The time in which a run must complete, if the next one is later.
 const GRACE_MS_MAX: u64 = 24 * 3_600_000;
+
+/// The most runs of one day that a default retention keeps: those of a policy that runs every 15 minutes.
+const DEFAULT_NEWEST_MAX: u32 = 96;
 
 /// A policy has no times.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -151,6 +154,27 @@ pub fn check_timing(policy: &Policy, now_ms: u64) -> Result<(), CalendarError> {
     Calendar::new(now_ms).times(policy).map(drop)
 }
 
+/// Returns a retention that fits a policy's times: all runs of a day, and the last one of 14 days that have any.
+///
+/// # Errors
+/// Like [`check_timing`].
+pub fn default_retention(policy: &Policy, now_ms: u64) -> Result<Retention, CalendarError> {
+    let per_day = match &policy.timing {
+        Timing::Interval(seconds) => 86_400_u32.div_ceil((*seconds).max(1)).min(DEFAULT_NEWEST_MAX),
+        Timing::Cron(expression) => {
+            let cron = parse_cron(expression)?;
+            // Every day that matches has the same times, and no day is longer or shorter in UTC.
+            let mut time = timestamp(now_ms).to_zoned_datetime(TimeZone::UTC);
+            let later = std::iter::from_fn(|| {
+                time = cron.find_next_occurrence(&time, false).ok()?;
+                Some(time.time())
+            });
+            BTreeSet::from_iter(later.take(DEFAULT_NEWEST_MAX as usize)).len() as u32
+        }
+    };
+    Ok(Retention { last: if per_day > 1 { per_day } else { 0 }, daily: 14, ..Retention::default() })
+}
+
 pub(super) fn zone(name: &str) -> Result<TimeZone, CalendarError> {
     TimeZone::get(name)
         .ok()
@@ -174,17 +198,21 @@ pub(super) fn compact_utc(ms: u64) -> String {
     timestamp(ms).strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
-fn cron_times(expression: &str, zone_name: &str, now_ms: u64) -> Result<Times, CalendarError> {
+fn parse_cron(expression: &str) -> Result<Cron, CalendarError> {
     // A fixed time of day runs once when clocks are set back over it, and right after a gap that skips it.
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .fixed_time_rule(FixedTimeRule::NoWildcard)
         .build();
-    let cron = parser.parse(expression).map_err(|error| CalendarError::Syntax {
+    parser.parse(expression).map_err(|error| CalendarError::Syntax {
         expression: expression.to_owned(),
         cause: error.to_string(),
-    })?;
+    })
+}
+
+fn cron_times(expression: &str, zone_name: &str, now_ms: u64) -> Result<Times, CalendarError> {
+    let cron = parse_cron(expression)?;
     let now = timestamp(now_ms).to_zoned_datetime(zone(zone_name)?);
     let found = occurrences_around(&cron, &now).map_err(|_| CalendarError::NoMatch(expression.to_owned()))?;
     Ok(found.map(|time| u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)))
@@ -203,7 +231,6 @@ fn occurrences_around(cron: &Cron, now: &ZonedDateTime) -> Result<[ZonedDateTime
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::sync::Arc;
 
     use super::*;
@@ -211,6 +238,24 @@ mod tests {
     use crate::policies::Assignment;
 
     const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn default_retention_keeps_all_runs_of_a_day() {
+        let cron = |expression: &str| Timing::Cron(expression.to_owned());
+        for (timing, last) in [
+            (Timing::Interval(60), 96),
+            (Timing::Interval(4 * 3600), 6),
+            (Timing::Interval(86_400), 0),
+            (cron("0 */4 * * *"), 6),
+            (cron("0 9-17 * * MON-FRI"), 9),
+            (cron("30 2 * * *"), 0),
+            (cron("0 0 1 * *"), 0),
+        ] {
+            let policy = Policy { timing, ..minutely_policy("p", None) };
+            let expected = Retention { last, daily: 14, ..Retention::default() };
+            assert_eq!(default_retention(&policy, 400 * 24 * HOUR_MS), Ok(expected), "{:?}", policy.timing);
+        }
+    }
 
     fn at(text: &str) -> u64 {
         text.parse::<Timestamp>().expect("valid time").as_millisecond() as u64

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Policy;
+use super::{Policy, PolicyScope};
+use crate::FeatureLevel;
 use crate::ids::VolumeId;
 
 /// Identifies a policy.
@@ -41,6 +42,16 @@ pub enum PolicyCommand {
 }
 
 impl PolicyCommand {
+    /// See [`Command::feature_level`](crate::Command::feature_level).
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Set { policy, .. } | Self::Recover { policy, .. } if policy.scope == PolicyScope::All => {
+                FeatureLevel::V0_7
+            }
+            _ => FeatureLevel::OLDEST,
+        }
+    }
+
     /// See [`Command::is_idempotent`](crate::Command::is_idempotent).
     pub(crate) fn is_idempotent(&self) -> bool {
         !matches!(self, Self::Delete { .. })

@@ -12,10 +12,11 @@ pub(crate) use apply::{
     NAME_MAX, adopt, apply, delete_own, on_rename, owned_by, record_run, remove_for_target, resume,
     rewind_time, update_assignments,
 };
-pub use calendar::{Calendar, CalendarError, Runs, check_timing};
+pub use calendar::{Calendar, CalendarError, Runs, check_timing, default_retention};
 pub use command::{PolicyCommand, PolicyRef};
 pub(crate) use health::check_health;
 pub use health::policy_condition;
-pub use queries::protected_ms;
-pub(crate) use reconcile::Policies;
+pub use queries::{PolicyGap, PolicyUse, protected_ms};
+pub use reconcile::Expiring;
+pub(crate) use reconcile::{Policies, newly_expiring};
 pub use state::{Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Timing};

@@ -1,10 +1,58 @@
 //! The policies of a volume, and what keeps them from running (BACKUP B19).
 
-use super::{Assignment, Policy};
+use super::{Assignment, OPT_OUT_LABEL, Policy};
 use crate::backups::{self, Series, SeriesKey};
 use crate::ids::VolumeId;
 use crate::state::State;
 use crate::volumes::Volume;
+
+/// What other volumes get from policies, but one volume does not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PolicyGap {
+    /// No policy covers it.
+    Everything,
+    /// Its policies take only snapshots.
+    Backups,
+}
+
+/// Which kinds of policy a cluster has.
+#[derive(Debug, Clone, Copy)]
+pub struct PolicyUse {
+    has_policy: bool,
+    has_backup_policy: bool,
+}
+
+impl PolicyUse {
+    pub fn of(state: &State) -> Self {
+        let assignments = || state.volumes.values().flat_map(|volume| &volume.policies);
+        let all = || state.policies.values().chain(assignments().map(|assignment| &assignment.policy));
+        Self {
+            has_policy: all().next().is_some(),
+            has_backup_policy: all().any(|policy| policy.target.is_some()),
+        }
+    }
+
+    /// Returns what a volume lacks, unless policies cannot cover it, or it has opted out.
+    pub fn gap_of(self, volume: &Volume) -> Option<PolicyGap> {
+        if !volume.is_writable() || volume.is_trashed() || has_opted_out(volume) {
+            None
+        } else if volume.policies.is_empty() {
+            self.has_policy.then_some(PolicyGap::Everything)
+        } else {
+            let is_backed_up = volume.policies.iter().any(|assignment| assignment.policy.target.is_some());
+            (self.has_backup_policy && !is_backed_up).then_some(PolicyGap::Backups)
+        }
+    }
+}
+
+pub(super) fn has_label(volume: &Volume, key: &str, value: &str) -> bool {
+    volume.spec.labels.get(key).is_some_and(|own| own == value)
+}
+
+pub(super) fn has_opted_out(volume: &Volume) -> bool {
+    let [key, value] = OPT_OUT_LABEL;
+    has_label(volume, key, value)
+}
 
 /// Returns the series to which a backup policy adds the backups of a volume, once it has begun.
 pub(super) fn series_for<'a>(state: &'a State, volume: VolumeId, policy: &Policy) -> Option<&'a Series> {

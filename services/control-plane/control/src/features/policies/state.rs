@@ -50,8 +50,11 @@ pub enum PolicyScope {
     Volumes(BTreeSet<String>),
     /// The volumes that have all these labels.
     Labels(BTreeMap<String, String>),
-    /// The volumes that have no other kind of policy for the same target, or for snapshots.
+    /// The volumes that have no other kind of policy for the same target, or for snapshots. A default policy has this
+    /// scope if it was last set before [`FeatureLevel::V0_7`](crate::FeatureLevel::V0_7).
     Default,
+    /// All volumes.
+    All,
 }
 
 /// The times at which a policy runs.

@@ -219,7 +219,7 @@ pub async fn apply_recovery(
     let key = SeriesKey { volume, target: target.to_owned() };
     let mut commands = Vec::new();
     for policy in &entry.policies {
-        commands.push(entry::policy_command(policy, &key, client.now_ms())?);
+        commands.push(entry::policy_command(state, policy, &key, client.now_ms())?);
     }
     let application = Application { state, entry, key, series, repository };
     match entry.action() {

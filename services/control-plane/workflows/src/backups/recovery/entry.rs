@@ -96,8 +96,13 @@ fn parse_grants(grants: &[RecoveredGrant]) -> Result<BTreeMap<String, SavedGrant
     Ok(parsed)
 }
 
-pub(super) fn policy_command(policy: &v1::Policy, key: &SeriesKey, now_ms: u64) -> Result<Command, Status> {
-    let policy = parse_recovered(policy.clone(), &key.target, now_ms)?;
+pub(super) fn policy_command(
+    state: &State,
+    policy: &v1::Policy,
+    key: &SeriesKey,
+    now_ms: u64,
+) -> Result<Command, Status> {
+    let policy = parse_recovered(state, policy.clone(), &key.target, now_ms)?;
     Ok(Command::Policy(Box::new(PolicyCommand::Recover { volume: key.volume, policy })))
 }
 

@@ -386,7 +386,7 @@ impl<C: DataClient> Planner<'_, C> {
                 continue;
             }
             let shown = policy_to_proto(&policy, name);
-            let applied = entry::policy_command(&shown, &key, self.client.now_ms())
+            let applied = entry::policy_command(self.state, &shown, &key, self.client.now_ms())
                 .and_then(|command| simulate_command(self.client, &mut self.planned, command));
             if let Err(status) = applied {
                 self.notes

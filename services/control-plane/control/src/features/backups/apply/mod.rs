@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 
 use self::series::{BackupRequest, find_target, remove_target, set_target, start, update_series};
 use super::BackupCommand;
-use crate::state::{Rejection, State};
+use crate::state::{EventKind, Rejection, State};
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(crate) fn apply(state: &mut State, change: &BackupCommand) -> Result<(), Rejection> {
@@ -47,5 +47,10 @@ pub(crate) fn apply(state: &mut State, change: &BackupCommand) -> Result<(), Rej
         BackupCommand::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
         BackupCommand::DismissStopped { volume } => notes::dismiss(state, *volume),
         BackupCommand::Promote { volume, must_be_idle } => population::promote(state, *volume, *must_be_idle),
+        BackupCommand::RecordSeriesDeletion { series, volume_name, target } => {
+            let [volume_name, target] = [volume_name, target].map(String::clone);
+            state.record_event(EventKind::SeriesDeleted { series: *series, volume_name, target });
+            Ok(())
+        }
     }
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::{damage, recovery};
+use crate::FeatureLevel;
 use crate::backups::{
     BACKUP_PREFIX, BackupTarget, DeletionCause, Parent, PendingBackup, RunLink, Series, SeriesChange,
     SeriesJob, SeriesKey, Upload, VolumeBackup, protection, queries,
 };
 use crate::ids::{SeriesId, VolumeId};
 use crate::snapshots::{self, SnapshotRef};
-use crate::state::{Rejection, State, invalid};
+use crate::state::{EventKind, Rejection, State, VolumeRef, invalid};
 use crate::{encryption, policies};
 
 /// Maximum number of targets in a cluster.
@@ -340,7 +341,15 @@ fn change_series(
                 || remove_pending(series, *number).is_some();
             if !is_deleted {
                 let removed = state.backups.complete.remove(&(series.id, *number));
-                removed.ok_or_else(|| backup_not_found(*number))?;
+                let removed = removed.ok_or_else(|| backup_not_found(*number))?;
+                if state.feature_level >= FeatureLevel::V0_7 {
+                    state.record_event(EventKind::BackupDeleted {
+                        volume: VolumeRef { id: key.volume, name: series.display_name().to_owned() },
+                        backup: removed.name,
+                        target: key.target.clone(),
+                        policy: if *cause == DeletionCause::Expired { removed.policy } else { None },
+                    });
+                }
             }
             series.garbage_revision.advance();
         }

@@ -58,9 +58,18 @@ fn identity<'a>(policy: &'a Policy, volume: &'a Volume, value: &'a str) -> [&'a 
 
 /// Returns the groups of all policies. Volumes that are incomplete or standbys are not members.
 pub(super) fn all(state: &State) -> Vec<Group<'_>> {
+    all_without(state, |volume| volume.contents.awaits_population())
+}
+
+/// Returns the groups as they will be once all volumes are complete.
+pub(super) fn eventual(state: &State) -> Vec<Group<'_>> {
+    all_without(state, |_| false)
+}
+
+fn all_without(state: &State, is_incomplete: fn(&Volume) -> bool) -> Vec<Group<'_>> {
     let mut groups = Vec::<Group<'_>>::new();
     let mut positions = BTreeMap::new();
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.contents.awaits_population()) {
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !is_incomplete(volume)) {
         for assignment in &volume.policies {
             let policy = assignment.policy.as_ref();
             let member = Member { id, volume, last_ms: assignment.last_ms };
@@ -74,7 +83,7 @@ pub(super) fn all(state: &State) -> Vec<Group<'_>> {
             }
         }
     }
-    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.contents.awaits_population()) {
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| is_incomplete(volume)) {
         for assignment in &volume.policies {
             let policy = assignment.policy.as_ref();
             if let Some(value) = policy.group_of(&volume.spec.labels)

@@ -6,6 +6,7 @@
 
 mod group_backups;
 mod groups;
+mod preview;
 mod retention;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use self::groups::{Group, GroupKey, Member};
+pub use self::preview::Expiring;
+pub(crate) use self::preview::newly_expiring;
 use self::retention::Expiry;
 use super::calendar::compact_utc;
 use super::{Calendar, Policy, PolicyScope, queries};

@@ -34,8 +34,10 @@ const VOLUMES_MAX: usize = 64;
 
 /// One member's part of a run.
 #[derive(Debug)]
-struct Item {
+pub(super) struct Item<'a> {
     run: SnapshotId,
+    pub(super) name: &'a str,
+    pub(super) created_ms: u64,
     /// The date in the policy's time zone.
     date: Date,
     group_size: u32,
@@ -105,7 +107,7 @@ impl Expiry {
 }
 
 /// Returns what a policy has made of a volume, oldest first. That is not the order of the dates if a clock was wrong.
-fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) -> Vec<Item> {
+fn items<'a>(state: &'a State, policy: &Policy, zone: &TimeZone, member: Member<'a>) -> Vec<Item<'a>> {
     let is_own = |maker: &Option<String>| maker.as_ref() == Some(&policy.name);
     if policy.target.is_none() {
         let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
@@ -116,6 +118,8 @@ fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) ->
         });
         return Vec::from_iter(own.map(|snapshot| Item {
             run: snapshot.id,
+            name: &snapshot.name,
+            created_ms: snapshot.created_ms,
             date: calendar::local_date(zone, snapshot.created_ms),
             group_size: snapshot.group_size,
             is_good: true,
@@ -126,6 +130,8 @@ fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) ->
     let own = state.backups.of(series.id).filter(|(_, backup)| is_own(&backup.policy));
     Vec::from_iter(own.map(|(number, backup)| Item {
         run: backup.snapshot.snapshot,
+        name: &backup.name,
+        created_ms: backup.created_ms,
         date: calendar::local_date(zone, backup.created_ms),
         group_size: backup.group_size,
         is_good: !series.damaged.contains(&number) || state.has_bug(Bug::RetainDamagedAsGood),
@@ -140,7 +146,7 @@ fn awaits_restore(state: &State, group: &Group<'_>) -> bool {
 }
 
 /// Returns the runs that the rules keep of `items`, which are ordered from the newest.
-fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone) -> Vec<SnapshotId> {
+fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item<'a>> + Clone) -> Vec<SnapshotId> {
     let all = items
         .clone()
         .take(retention.last as usize)
@@ -154,21 +160,21 @@ fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone)
 
 /// Returns the first item of each of the first `count` periods. `items` are ordered from the newest to the oldest.
 fn last_of_each<'a>(
-    items: impl Iterator<Item = &'a Item>,
+    items: impl Iterator<Item = &'a Item<'a>>,
     count: u32,
     period: fn(Date) -> [i16; 2],
-) -> impl Iterator<Item = &'a Item> {
+) -> impl Iterator<Item = &'a Item<'a>> {
     let mut previous = None;
     let lasts = items.filter(move |item| previous.replace(period(item.date)) != Some(period(item.date)));
     lasts.take(count as usize)
 }
 
 /// Returns the parts of each run that a group no longer keeps.
-fn expired(
-    state: &State,
-    group: &Group<'_>,
+pub(super) fn expired<'a>(
+    state: &'a State,
+    group: &Group<'a>,
     group_backups: &GroupBackups,
-) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item)>> {
+) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item<'a>)>> {
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     // Health reports a zone that this version does not know.
     let Ok(zone) = calendar::zone(&group.policy.time_zone) else { return runs };
@@ -177,7 +183,7 @@ fn expired(
     for item in lists.iter().flatten().filter(|item| item.is_good) {
         *good_counts.entry(item.run).or_default() += 1;
     }
-    let has_all_parts = |item: &Item| good_counts.get(&item.run) == Some(&item.group_size);
+    let has_all_parts = |item: &Item<'_>| good_counts.get(&item.run) == Some(&item.group_size);
     // The other parts of these runs may be with volumes that have left the group.
     let mut partial = BTreeMap::<SnapshotId, StoredRun>::new();
     if let Some(target) = &group.policy.target {
@@ -186,7 +192,7 @@ fn expired(
         }
     }
     let find_whole =
-        |item: &Item| partial.get(&item.run).copied().filter(|run| run.good_count >= item.group_size);
+        |item: &Item<'_>| partial.get(&item.run).copied().filter(|run| run.good_count >= item.group_size);
     let retention = group.policy.retention;
     let mut keep = BTreeSet::new();
     for list in &lists {
@@ -213,7 +219,7 @@ fn expired(
 }
 
 /// Returns the commands that delete a run, or `None` while a restore reads any part of it.
-fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Option<Vec<Command>> {
+fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item<'_>)]) -> Option<Vec<Command>> {
     let mut commands = Vec::new();
     for (volume, item) in parts {
         let Some(number) = item.number else {
@@ -272,6 +278,8 @@ mod tests {
         ];
         let items = Vec::from_iter((0..).zip(dates).map(|(run, date)| Item {
             run: SnapshotId(id(run)),
+            name: date,
+            created_ms: 0,
             date: date.parse().expect("valid date"),
             group_size: 1,
             is_good: true,

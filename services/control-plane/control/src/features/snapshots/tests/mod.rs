@@ -2,6 +2,7 @@
 
 mod backups;
 mod checker;
+mod consequences;
 mod model;
 mod placement;
 mod policies;

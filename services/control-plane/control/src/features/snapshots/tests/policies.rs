@@ -23,7 +23,7 @@ use crate::snapshots::queries::history;
 use crate::volumes::{Contents, SpecPatch, VolumePatch};
 use crate::{Command, Rejection, State};
 
-const TARGET: &str = "offsite";
+pub(super) const TARGET: &str = "offsite";
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn minutely(name: &str, target: Option<&str>, scope: PolicyScope) -> Policy {
@@ -39,7 +39,7 @@ fn key(volume: VolumeId) -> SeriesKey {
 }
 
 /// Returns a cluster of two nodes with a backup target, and volumes with one replica.
-fn cluster<const N: usize>() -> (Model, [VolumeId; N]) {
+pub(super) fn cluster<const N: usize>() -> (Model, [VolumeId; N]) {
     let mut model = Model::thin(&[100, 100]);
     model.state.bugs =
         std::env::var("ASHLAR_BUGS").map_or(Bugs::NONE, |text| text.parse().expect("known bugs"));
@@ -114,7 +114,7 @@ impl Model {
     }
 
     /// Takes steps of 10 s, in which the backups of the `uploading` volumes complete.
-    fn run(&mut self, steps: u32, uploading: &[VolumeId]) {
+    pub(super) fn run(&mut self, steps: u32, uploading: &[VolumeId]) {
         for _ in 0..steps {
             self.step();
             for volume in uploading {
@@ -177,6 +177,27 @@ fn default_yields_to_other_policies_for_the_same_target_and_covers_future_volume
     model.change_backups(remove(true)).expect("remove target");
     assert_eq!(Vec::from_iter(model.state.policies.keys()), ["named"]);
     assert!(model.policies_of(gold).is_empty() && model.policies_of(plain).is_empty());
+}
+
+#[test]
+fn new_default_runs_beside_other_policies_and_each_keeps_its_own_backups() {
+    let (mut model, [volume, other]) = cluster();
+    let retention = Retention { last: 3, ..Retention::default() };
+    model.set_policy(Policy { retention, ..minutely("all", Some(TARGET), PolicyScope::All) });
+    model.set_policy(minutely("old", Some(TARGET), PolicyScope::Default));
+    model.set_own_policy(volume, "mine", Some(TARGET));
+    assert_eq!(model.policies_of(volume), ["all".to_owned(), format!("{volume}@mine")]);
+    assert_eq!(model.policies_of(other), ["all", "old"]);
+    model.run(6 * 5 + 5, &[volume, other]);
+    let series = model.state.backups.series[&key(volume)].id;
+    let mut makers =
+        Vec::from_iter(model.state.backups.of(series).filter_map(|(_, it)| it.policy.as_deref()));
+    makers.sort_unstable();
+    assert_eq!(makers, ["all", "all", "all", "mine"]);
+    let events = Vec::from_iter(model.state.events.values().map(|event| event.kind.to_string()));
+    assert!(events.iter().any(|text| text.ends_with("was deleted from target offsite by policy mine")));
+    model.set_own_policy(volume, "all", Some(TARGET));
+    assert_eq!(model.policies_of(volume), [format!("{volume}@all"), format!("{volume}@mine")]);
 }
 
 #[test]
