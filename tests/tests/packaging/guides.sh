@@ -244,9 +244,10 @@ backups() {
 policies() {
     guide=$guides/policies.md
     follow 'Back up every volume'
+    follow 'Change a policy'
     printed 'daily at 02:30 \(Europe/Berlin\)'
     follow 'Protect one volume'
-    printed 'db@nightly'
+    printed 'db@noon'
     follow 'Select volumes'
     follow 'Snapshot volumes together'
     printed 'covers 2 volumes'
@@ -273,7 +274,7 @@ disks() {
     expect node1 'ashlar device list | grep node2' nvme4n1
     [[ $output != *nvme[123]n1* ]] || fail "node2 still has an old disk"
     follow 'Scrub a volume'
-    run node1 'ashlar device replace node2:/dev/nvme4n1 /dev/nvme1n1 --force && ashlar volume set db --replicas 2'
+    run node1 'ashlar device replace node2:/dev/nvme4n1 /dev/nvme1n1 --force && ashlar volume set db --replicas 2 --yes'
 }
 
 nodes() {
@@ -290,7 +291,7 @@ nodes() {
     expect node1 'ashlar replica list db' node4
     follow 'Remove a node'
     run node1 '! ashlar node list | grep node4'
-    run node1 'ashlar volume set db --replicas 2'
+    run node1 'ashlar volume set db --replicas 2 --yes'
     follow 'Speed up or slow down a rebuild'
     on_servers 'systemctl stop ashlard'
     on_servers 'systemctl start ashlard'
@@ -404,7 +405,7 @@ recover_the_quorum() {
     run node4 'systemctl stop ashlard'
     follow 'Recover a lost quorum' 's/node3/node4/'
     join_anew node2
-    run node1 'ashlar device add node2:/dev/nvme1n1 --force && ashlar volume set db --replicas 2'
+    run node1 'ashlar device add node2:/dev/nvme1n1 --force && ashlar volume set db --replicas 2 --yes'
 }
 
 recover_from_backups() {
