@@ -85,9 +85,10 @@ fn end_of_a_protection_is_confirmed_and_shown() {
     run(&cluster, "policy delete nightly");
 
     run(&cluster, "backup create db@last --target nas");
-    run(&cluster, "backup restore db@last restored --replicas 1");
-    run(&cluster, "volume rename db db-old");
-    assert!(run(&cluster, "volume rename restored db").contains("warning: it is not covered by any policy"));
+    run(&cluster, "backup restore db@last restored --replicas 1 --label policies=none");
+    assert!(run(&cluster, "volume rename db db-old").contains("it has db-old@monthly, db-old@nightly"));
+    assert!(run(&cluster, "volume rename restored db").contains("warning: no policy covers it"));
+    run(&cluster, "volume set db --remove-label policies");
     assert!(run(&cluster, "status").contains("1 not covered by any policy (db)"));
     run(&cluster, "policy set db@hourly --snapshots --every 1h");
     assert!(run(&cluster, "volume show db").contains("db: not backed up by any policy"));

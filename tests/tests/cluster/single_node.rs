@@ -71,7 +71,7 @@ fn degraded_mirror_grows_and_is_resynced_when_its_device_returns() {
         events.contains("DEVICE_FAILED") && events.contains("REPLICA_OUT_OF_SYNC")
     });
     cluster.expect_failure(&["volume", "resize", "db", "42g"], 5);
-    cluster.run(&["volume", "resize", "db", "33g"]);
+    cluster.run(&["volume", "resize", "db", "33g", "--yes"]);
     wait_until("hosts see the new size", || {
         let mut read =
             cluster.command(&["io", "read", "--volume", "db", "--offset", "32g", "--length", "4k"]);

@@ -5,13 +5,14 @@ use ashlar_client::describe;
 use ashlar_client::describe::policy::full_name;
 use ashlar_client::display::{age, counted, format_interval, format_time, parse_interval};
 use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::requested_retention;
 use ashlar_client::units::daily_cron;
 use ashlar_proto::v1::policy_service_client::PolicyServiceClient;
 use ashlar_proto::v1::{
     DeletePolicyRequest, GetPolicyRequest, GetPolicyResponse, ListPoliciesRequest, ListPoliciesResponse,
-    Policy, PolicyVolume, SetPolicyRequest,
+    Policy, PolicyVolume, SetPolicyRequest, Volume,
 };
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
@@ -120,7 +121,7 @@ pub(crate) struct SetArgs {
 #[derive(Debug, Clone, Args)]
 #[group(multiple = false)]
 struct ScopeArgs {
-    /// Cover the volume that has this name, now or later. Repeatable
+    /// Cover this volume, also after a rename. Repeatable
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<String>,
     /// Cover the volumes that have this label, now or later. If repeated, they must have all
@@ -164,7 +165,7 @@ struct TimingArgs {
 
 #[derive(Debug, Clone, Args)]
 struct RetentionArgs {
-    /// Keep this many of the newest. Without any --keep option, a new policy keeps a day's runs and 14 daily ones
+    /// Keep this many of the newest. Without any --keep option, a new policy keeps a day's runs, up to 96, and 14 daily
     #[arg(long, value_name = "COUNT")]
     keep: Option<u32>,
     /// Keep the last one of this many days
@@ -210,12 +211,16 @@ pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
     }
 }
 
+/// Lists the policies that cover `volume`, or all if that is empty.
+fn fetch_policies(node: &ApiArgs, volume: &str) -> Outcome<ListPoliciesResponse> {
+    let request = ListPoliciesRequest { volume: volume.to_owned(), allow_stale: false };
+    node.call("listing policies", async |channel| {
+        Ok(PolicyServiceClient::new(channel).list_policies(request).await?.into_inner())
+    })
+}
+
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
-    let request = ListPoliciesRequest { volume: args.volume.clone().unwrap_or_default(), allow_stale: false };
-    let all = args.node.call("listing policies", async |channel| {
-        PolicyServiceClient::new(channel).list_policies(request).await
-    })?;
-    format.render(all.get_ref(), render_list)
+    format.render(&fetch_policies(&args.node, args.volume.as_deref().unwrap_or_default())?, render_list)
 }
 
 /// Returns a policy that has only its name, what it belongs to, and the volumes that it selects.
@@ -308,6 +313,31 @@ fn set(args: &SetArgs) -> Outcome {
         summary += &format!("\nsee `ashlar policy show {name}` for all {} warnings", problems.len());
     }
     output::print_updated(&policy, &summary)
+}
+
+/// Returns lines that say which policies cover a volume under its new name, if there are any policies. People swap the
+/// names of a volume and its restored copy, and expect the policies to stay with the name.
+pub(crate) fn describe_coverage(node: &ApiArgs, volume: &Volume) -> String {
+    // The change has succeeded, so a failure to list the policies is not an error.
+    let fetch = |volume: &str| fetch_policies(node, volume).map(|all| all.policies).unwrap_or_default();
+    let covering = fetch(&volume.uid);
+    if covering.is_empty() && (volume.read_only || fetch("").is_empty()) {
+        return String::new();
+    }
+    let mut text = String::new();
+    if !covering.is_empty() {
+        let names = Vec::from_iter(covering.iter().map(full_name)).join(", ");
+        text += &format!("\npolicies follow a volume, not its name; it has {names}");
+    }
+    if covering.is_empty() && volume.spec().labels.get("policies").is_some_and(|value| value == "none") {
+        let name = argument(volume);
+        text += &format!(
+            "\nwarning: no policy covers it; set one, or run `ashlar volume set {name} --remove-label policies`"
+        );
+    } else if let Some(gap) = describe::policy::gap(volume) {
+        text += &format!("\nwarning: it is {gap}; see `ashlar policy list`");
+    }
+    text
 }
 
 fn problem(volume: &PolicyVolume) -> Option<String> {

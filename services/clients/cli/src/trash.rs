@@ -210,6 +210,7 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
     let volume = volume.unwrap_or_default();
     let hosts = allowed_hosts(&volume);
     let mut summary = format!("volume {} undeleted; allowed hosts: {hosts}", argument(&volume));
+    summary += &crate::policy::describe_coverage(&args.node, &volume);
     if became_thin {
         summary += &format!("\nwarning: {}", describe::volume::lost_reservation(&argument(&volume)));
     }

@@ -46,7 +46,10 @@ pub fn signature_offsets(path: &Path) -> io::Result<Vec<u64>> {
 /// Lists the signatures that libblkid knows. It runs in `wipefs`, so that a crash on a strange disk stops no volume.
 fn signatures(path: &Path) -> io::Result<Vec<Signature>> {
     let options = ["--no-act", "--noheadings", "--output", "OFFSET,TYPE", "--"];
-    let output = Command::new(wipefs()?).args(options).arg(path).output()?;
+    let program = wipefs()?;
+    let output = Command::new(&program).args(options).arg(path).output();
+    let output =
+        output.map_err(|error| io::Error::other(format!("failed to run {}: {error}", program.display())))?;
     if !output.status.success() {
         return Err(io::Error::other(format!(
             "wipefs failed: {}",

@@ -89,8 +89,9 @@ async fn existing_data(action: &str, path: &Path, disk: &AnyDisk, force: bool) -
     if force {
         return Ok(ExistingData::Overwrite { signatures: signature_offsets(path).map_err(unreadable)? });
     }
-    // Formatting refuses an Ashlar device, and names it.
-    if signature::find(&ReactorWorld, disk).await.is_ok_and(|found| found.is_empty())
+    // Formatting has a better message for a disk that is too small, or is an Ashlar device.
+    if Layout::plan_for(disk.geometry(), 1).is_ok()
+        && signature::find(&ReactorWorld, disk).await.is_ok_and(|found| found.is_empty())
         && let Some(data) = describe_data(path).map_err(unreadable)?
     {
         return Err(Failure::new(Exit::Conflict, action, format!("disk is not empty: found {data}"))

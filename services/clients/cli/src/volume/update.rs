@@ -184,12 +184,8 @@ pub(super) fn rename(RenameArgs { name, new_name, yes, node }: &RenameArgs) -> O
     if fields.contains(&"project") {
         warn_of_hosts_without_keys(node, &volume, &volume.host_nqns);
     }
-    let mut summary = format!("volume {name} renamed to {}", argument(&volume));
-    if let Some(gap) = describe::policy::gap(&volume) {
-        summary += &format!(
-            "\nwarning: it is {gap}, because policies follow a volume, not its name; see `ashlar policy list`"
-        );
-    }
+    let coverage = crate::policy::describe_coverage(node, &volume);
+    let summary = format!("volume {name} renamed to {}{coverage}", argument(&volume));
     output::print_updated(&volume, &summary)
 }
 

@@ -33,6 +33,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "backup_name",
             "class",
             "cluster_uid",
+            "confirmation",
             "cron",
             "display_name",
             "failure_domain",

@@ -90,11 +90,17 @@ impl Observation {
         let mut text = "The device is now declared lost, so until it returns, `ashlar volume recover` and \
                         `accept-lost-blocks` do not wait for it"
             .to_owned();
-        let mut conditions = trash::monitored_volumes(&self.state).flat_map(self.volume_checker());
-        let outage = conditions.find(|found| {
+        let conditions = trash::monitored_volumes(&self.state).flat_map(self.volume_checker());
+        let outages = Vec::from_iter(conditions.filter(|found| {
             found.kind == Kind::VolumeUnavailable && found.caused_by.contains(&Object::Device(device))
-        });
-        if let Some(Condition { object, remedy, .. }) = outage {
+        }));
+        if let [_, _, ..] = outages[..] {
+            text += &format!(
+                ". {} volumes are unavailable without it; see `ashlar cluster check` for all before you give up data",
+                outages.len()
+            );
+        }
+        if let Some(Condition { object, remedy, .. }) = outages.first() {
             text += &format!(
                 ". The next step is for {}, which is unavailable: {remedy}",
                 object.describe(&self.state)

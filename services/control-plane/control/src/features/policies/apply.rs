@@ -183,7 +183,8 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
             PolicyScope::Volumes(names) => names.contains(&volume.name),
             _ if has_opted_out(volume) => false,
             PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(volume, key, value)),
-            PolicyScope::Default | PolicyScope::All => {
+            PolicyScope::All => !defaults.iter().any(is_namesake),
+            PolicyScope::Default => {
                 if !defaults.iter().any(is_namesake) {
                     defaults.push(Arc::clone(policy));
                 }
@@ -201,9 +202,9 @@ fn covering(state: &State, volume: &Volume, own: Vec<Arc<Policy>>) -> Vec<Arc<Po
     found
 }
 
-/// Returns whether a policy that selects a volume keeps a default policy from covering it.
+/// Returns whether a policy that selects a volume keeps one with [`PolicyScope::Default`] from covering it.
 fn displaces(policy: &Policy, default: &Policy) -> bool {
-    policy.target == default.target && (policy.name == default.name || default.scope == PolicyScope::Default)
+    policy.target == default.target && (policy.name == default.name || policy.scope != PolicyScope::All)
 }
 
 fn assign_with(state: &mut State, id: VolumeId, own: Vec<Arc<Policy>>) {

@@ -154,6 +154,17 @@ pub fn check_timing(policy: &Policy, now_ms: u64) -> Result<(), CalendarError> {
     Calendar::new(now_ms).times(policy).map(drop)
 }
 
+/// Returns how many more runs `new` has than `old` until the third run of `old`, up to as many as `new` keeps.
+pub(super) fn additional_runs(old: &Policy, new: &Policy, now_ms: u64) -> usize {
+    let Ok([.., end_ms]) = Calendar::new(now_ms).times(old) else { return 0 };
+    let mut time_ms = now_ms;
+    let times = std::iter::from_fn(|| {
+        time_ms = Calendar::new(time_ms).next_ms(new).ok()?;
+        (time_ms <= end_ms).then_some(())
+    });
+    times.skip(3).take(new.retention.last.max(1) as usize).count()
+}
+
 /// Returns a retention that fits a policy's times: all runs of a day, and the last one of 14 days that have any.
 ///
 /// # Errors

@@ -1,5 +1,7 @@
 //! The policies of a volume, and what keeps them from running (BACKUP B19).
 
+use std::collections::BTreeMap;
+
 use super::{Assignment, OPT_OUT_LABEL, Policy};
 use crate::backups::{self, Series, SeriesKey};
 use crate::ids::VolumeId;
@@ -15,33 +17,38 @@ pub enum PolicyGap {
     Backups,
 }
 
-/// Which kinds of policy a cluster has.
-#[derive(Debug, Clone, Copy)]
-pub struct PolicyUse {
-    has_policy: bool,
-    has_backup_policy: bool,
+/// Which kinds of policy the cluster and each project have. One project learns nothing about those of another.
+#[derive(Debug, Clone)]
+pub struct PolicyUse<'a> {
+    /// Whether any policy makes backups, for each project that has one, and under `None` for the cluster.
+    makes_backups: BTreeMap<Option<&'a str>, bool>,
 }
 
-impl PolicyUse {
-    pub fn of(state: &State) -> Self {
-        let assignments = || state.volumes.values().flat_map(|volume| &volume.policies);
-        let all = || state.policies.values().chain(assignments().map(|assignment| &assignment.policy));
-        Self {
-            has_policy: all().next().is_some(),
-            has_backup_policy: all().any(|policy| policy.target.is_some()),
+impl<'a> PolicyUse<'a> {
+    pub fn of(state: &'a State) -> Self {
+        let shared = state.policies.values().map(|policy| (policy.project.as_deref(), policy));
+        let assigned = state.volumes.values().flat_map(|volume| {
+            volume.policies.iter().map(|assignment| (Some(volume.project()), &assignment.policy))
+        });
+        let mut makes_backups = BTreeMap::<_, bool>::new();
+        for (project, policy) in shared.chain(assigned) {
+            *makes_backups.entry(project).or_default() |= policy.target.is_some();
         }
+        Self { makes_backups }
     }
 
     /// Returns what a volume lacks, unless policies cannot cover it, or it has opted out.
-    pub fn gap_of(self, volume: &Volume) -> Option<PolicyGap> {
+    pub fn gap_of(&self, volume: &Volume) -> Option<PolicyGap> {
         if !volume.is_writable() || volume.is_trashed() || has_opted_out(volume) {
-            None
-        } else if volume.policies.is_empty() {
-            self.has_policy.then_some(PolicyGap::Everything)
-        } else {
-            let is_backed_up = volume.policies.iter().any(|assignment| assignment.policy.target.is_some());
-            (self.has_backup_policy && !is_backed_up).then_some(PolicyGap::Backups)
+            return None;
         }
+        let owners = [None, Some(volume.project())];
+        let others_have_backups = owners.iter().filter_map(|owner| self.makes_backups.get(owner)).max()?;
+        if volume.policies.is_empty() {
+            return Some(PolicyGap::Everything);
+        }
+        let is_backed_up = volume.policies.iter().any(|assignment| assignment.policy.target.is_some());
+        (*others_have_backups && !is_backed_up).then_some(PolicyGap::Backups)
     }
 }
 

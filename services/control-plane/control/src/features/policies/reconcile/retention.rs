@@ -16,6 +16,7 @@ use ashlar_io::Bug;
 use imbl::ordmap::DiffItem;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
+use uuid::Uuid;
 
 use super::group_backups::{GroupBackups, StoredRun};
 use super::groups::{Group, GroupKey, Member};
@@ -36,6 +37,7 @@ const VOLUMES_MAX: usize = 64;
 #[derive(Debug)]
 pub(super) struct Item<'a> {
     run: SnapshotId,
+    /// Empty for a run that is only assumed.
     pub(super) name: &'a str,
     pub(super) created_ms: u64,
     /// The date in the policy's time zone.
@@ -92,7 +94,7 @@ impl Expiry {
                 self.unfinished.insert(key);
                 continue;
             }
-            let runs = expired(state, group, &self.group_backups);
+            let runs = expired(state, group, &self.group_backups, 0);
             if !runs.is_empty() {
                 self.unfinished.insert(key);
             }
@@ -169,16 +171,27 @@ fn last_of_each<'a>(
     lasts.take(count as usize)
 }
 
-/// Returns the parts of each run that a group no longer keeps.
+/// Returns the parts of each run that a group no longer keeps, once it has made `further_runs` more just now.
 pub(super) fn expired<'a>(
     state: &'a State,
     group: &Group<'a>,
     group_backups: &GroupBackups,
+    further_runs: usize,
 ) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item<'a>)>> {
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     // Health reports a zone that this version does not know.
     let Ok(zone) = calendar::zone(&group.policy.time_zone) else { return runs };
-    let lists = Vec::from_iter(group.members.iter().map(|member| items(state, group.policy, &zone, *member)));
+    let further = (0..further_runs).map(|number| Item {
+        run: SnapshotId(Uuid::from_u128(number as u128)),
+        name: "",
+        created_ms: state.now_ms,
+        date: calendar::local_date(&zone, state.now_ms),
+        group_size: group.members.len() as u32,
+        is_good: true,
+        number: None,
+    });
+    let lists = group.members.iter().map(|member| items(state, group.policy, &zone, *member));
+    let lists = Vec::from_iter(lists.map(|list| Vec::from_iter(list.into_iter().chain(further.clone()))));
     let mut good_counts = BTreeMap::<SnapshotId, u32>::new();
     for item in lists.iter().flatten().filter(|item| item.is_good) {
         *good_counts.entry(item.run).or_default() += 1;

@@ -11,12 +11,12 @@ use super::model::Model;
 use super::policies::{TARGET, cluster};
 use crate::backups::BACKUP_PREFIX;
 use crate::consequences::{self, Consequence};
-use crate::fixture::{id, minutely_policy};
+use crate::fixture::{id, minutely_policy, set_own_policy};
 use crate::ids::VolumeId;
 use crate::operator::Request;
 use crate::policies::{Policies, Policy, PolicyCommand, PolicyRef, PolicyScope, Retention, Timing};
 use crate::volumes::{Contents, SpecPatch, VolumePatch};
-use crate::{Command, State};
+use crate::{Command, Entry, State};
 
 /// The interval of all policies. No run is due between two rounds of changes.
 const PERIOD_S: u32 = 8 * 3600;
@@ -164,6 +164,34 @@ fn run_seed(seed: u64) -> usize {
         deleted_count += deleted.len();
     }
     deleted_count
+}
+
+#[test]
+fn runs_that_new_times_add_count_as_deletions() {
+    let (mut model, [volume]) = cluster();
+    let at = |timing| Policy {
+        timing,
+        retention: Retention { last: 3, ..Retention::default() },
+        ..minutely_policy("p", Some(TARGET))
+    };
+    let daily = |hour: u32| Timing::Cron(format!("0 {hour} * * *"));
+    model.apply(set_own_policy(volume, at(daily(2)))).expect("set policy");
+    for day in 0..3 {
+        model.elapsed = Duration::from_hours(day * 24 + 2);
+        model.run(4, &[volume]);
+    }
+    model.elapsed += Duration::from_hours(10);
+    model.run(1, &[]);
+    let unchanged = model.state.clone();
+    for (timing, count) in
+        [(daily(1), 0), (Timing::Interval(7 * 86_400), 0), (daily(4), 1), (Timing::Interval(60), 3)]
+    {
+        let mut after = unchanged.clone();
+        let command = set_own_policy(volume, at(timing.clone()));
+        let entry = Entry { now_ms: model.elapsed.as_secs() * 1000, request: None, command };
+        crate::apply(&mut after, &entry).expect("set policy");
+        assert_eq!(check_preview(&unchanged, &after).len(), count, "{timing:?}");
+    }
 }
 
 #[test]

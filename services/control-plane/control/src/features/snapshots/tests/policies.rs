@@ -201,6 +201,22 @@ fn new_default_runs_beside_other_policies_and_each_keeps_its_own_backups() {
 }
 
 #[test]
+fn default_of_a_project_replaces_any_namesake_of_the_cluster() {
+    for (of_cluster, of_project) in [
+        (PolicyScope::Labels(BTreeMap::new()), PolicyScope::All),
+        (PolicyScope::All, PolicyScope::Default),
+        (PolicyScope::Default, PolicyScope::All),
+    ] {
+        let (mut model, [volume]) = cluster();
+        model.create_project("shop");
+        model.rename(volume, "shop/db");
+        model.set_policy(minutely("p", None, of_cluster));
+        model.set_policy(Policy { project: Some("shop".to_owned()), ..minutely("p", None, of_project) });
+        assert_eq!(model.policies_of(volume), ["shop/p"]);
+    }
+}
+
+#[test]
 fn backups_outlive_their_policy_and_missed_runs_expire_nothing() {
     let (mut model, [volume]) = cluster();
     let nightly = Policy {
