@@ -84,16 +84,21 @@ fn allocate(file: &fs::File, bytes: u64) -> io::Result<()> {
 }
 
 /// Checks that a disk is blank, unless `force` is set. Its core has nothing else to do, and may block.
-async fn existing_data(action: &str, path: &Path, disk: &AnyDisk, force: bool) -> Outcome<ExistingData> {
+async fn existing_data(
+    action: &str,
+    path: &Path,
+    disk: &AnyDisk,
+    lanes: u32,
+    force: bool,
+) -> Outcome<ExistingData> {
     let unreadable = |error| Failure::file(action, &error);
     if force {
         return Ok(ExistingData::Overwrite { signatures: signature_offsets(path).map_err(unreadable)? });
     }
     // Formatting has a better message for a disk that is too small, or is an Ashlar device.
-    if Layout::plan_for(disk.geometry(), 1).is_ok()
-        && signature::find(&ReactorWorld, disk).await.is_ok_and(|found| found.is_empty())
-        && let Some(data) = describe_data(path).map_err(unreadable)?
-    {
+    let is_refused = Layout::plan_for(disk.geometry(), lanes).is_err()
+        || signature::find(&ReactorWorld, disk).await.is_ok_and(|found| !found.is_empty());
+    if !is_refused && let Some(data) = describe_data(path).map_err(unreadable)? {
         return Err(Failure::new(Exit::Conflict, action, format!("disk is not empty: found {data}"))
             .hint("use --force to overwrite it"));
     }
@@ -115,14 +120,18 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
     let force = args.force;
     let is_new = args.create.is_some();
     let superblock = with_disk(&args.path, "formatting", move |disk| async move {
-        let existing =
-            if is_new { ExistingData::Refuse } else { existing_data(&action, &path, &disk, force).await? };
+        let lanes = lanes.unwrap_or_else(|| Layout::default_lanes(disk.geometry()));
+        let existing = if is_new {
+            ExistingData::Refuse
+        } else {
+            existing_data(&action, &path, &disk, lanes, force).await?
+        };
         let options = FormatOptions {
             device: DeviceId(Uuid::new_v4()),
             // Assigned by the first node that uses the device.
             node: NodeId(Uuid::nil()),
             pool: PoolId(Uuid::nil()),
-            lanes: lanes.unwrap_or_else(|| Layout::default_lanes(disk.geometry())),
+            lanes,
             label,
             formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
             torn,
