@@ -66,6 +66,8 @@ struct Candidate {
     since: u64,
     /// Whether the write was acknowledged or read.
     certain: bool,
+    /// See [`Model::strand_unflushed_writes`].
+    is_stranded: bool,
 }
 
 /// An unacknowledged write of one block.
@@ -79,7 +81,7 @@ struct PendingWrite {
 
 impl PendingWrite {
     fn candidate(self, since: u64, certain: bool) -> Candidate {
-        Candidate { value: self.value, invoked: self.invoked, since, certain }
+        Candidate { value: self.value, invoked: self.invoked, since, certain, is_stranded: false }
     }
 }
 
@@ -94,7 +96,8 @@ struct Register {
 
 impl Default for Register {
     fn default() -> Self {
-        let zero = vec![Candidate { value: Value::Zero, invoked: 0, since: 0, certain: true }];
+        let zero =
+            vec![Candidate { value: Value::Zero, invoked: 0, since: 0, certain: true, is_stranded: false }];
         Self { current: zero.clone(), after_power_loss: zero, pending: BTreeMap::new() }
     }
 }
@@ -119,6 +122,7 @@ impl Register {
         let certain = self.after_power_loss.len() == 1;
         for candidate in &mut self.after_power_loss {
             candidate.certain = certain;
+            candidate.is_stranded = false;
             candidate.since = now;
         }
         self.current.clone_from(&self.after_power_loss);
@@ -272,10 +276,20 @@ impl Model {
     pub fn flushed(&mut self, id: FlushId) {
         for register in self.blocks.values_mut() {
             let candidates = &mut register.after_power_loss;
-            let durable = candidates.iter().filter(|candidate| candidate.certain && candidate.since < id.0);
+            let durable = candidates
+                .iter()
+                .filter(|candidate| candidate.certain && !candidate.is_stranded && candidate.since < id.0);
             // Discard values whose write finished before a now-durable write started.
             let cutoff = durable.map(|candidate| candidate.invoked).max().unwrap_or(0);
             candidates.retain(|candidate| candidate.since >= cutoff);
+        }
+    }
+
+    /// Records that the host was told that its unflushed writes may be lost, because they are in a cache that cannot be
+    /// flushed. They are still read, but no later flush promises to make them durable.
+    pub fn strand_unflushed_writes(&mut self) {
+        for candidate in self.blocks.values_mut().flat_map(|register| &mut register.after_power_loss) {
+            candidate.is_stranded = true;
         }
     }
 
@@ -460,6 +474,24 @@ mod tests {
     fn read(model: &mut Model, value: Value) -> Result<(), Violation> {
         let read = model.read([BLOCK]);
         model.check_read(read, &bytes(value))
+    }
+
+    #[test]
+    fn flush_covers_only_the_writes_after_a_stranded_one() {
+        for (newest, survivors) in [(2, &[1, 2][..]), (3, &[3][..])] {
+            let mut model = Model::new(Durability::Flushed);
+            for id in 1..=newest {
+                acknowledged(&mut model, id);
+                if id == 2 {
+                    model.strand_unflushed_writes();
+                }
+                let flush = model.flush();
+                model.flushed(flush);
+            }
+            assert_eq!(model.possible(BLOCK), [Value::Write(newest)]);
+            model.power_loss();
+            assert_eq!(model.possible(BLOCK), Vec::from_iter(survivors.iter().copied().map(Value::Write)));
+        }
     }
 
     #[test]

@@ -488,6 +488,9 @@ impl HostPath {
             if matches!(result, Err(IoError::WritesLost)) {
                 cluster.simulation.cover("flushes that report lost writes");
                 cluster.history(volume).flushes.forget();
+                if cluster.drives().iter().any(|drive| drive.device.refuses_flushes()) {
+                    cluster.history(volume).model.strand_unflushed_writes();
+                }
                 cluster.workload_host.borrow_mut().failures_received += 1;
             }
             result

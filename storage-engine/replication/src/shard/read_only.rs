@@ -49,7 +49,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns the error for an update, and finds out in the background whether its retry can succeed. A primary is not
     /// told when a shard moves to another device, or when a device is reopened.
     #[cold]
-    pub(super) fn refuse_as_read_only(self: &Rc<Self>) -> ShardError {
+    fn refuse_as_read_only(self: &Rc<Self>) -> ShardError {
         if !self.is_querying_access.replace(true) {
             self.world.spawn(Rc::clone(self).query_access());
         }
@@ -58,10 +58,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     async fn query_access(self: Rc<Self>) {
         for member in self.members.in_sync().iter().filter(|member| member.is_read_only.get()) {
-            let report = self.report(member, &self.watch_lock()).await;
-            // After an error, the next update fails too, which has the replica replaced or the volume reopened.
-            member.is_read_only.set(report.is_ok_and(|report| report.is_read_only));
+            self.is_still_read_only(member).await;
         }
         self.is_querying_access.set(false);
+    }
+
+    /// Asks a replica that was read-only whether it still is, and remembers the answer.
+    #[cold]
+    pub(super) async fn is_still_read_only(self: &Rc<Self>, member: &Member<P>) -> bool {
+        let report = self.report(member, &self.watch_lock()).await;
+        // After an error, the next update fails too, which has the replica replaced or the volume reopened.
+        member.is_read_only.set(report.is_ok_and(|report| report.is_read_only));
+        member.is_read_only.get()
     }
 }

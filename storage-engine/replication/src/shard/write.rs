@@ -157,8 +157,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<(), ShardError> {
         let DeltaExtent { delta, index: extent } = extent;
-        if member.is_read_only.get() {
-            return Err(self.refuse_as_read_only());
+        // Unlike a host's write, a repair is not retried, so it must not fail because of an outdated answer.
+        if member.is_read_only.get() && Box::pin(self.is_still_read_only(member)).await {
+            return Err(ShardError::ReadOnly { shard: self.id });
         }
         let newest = self.versions.newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };

@@ -279,6 +279,11 @@ impl Device {
         state.refusal.is_some() || !state.unwritable.is_empty()
     }
 
+    /// Returns whether the device fails its flushes.
+    pub fn refuses_flushes(&self) -> bool {
+        self.inner.state.borrow().refusal == Some(Refusal::WritesAndFlushes)
+    }
+
     /// Stops taking writes, or with `None` takes them again.
     pub fn set_refusal(&self, refusal: Option<Refusal>) {
         self.malfunction(&format!("refuses {refusal:?}"));

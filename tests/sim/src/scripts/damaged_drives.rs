@@ -15,6 +15,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
 
 use super::import::{import, move_drives};
+use super::integrity::scrub;
 use super::moves::{add_drive, copies, start_removal, wait_for_removal};
 use crate::drive::Drive;
 use crate::harness::Harness;
@@ -104,6 +105,22 @@ pub(super) async fn unreadable_block_leaves_read_only_drive(h: &Harness) {
     h.read(0, block + 1).await;
     // The model does not know the accepted contents.
     h.write(0, block).await;
+}
+
+/// A mirrored replica leaves a drive that takes no writes with a corrupt block. No update follows, which would show the
+/// primary that the replica is writable again.
+pub(super) async fn first_scrub_repairs_what_left_read_only_drive(h: &Harness) {
+    let drive = h.drive(0, 0);
+    let value = h.write_block(0).await;
+    flush(h).await;
+    h.settle().await;
+    h.sleep_ms(POSITIONS_MS).await;
+    drive.device.corrupt(drive.locate(0, value));
+    replace_read_only(h, &drive).await;
+    wait_for_removal(h, &drive).await;
+    scrub(h).await;
+    let counts = scrub(h).await;
+    h.ensure(counts.bad_blocks == 0, &format!("a scrub has left damage behind: {counts:?}")).await;
 }
 
 /// Rolls the drive of a node back to before `change` has freed its replica. Returns once the replica is back.

@@ -12,6 +12,7 @@ use ashlar_sim::disk::Refusal;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::format::Slot;
 use ashlar_store::lane::ShardStage;
+use ashlar_volume::data_core::IoError;
 
 use super::moves::{add_drive, copies, fill, set_paused, start_removal, wait_for_removal};
 use crate::drive::Drive;
@@ -188,6 +189,25 @@ pub(super) async fn unflushable_write_gets_no_snapshot(h: &Harness) {
     drive.device.set_refusal(None);
     h.settle().await;
     h.snapshot().await;
+}
+
+/// The only replica's drive stops flushing with a write in its cache. The host is told so before any Flush succeeds, and
+/// a power cut then costs no more than that write.
+pub(super) async fn unflushable_write_is_reported(h: &Harness) {
+    let drive = h.drive(0, 0);
+    h.write(0, 0).await;
+    h.ensure(h.path(0).flush().await.is_ok(), "the flush failed").await;
+    h.ensure(h.path(0).write(0..1, h.value()).await.is_ok(), "the write failed").await;
+    drive.device.set_refusal(Some(Refusal::WritesAndFlushes));
+    let first = h.path(0).flush_once().await;
+    h.ensure(matches!(first, Err(IoError::WritesLost)), &format!("the Flush returned {first:?} (R37)")).await;
+    wait_until_readable(h, 0, &drive).await;
+    h.ensure(h.path(0).flush_once().await.is_ok(), "the loss was reported twice").await;
+    h.cut_power(0);
+    drive.device.set_refusal(None);
+    h.start(0);
+    h.settle().await;
+    h.read(0, 0).await;
 }
 
 /// A drive that takes no writes but can flush is still good for a snapshot, and so for a backup. Its pool has no
