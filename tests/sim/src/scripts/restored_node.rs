@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use ashlar_agent::ImportOptions;
+use ashlar_control::Command;
 use ashlar_control::health::{Kind, Object};
+use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::raft::MemberChange;
 use ashlar_control::state::{EventKind, NodeChange};
@@ -13,6 +15,7 @@ use serde_json::{Value, json};
 use super::import::{import, move_drives};
 use super::integrity::mark_lost;
 use super::moves::on_agent;
+use super::resync::is_addition;
 use crate::cluster::MachineImage;
 use crate::harness::Harness;
 use crate::health;
@@ -88,6 +91,22 @@ async fn import_image(h: &Harness, from: usize, to: usize) {
     h.ensure(!is_imported, "an image was imported although its node may have newer drives (R40)").await;
     mark_lost(h, from).await;
     import(h, to, &drives).await;
+}
+
+/// Empties a node's state directory, joins it again, and removes its previous membership.
+async fn reinstall(h: &Harness, node: usize) {
+    let machine = h.cluster.machine(node);
+    let member = machine.identity.get().expect("the machine is a member").id;
+    h.cluster.reinstall(&machine);
+    h.heal();
+    h.wait("the node to join", || machine.identity.get().is_some()).await;
+    while h.cluster.state().members.contains_key(&member) {
+        if let Some(leader) = h.cluster.leader() {
+            let removal = MemberChange::Remove([member].into());
+            leader.environment.raft.submit(|leader| leader.change_members(&removal).ok()).await;
+        }
+        h.sleep_ms(100).await;
+    }
 }
 
 /// Only the node without a replica knows of the rollback. The volume waits for the other replica.
@@ -179,29 +198,33 @@ pub(super) async fn restored_only_replica_stops_the_volume(h: &Harness) {
 /// The node has lost its own marks, so only the positions of its drives can be compared.
 pub(super) async fn restored_drives_of_a_reinstalled_node_are_recognized(h: &Harness) {
     let older = h.primary().await;
-    let machine = h.cluster.machine(older);
     let images = take_images(h, &[older]).await;
     let is_restored = !h.random().one_in(4);
     if is_restored {
         restore(h, images);
     }
-    let member = machine.identity.get().expect("the machine is a member").id;
-    h.cluster.reinstall(&machine);
-    h.heal();
-    h.wait("the node to join", || machine.identity.get().is_some()).await;
-    while h.cluster.state().members.contains_key(&member) {
-        if let Some(leader) = h.cluster.leader() {
-            let removal = MemberChange::Remove([member].into());
-            leader.environment.raft.submit(|leader| leader.change_members(&removal).ok()).await;
-        }
-        h.sleep_ms(100).await;
-    }
+    reinstall(h, older).await;
     if is_restored {
         h.ensure_unavailable("a reinstalled node serves the old data of its drives (R40)").await;
         follow_remedy(h, older).await;
     }
     read_back(h).await;
     h.ensure(rollbacks(h) == usize::from(is_restored), "the rollbacks were miscounted").await;
+}
+
+/// A node was reinstalled with an image of its drives by mistake, and gets its current ones back. No write is lost.
+pub(super) async fn current_drives_return_after_an_image(h: &Harness) {
+    let node = h.primary().await;
+    let images = take_images(h, &[node]).await;
+    let current = h.cluster.machine(node).image();
+    restore(h, images);
+    reinstall(h, node).await;
+    h.wait("the remedy", || offered_node(h) == Some(node)).await;
+    h.cluster.restore_image(&h.cluster.machine(node), current);
+    reinstall(h, node).await;
+    h.ensure_unavailable("a stopped volume was resumed without an operator (R40)").await;
+    h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(node) }).await;
+    read_back(h).await;
 }
 
 /// The later snapshot would have the contents of the image.
@@ -215,6 +238,14 @@ pub(super) async fn snapshots_that_an_image_lacks_are_deleted(h: &Harness) {
     restore(h, images);
     let mut node = older;
     if h.random().coin() {
+        // The node is restarted after it has seen the current records, but before it has reported the image.
+        h.heal();
+        h.delay(|command| matches!(command, Command::Integrity(IntegrityCommand::ReportRestoredNode { .. })));
+        h.wait_for_delayed().await;
+        h.sleep_ms(1_000).await;
+        h.cluster.delayed.take();
+        h.crash(older);
+    } else if h.random().coin() {
         for machine in h.cluster.machines().iter().filter(|machine| machine.index != older) {
             h.start(machine.index);
         }
@@ -223,6 +254,41 @@ pub(super) async fn snapshots_that_an_image_lacks_are_deleted(h: &Harness) {
     }
     h.heal();
     follow_remedy(h, node).await;
+    let listed = Vec::from_iter(h.volume().history.listed().map(|(_, snapshot)| snapshot.id));
+    h.ensure(listed == [kept.snapshot], "the snapshots are not those of the image (R40)").await;
+}
+
+/// The other replica is lost before it has resynced the restored one. In some runs, the image is of a replica that had
+/// already missed a snapshot.
+pub(super) async fn stale_image_keeps_its_snapshots(h: &Harness) {
+    let [other, older] = h.roles().await;
+    write_durably(h).await;
+    let kept = h.snapshot().await;
+    let mut lost = Vec::new();
+    let images = if h.random().coin() {
+        take_images(h, &[older]).await
+    } else {
+        h.make_stale(older).await;
+        lost.push(h.snapshot().await);
+        h.delay(is_addition);
+        h.start(older);
+        h.wait_for_delayed().await;
+        let image = h.cluster.machine(older).image();
+        h.settle().await;
+        vec![(older, image)]
+    };
+    lost.push(h.snapshot().await);
+    write_durably(h).await;
+    restore(h, images);
+    for machine in h.cluster.machines().iter().filter(|machine| machine.index != other) {
+        h.start(machine.index);
+    }
+    h.wait("the report of the image", || rollbacks(h) == 1).await;
+    mark_lost(h, other).await;
+    for source in lost {
+        h.cluster.snapshots.borrow_mut().allow_deletion(source.snapshot, None);
+    }
+    follow_remedy(h, older).await;
     let listed = Vec::from_iter(h.volume().history.listed().map(|(_, snapshot)| snapshot.id));
     h.ensure(listed == [kept.snapshot], "the snapshots are not those of the image (R40)").await;
 }

@@ -8,26 +8,44 @@ use ashlar_control::Command;
 use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{Outcome, State};
 use ashlar_control::volumes::Primary;
+use ashlar_io::sync::Event;
 use ashlar_io::{Bug, CoreId};
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
 
-use crate::environment::Environment;
+use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
 
-/// What every part of the agent needs to act on this node. It never changes, so it carries no state between the parts.
+/// How long a request waits for the admission of this process (PROTOCOL R40).
+pub(crate) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What every part of the agent needs to act on this node.
 pub(crate) struct LocalNode<E: Environment> {
     engine: Rc<Engine<E::Platform>>,
     env: E,
     id: NodeId,
     /// Differs after each restart.
     instance: Instance,
+    /// Set once the other nodes have confirmed that this one was not restored from an image, or have been told so.
+    pub(crate) first_admission: Event,
+}
+
+pub(crate) fn not_admitted() -> ControlError {
+    ControlError::Unavailable("this node has yet to hear from the others since its start".to_owned())
 }
 
 impl<E: Environment> LocalNode<E> {
     pub(crate) fn new(engine: Rc<Engine<E::Platform>>, env: E) -> Self {
-        Self { id: engine.node(), instance: Instance(engine.platform().new_id()), engine, env }
+        let instance = Instance(engine.platform().new_id());
+        Self { id: engine.node(), instance, first_admission: Event::new(), engine, env }
+    }
+
+    pub(crate) async fn wait_for_first_admission(&self) -> Result<(), ControlError> {
+        if self.first_admission.is_set() {
+            return Ok(());
+        }
+        self.timeout(ADMISSION_TIMEOUT, self.first_admission.wait()).await.ok_or_else(not_admitted)
     }
 
     pub(crate) fn engine(&self) -> &Rc<Engine<E::Platform>> {

@@ -110,6 +110,8 @@ pub(crate) async fn save_records<E: Environment>(
         }
     }
     if !records.is_empty() {
+        // If this node is an image, only the old records tell how old it is, also after a restart (PROTOCOL R40).
+        node.wait_for_first_admission().await?;
         let store = move |local: &mut NodeState| {
             // Check again, since a concurrent update may have stored a newer record.
             records.retain(|(id, record)| is_newer(local, *id, record));

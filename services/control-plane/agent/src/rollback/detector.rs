@@ -8,7 +8,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::Command;
@@ -18,7 +17,6 @@ use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
-use ashlar_volume::state::State as NodeState;
 use ashlar_volume::{DeviceBackup, EngineError, ImportedPool, JournalPositions, Platform as _};
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::Mutex;
@@ -26,10 +24,10 @@ use tokio::sync::Mutex;
 use super::image;
 use super::record::{Forgotten, ProgressRecord};
 use crate::agent_request::{AgentRequest, CallError, Mark, Operation};
-use crate::environment::{ControlError, Environment, VersionedState};
+use crate::environment::{Environment, VersionedState};
 use crate::error::{AgentError, ImportError};
 use crate::node::failures::{FailureLog, Task};
-use crate::node::local_node::LocalNode;
+use crate::node::local_node::{ADMISSION_TIMEOUT, LocalNode, not_admitted};
 
 /// Minimum time between two writes of the record, in which the marks of a large cluster collect.
 const SAVE_DELAY: Duration = Duration::from_millis(100);
@@ -42,9 +40,6 @@ const DOWN_PEER_WAIT: Duration = Duration::from_millis(300);
 
 /// How long it waits for nodes that are up, once another has answered. The link to them may be cut.
 const SILENT_PEER_WAIT: Duration = Duration::from_secs(2);
-
-/// How long a request to open replicas waits for the admission.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Timeout of a cross-check. The volume's task has other work, for which hosts may be waiting.
 const CROSS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,8 +65,6 @@ pub(crate) struct RollbackDetector<E: Environment> {
     /// Locked while a mark that proves a rollback takes effect.
     verdict: Mutex<()>,
     is_admitted: Cell<bool>,
-    /// The node state before its records were updated, for as long as the replicas have not been used.
-    state_at_start: RefCell<Option<Arc<NodeState>>>,
     peers: RefCell<BTreeMap<NodeId, Peer>>,
     /// The process of a node that has been compared with a witness, by node and witness.
     cross_checked: RefCell<BTreeMap<(NodeId, NodeId), Instance>>,
@@ -88,7 +81,6 @@ impl<E: Environment> RollbackDetector<E> {
             durable: RefCell::new(None),
             verdict: Mutex::default(),
             is_admitted: Cell::new(false),
-            state_at_start: RefCell::new(node.engine().state().ok()),
             peers: RefCell::default(),
             cross_checked: RefCell::default(),
             changed: Notify::new(),
@@ -348,7 +340,7 @@ impl<E: Environment> RollbackDetector<E> {
             let others = state.nodes.keys().copied().filter(|node| *node != self.node.id());
             self.record.borrow_mut().unheard = others.filter(|node| !self.has_answered(*node)).collect();
         }
-        self.state_at_start.take();
+        self.node.first_admission.set();
         self.is_admitted.set(true);
         self.changed.notify_all();
         Ok(())
@@ -383,15 +375,15 @@ impl<E: Environment> RollbackDetector<E> {
         if versioned.state.feature_level < FeatureLevel::V0_7 {
             return Err(AgentError::RolledBack);
         }
-        let at_start = self.state_at_start.borrow().clone();
+        // A node that has served has replaced the records of the image.
+        let segments =
+            if rollback.has_served { Vec::new() } else { image::restored_segments(&local, &versioned.state) };
         let report = IntegrityCommand::ReportRestoredNode {
             node: self.node.id(),
             pool: None,
             has_served: rollback.has_served,
             deleted: image::deleted_replicas(&local, &versioned),
-            segments: at_start
-                .map(|image| image::restored_segments(&image, &versioned.state))
-                .unwrap_or_default(),
+            segments,
         };
         self.node.commit(Command::Integrity(report)).await?;
         // Replicas are opened by the local state, which must have the new in-sync sets.
@@ -409,8 +401,7 @@ impl<E: Environment> RollbackDetector<E> {
         }
         self.check_not_rolled_back()?;
         if !self.is_admitted.get() {
-            let cause = "this node has yet to hear from the others since its start".to_owned();
-            return Err(ControlError::Unavailable(cause).into());
+            return Err(not_admitted().into());
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ pub enum IntegrityCommand {
         has_served: bool,
         /// Its replicas of volumes that were deleted after the image was taken.
         deleted: Vec<(VolumeId, PoolId, ReplicaId)>,
-        /// What the image's own records tell about the segments that have no other in-sync replica, in order.
+        /// What the image's own records tell about the segments of its replicas, in order.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         segments: Vec<(SegmentId, RestoredSegment)>,
     },

@@ -23,6 +23,12 @@ impl Image<'_> {
     fn has(self, state: &State, replica: &Replica) -> bool {
         state.node_of(replica.pool) == Some(self.node) && self.pool.is_none_or(|pool| pool == replica.pool)
     }
+
+    /// Returns `None` if the age of the image is unknown.
+    fn date(self, segment: SegmentId) -> Option<RestoredSegment> {
+        let position = self.segments.binary_search_by_key(&segment, |(segment, _)| *segment).ok()?;
+        Some(self.segments[position].1)
+    }
 }
 
 pub(super) fn report(
@@ -80,19 +86,25 @@ fn withdraw_replicas(
 ) -> Result<(), Rejection> {
     let before = volumes::find_mut(state, id)?.clone();
     for (index, segment) in (0..).zip(&before.segments) {
+        let segment_id = SegmentId { volume: id, index };
+        let dated = image.date(segment_id);
         if has_lost_writes(state, segment, image, has_served) {
             let known = volumes::find_mut(state, id)?.integrity.restored_segments.entry(index).or_default();
-            let segment = SegmentId { volume: id, index };
-            if let Ok(position) = image.segments.binary_search_by_key(&segment, |(segment, _)| *segment) {
-                *known = image.segments[position].1;
+            if let Some(dated) = dated {
+                // An earlier image may have been reported already, and its records updated since.
+                known.missed = known.missed.into_iter().chain(dated.missed).min();
+                known.newer = dated.newer.or(known.newer);
             }
             continue;
         }
+        // If the age of the image is unknown, it may lack any snapshot.
+        let oldest = (!before.history.snapshots.is_empty()).then(Layer::default);
+        let missed = dated.map_or(oldest, |dated| dated.missed);
         // A blank replica has nothing to lose.
         let own =
             segment.replicas.iter().filter(|(_, replica)| image.has(state, replica) && !replica.is_blank);
         for replica in Vec::from_iter(own.map(|(id, _)| *id)) {
-            make_stale(state, SegmentId { volume: id, index }, replica)?;
+            make_stale(state, segment_id, replica, missed)?;
         }
     }
     // A primary may have the replicas open.
@@ -108,17 +120,21 @@ fn withdraw_replicas(
     Ok(())
 }
 
-fn make_stale(state: &mut State, id: SegmentId, replica: ReplicaId) -> Result<(), Rejection> {
+fn make_stale(
+    state: &mut State,
+    id: SegmentId,
+    replica: ReplicaId,
+    missed: Option<Layer>,
+) -> Result<(), Rejection> {
     let volume = volumes::find_mut(state, id.volume)?;
-    let has_snapshots = !volume.history.snapshots.is_empty();
     let Some(segment) = volume.segments.get_mut(id.index as usize) else { return Ok(()) };
-    if has_snapshots {
-        // Nothing tells which of them the image has.
-        segment.history.missed.insert(replica, Layer::default());
+    if let Some(missed) = missed {
+        let first = segment.history.missed.entry(replica).or_insert(missed);
+        *first = missed.min(*first);
     }
     segment.membership_epoch.advance();
     let Some(record) = segment.replicas.get_mut(&replica) else { return Ok(()) };
-    // The age of the image is unknown, so a recovery prefers any other stale replica.
+    // The image may be older than the last departure of the replica, so a recovery prefers any other stale replica.
     record.left_at = None;
     if record.in_sync.take().is_some() {
         let pool = record.pool;
