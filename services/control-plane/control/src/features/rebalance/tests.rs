@@ -393,6 +393,22 @@ fn pause_cancels_copies_and_keeps_the_plan() {
 }
 
 #[test]
+fn pause_keeps_the_copies_of_a_drain_to_the_destination_of_a_move() {
+    for drained in [1, 2] {
+        let mut model = Model::new(&[2, 2]);
+        model.create(|_| {});
+        model.pause(true);
+        model.add_node(20);
+        model.reconcile(5);
+        assert_eq!(model.state.replica_moves.len(), 1);
+        set_scheduling(&mut model.state, drained, SchedulingState::Draining);
+        model.reconcile(5);
+        assert_eq!(model.copied_bytes, SEGMENT_BYTES, "the copy is started once");
+        assert_eq!(model.complete_copies(), 1);
+    }
+}
+
+#[test]
 fn moves_are_canceled_if_the_destination_fails() {
     let mut model = Model::crowded(|_| {});
     model.add_node(20);

@@ -336,6 +336,19 @@ impl<'a> Classifier<'a> {
             })
     }
 
+    /// Returns whether a segment would get another replica at once if it lost `copy`, for example for a drain.
+    pub(crate) fn would_replace(
+        &self,
+        id: SegmentId,
+        volume: &Volume,
+        segment: &Segment,
+        copy: ReplicaId,
+    ) -> bool {
+        let mut rest = segment.clone();
+        rest.replicas.remove(&copy);
+        self.classify(id, volume, &rest).needs_replica()
+    }
+
     /// Returns whether the replica is out of sync and its node or device is considered lost.
     pub(super) fn is_lost(&self, id: ReplicaId, replica: &Replica) -> bool {
         if replica.in_sync.is_some() {

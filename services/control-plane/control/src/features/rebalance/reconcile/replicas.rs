@@ -1,5 +1,6 @@
 //! The reconciler that plans, starts and cancels replica moves.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -244,13 +245,14 @@ impl Reconciler for ReplicaBalancer {
         let observed = Observation::new(view, &self.pools);
         let headroom = headroom(view);
         let mut pending = PendingMoves::new(view, &eligibility, &headroom);
+        let classifier = LazyCell::new(|| Classifier::new(view));
         for status in &pending.started {
             let to = status.plan.to;
             let must_stop = is_paused
                 || !self.pools.contains_key(&to)
                 || is_filling(view, to)
                 || localities.opposes(status);
-            if must_stop && let Some(command) = cancel(state, status) {
+            if must_stop && let Some(command) = cancel(&classifier, status) {
                 plan.commands.push(command);
             }
         }
@@ -374,13 +376,15 @@ fn start(state: &State, status: &MoveStatus<'_>, ids: &mut IdGenerator) -> Comma
     Command::Replica(ReplicaCommand::Place { segment, epoch, new, old: None })
 }
 
-/// Returns the command that discards an unfinished copy, unless the segment needs it for redundancy or lost blocks.
-fn cancel(state: &State, status: &MoveStatus<'_>) -> Option<Command> {
+/// Returns the command that discards an unfinished copy, unless the segment needs it for redundancy or lost blocks. A
+/// drain may also have chosen the destination of a planned move, so that its copy looks like that of the move.
+fn cancel(classifier: &Classifier<'_>, status: &MoveStatus<'_>) -> Option<Command> {
     let MoveStage::Copying(replica) = status.stage else { return None };
     let id = status.plan.segment;
     let is_needed = status.segment.in_sync().count() < status.volume.spec.replica_count as usize
-        || status.volume.has_lost_blocks_in(id.index);
-    if is_needed { None } else { removal_step(state, id, status.segment, replica) }
+        || status.volume.has_lost_blocks_in(id.index)
+        || classifier.would_replace(id, status.volume, status.segment, replica);
+    if is_needed { None } else { removal_step(classifier.view.state, id, status.segment, replica) }
 }
 
 /// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations. Those for
