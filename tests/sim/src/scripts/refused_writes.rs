@@ -191,8 +191,8 @@ pub(super) async fn unflushable_write_gets_no_snapshot(h: &Harness) {
     h.snapshot().await;
 }
 
-/// The only replica's drive stops flushing with a write in its cache. The host is told so before any Flush succeeds, and
-/// a power cut then costs no more than that write.
+/// The only replica's drive stops flushing with a write in its cache. The host is told so before any Flush succeeds,
+/// and a power cut then costs no more than that write.
 pub(super) async fn unflushable_write_is_reported(h: &Harness) {
     let drive = h.drive(0, 0);
     h.write(0, 0).await;

@@ -309,6 +309,22 @@ pub(super) async fn stale_replica_that_is_newer_than_the_image_is_kept(h: &Harne
     read_back(h).await;
 }
 
+/// The other replica was stale before the image was taken, and the operator names its node.
+pub(super) async fn image_that_is_newer_than_the_stale_replica_is_kept(h: &Harness) {
+    let [restored, stale] = h.roles().await;
+    h.make_stale(stale).await;
+    let images = take_images(h, &[restored]).await;
+    restore(h, images);
+    h.heal();
+    h.wait("the remedy", || offered_node(h).is_some()).await;
+    h.ensure(offered_node(h) == Some(restored), "an older replica is offered before the image (R40)").await;
+    h.execute(Request::RecoverVolume { volume: h.volume_id(), from: h.node_id(stale) }).await;
+    h.ensure(h.is_in_sync(restored), "an older replica was preferred to the image (R40)").await;
+    h.cluster.history(h.volume_id()).writes.clear();
+    write_durably(h).await;
+    read_back(h).await;
+}
+
 /// In some runs, the node has lost its own marks since its last write.
 pub(super) async fn imported_image_is_recognized(h: &Harness) {
     let [older, to] = h.roles().await;

@@ -332,7 +332,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Outcome {
     let RecoverArgs { name, from, accept_data_loss, node } = args;
     let action = format!("recovering volume {name} from node {from}");
     if !accept_data_loss {
-        return Err(Failure::usage(action, "recent writes would be lost")
+        return Err(Failure::usage(action, "recent writes and snapshots can be lost")
             .hint("follow the remedy in `ashlar volume show`, and use --accept-data-loss to confirm"));
     }
     let request = RecoverVolumeRequest {
@@ -341,7 +341,9 @@ pub(super) fn recover(args: &RecoverArgs) -> Outcome {
         accept_data_loss: *accept_data_loss,
     };
     node.call(&action, async |channel| VolumeServiceClient::new(channel).recover_volume(request).await)?;
-    output::print_success(&format!("volume {name} recovered"))
+    output::print_success(&format!(
+        "volume {name} recovered; `ashlar events` lists the replicas and snapshots that were given up"
+    ))
 }
 
 #[cfg(test)]

@@ -41,8 +41,9 @@ pub(super) fn restored_segments(image: &NodeState, state: &State) -> Vec<(Segmen
         let record = image.volume_records.get(&id).map(|record| serde_json::from_str::<Volume>(&record.spec));
         let Ok(record) = record.transpose() else { continue };
         for (index, segment) in (0..).zip(&volume.segments) {
-            let replicas = segment.replicas.iter().filter(|(_, replica)| is_restored(replica));
-            let open = replicas.map(|(id, _)| first_open_layer(record.as_ref(), index, segment, *id)).min();
+            let own = segment.replicas.iter().filter(|(_, replica)| is_restored(replica));
+            let own = Vec::from_iter(own.map(|(id, _)| *id));
+            let open = own.iter().map(|id| first_open_layer(record.as_ref(), index, segment, *id)).min();
             let Some(open) = open else { continue };
             let missed = volume.history.snapshots.range(open..).next().map(|(layer, _)| *layer);
             let recorded = record.as_ref().and_then(|record| record.segments.get(index as usize));
@@ -51,10 +52,17 @@ pub(super) fn restored_segments(image: &NodeState, state: &State) -> Vec<(Segmen
                 replica.left_at >= epoch && !is_restored(replica)
             });
             let newer = newer.map(|(_, replica)| replica.pool);
-            if !volume.history.snapshots.is_empty() || newer.is_some() {
-                let has_other =
-                    segment.replicas.values().any(|own| own.in_sync.is_some() && !is_restored(own));
-                found.push((has_other, SegmentId { volume: id, index }, RestoredSegment { missed, newer }));
+            let was_in_sync = |id: &ReplicaId| {
+                recorded
+                    .and_then(|recorded| recorded.replicas.get(id))
+                    .is_some_and(|old| old.in_sync.is_some())
+            };
+            let epoch = if own.iter().all(was_in_sync) { epoch } else { None };
+            let has_other =
+                segment.replicas.values().any(|other| other.in_sync.is_some() && !is_restored(other));
+            if !has_other || !volume.history.snapshots.is_empty() {
+                let restored = RestoredSegment { missed, newer, epoch };
+                found.push((has_other, SegmentId { volume: id, index }, restored));
             }
         }
     }

@@ -114,6 +114,15 @@ impl Observation {
     pub fn unavailable_pools(&self, conditions: &[Condition]) -> BTreeMap<PoolId, &'static str> {
         let mut pools = BTreeMap::new();
         let critical = conditions.iter().filter(|found| found.kind.severity() == Severity::Critical);
+        for found in critical.clone() {
+            let Object::Volume(id) = &found.object else { continue };
+            let Some(volume) = self.state.volumes.get(id) else { continue };
+            let restored = volume.integrity.restored_segments.keys();
+            let restored = restored.filter_map(|index| volume.segments.get(*index as usize));
+            let replicas = restored.flat_map(|segment| segment.replicas.values());
+            let members = replicas.filter(|replica| replica.in_sync.is_some());
+            pools.extend(members.map(|replica| (replica.pool, "restored from an image")));
+        }
         for object in critical.flat_map(|found| &found.caused_by) {
             match object {
                 Object::Device(id) => {

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
+use ashlar_io::MembershipEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::backups::Unrestored;
 use crate::ids::{Layer, PoolId};
 use crate::revision::StateRevision;
 use crate::state::BLOCK_BYTES;
+use crate::volumes::Replica;
 
 /// Number of lost ranges in a record beyond which neighbors are merged. They take about 6 KB.
 pub const LOST_RANGES_MAX: usize = 256;
@@ -53,6 +55,24 @@ pub struct RestoredSegment {
     pub missed: Option<Layer>,
     /// The pool of a stale replica that was in sync when the image was taken, or later.
     pub newer: Option<PoolId>,
+    /// A membership epoch in which the replica of the image was in sync.
+    pub epoch: Option<MembershipEpoch>,
+}
+
+impl RestoredSegment {
+    /// Returns whether a stale replica had already left the in-sync set when the image was taken.
+    pub(crate) fn is_newer_than(self, stale: &Replica) -> bool {
+        stale.left_at.is_some() && stale.left_at < self.epoch
+    }
+
+    /// Returns what is certain after two reports. The records of the first image may have been updated in between.
+    pub(crate) fn and(self, later: Self) -> Self {
+        Self {
+            missed: self.missed.into_iter().chain(later.missed).min(),
+            newer: later.newer.or(self.newer),
+            epoch: self.epoch.min(later.epoch),
+        }
+    }
 }
 
 /// A change of contents that no write has made, so that no list of changed ranges has it (BACKUP B15).

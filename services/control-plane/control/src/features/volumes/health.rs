@@ -284,7 +284,7 @@ impl<'a> VolumeCheck<'a> {
         let restored = BTreeSet::from_iter(in_sync_pools(segment));
         let snapshots = match image.missed {
             Some(_) => ", which deletes the snapshots that are newer than the image",
-            None if self.volume.history.listed().next().is_none() => "",
+            None if image.epoch.is_some() || self.volume.history.listed().next().is_none() => "",
             None => ", and then delete any snapshot that is newer than the image",
         };
         let mut remedy = format!(
@@ -293,7 +293,7 @@ impl<'a> VolumeCheck<'a> {
         );
         let mut faults = Faults::new();
         faults.extend(restored.iter().map(|pool| (Object::Pool(*pool), "has older contents".to_owned())));
-        let mut others = segment.replicas.values();
+        let mut others = segment.replicas.values().filter(|replica| !image.is_newer_than(replica));
         if let Some(newer) = image.newer.filter(|pool| segment.replica_in(*pool).is_some()) {
             faults.insert(Object::Pool(newer), "has newer data".to_owned());
             remedy = if self.view.is_pool_live(newer) {

@@ -89,12 +89,9 @@ fn withdraw_replicas(
         let segment_id = SegmentId { volume: id, index };
         let dated = image.date(segment_id);
         if has_lost_writes(state, segment, image, has_served) {
-            let known = volumes::find_mut(state, id)?.integrity.restored_segments.entry(index).or_default();
-            if let Some(dated) = dated {
-                // An earlier image may have been reported already, and its records updated since.
-                known.missed = known.missed.into_iter().chain(dated.missed).min();
-                known.newer = dated.newer.or(known.newer);
-            }
+            let dated = dated.unwrap_or_default();
+            let known = volumes::find_mut(state, id)?.integrity.restored_segments.entry(index);
+            known.and_modify(|known| *known = known.and(dated)).or_insert(dated);
             continue;
         }
         // If the age of the image is unknown, it may lack any snapshot.

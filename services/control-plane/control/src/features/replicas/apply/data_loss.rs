@@ -155,6 +155,13 @@ fn select_replica(
         {
             Ok(newest)
         }
+        Some((_, stale))
+            if restored.is_some_and(|restored| restored.is_newer_than(stale))
+                && let Some((id, image)) =
+                    segment.replicas.iter().find(|(_, own)| own.in_sync.is_some() && is_usable(own)) =>
+        {
+            Ok((*id, *image))
+        }
         Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
             "the replica on node {name} has missed a part of an import, restore or revert; bring \
              back another replica, restore or import the volume again, or revert it to an earlier snapshot and then \
