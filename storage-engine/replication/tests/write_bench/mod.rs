@@ -224,16 +224,19 @@ fn small_server_with_consumer_drives() {
 }
 
 #[test]
+#[ignore = "make test-long: make test models the small server"]
 fn spread_over_two_protected_drives() {
     run_spread(Protected, TWO_DRIVES, Some(&PROTECTED_DRIVE));
 }
 
 #[test]
+#[ignore = "make test-long: make test models the small server"]
 fn spread_over_two_consumer_drives() {
     run_spread(Consumer, TWO_DRIVES, Some(&CONSUMER_DRIVE));
 }
 
 #[test]
+#[ignore = "make test-long: make test models the small server"]
 fn spread_over_eight_protected_drives() {
     let goals = SpreadGoals {
         commit_us: 47.6,
@@ -246,6 +249,7 @@ fn spread_over_eight_protected_drives() {
 }
 
 #[test]
+#[ignore = "make test-long: make test models the small server"]
 fn spread_over_two_nodes() {
     let goals = SpreadGoals {
         device_writes: 3.3,
