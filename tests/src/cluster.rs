@@ -187,7 +187,10 @@ impl Cluster {
     }
 
     /// Waits for learners to be promoted. Until then the first node is the only voter and cannot be lost.
-    fn wait_for_voters(&self) {
+    ///
+    /// # Panics
+    /// If they are not.
+    pub fn wait_for_voters(&self) {
         // The largest odd number of nodes, up to five.
         let expected = (self.nodes.len().min(5) - 1) | 1;
         wait_until("learners are promoted to voters", || {

@@ -41,6 +41,7 @@ mod readiness;
 mod recovery;
 mod reinstall;
 mod rename;
+mod restored_node;
 mod resync;
 mod setup;
 mod single_node;

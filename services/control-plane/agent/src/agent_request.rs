@@ -60,6 +60,13 @@ pub struct AgentRequest {
     pub(crate) operation: Operation,
 }
 
+impl AgentRequest {
+    /// Returns whether the request only concerns the marks that reveal a restored node (PROTOCOL R40).
+    pub fn is_about_marks(&self) -> bool {
+        matches!(self.operation, Operation::SwapMark { .. } | Operation::CompareMark { .. })
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Operation {

@@ -132,6 +132,12 @@ impl ControlPlane {
         is_member.await.unwrap_or(false)
     }
 
+    /// Returns whether this node knows no other member.
+    pub async fn is_only_member(&self) -> bool {
+        let Ok(raft) = self.raft() else { return false };
+        raft.read_local(|member| member.state().members.len() == 1).await.unwrap_or(false)
+    }
+
     /// Accepts a Raft stream by its first message, and records the address that its sender names.
     ///
     /// # Errors

@@ -140,6 +140,7 @@ scripts! {
     restored_node::stale_image_keeps_its_snapshots: Setup { nodes: &[ONE_DRIVE; 5], ..FAMILY },
     restored_node::stale_replica_that_is_newer_than_the_image_is_kept: DURABLE_PAIR,
     restored_node::image_that_is_newer_than_the_stale_replica_is_kept: DURABLE_PAIR,
+    restored_node::image_from_before_the_other_nodes_is_recognized: Setup { nodes: &[ONE_DRIVE], replicas: 1, ..PAIR },
     restored_node::imported_image_is_recognized: Setup { replicas: 1, ..PAIR },
     restored_node::resumed_node_notices_its_rollback: Setup { replicas: 1, ..PAIR },
     rollback::older_drive_heals_when_replica_returns: PAIR,

@@ -9,6 +9,7 @@ use ashlar_control::integrity::IntegrityCommand;
 use ashlar_control::operator::Request;
 use ashlar_control::raft::MemberChange;
 use ashlar_control::state::{EventKind, NodeChange};
+use ashlar_control::volumes::{SpecPatch, VolumePatch};
 use ashlar_store::EXTENT_BLOCKS;
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use super::import::{import, move_drives};
 use super::integrity::mark_lost;
 use super::moves::on_agent;
 use super::resync::is_addition;
+use super::setup::ONE_DRIVE;
 use crate::cluster::MachineImage;
 use crate::harness::Harness;
 use crate::health;
@@ -361,6 +363,27 @@ pub(super) async fn resumed_node_notices_its_rollback(h: &Harness) {
     h.sleep_ms(3_000).await;
     h.ensure(rollbacks(h) == 1, "an idle node has not noticed its rollback (R40)").await;
     follow_remedy(h, resumed).await;
+}
+
+/// The image is of a cluster of one node, so it has a quorum by itself, and knows nobody to ask.
+pub(super) async fn image_from_before_the_other_nodes_is_recognized(h: &Harness) {
+    let images = take_images(h, &[0]).await;
+    for _ in 0..2 {
+        h.cluster.start(&h.cluster.add_machine(ONE_DRIVE));
+    }
+    h.wait("the new nodes", || h.cluster.state().nodes.len() == 3).await;
+    h.settle().await;
+    let patch = VolumePatch::from(SpecPatch { replica_count: Some(3), ..SpecPatch::default() });
+    h.execute(Request::UpdateVolume { volume: h.volume_id(), patch }).await;
+    h.settle().await;
+    write_durably(h).await;
+    for (node, image) in images {
+        h.cluster.restore_image(&h.cluster.machine(node), image);
+    }
+    h.sleep_ms(h.random().below(10_000)).await;
+    h.start(0);
+    h.wait("the report of the image", || rollbacks(h) == 1).await;
+    read_back(h).await;
 }
 
 /// A member that has forgotten entries does not vote until the others have repaired it (CONTROL C84).

@@ -209,9 +209,10 @@ impl<E: Environment> RollbackDetector<E> {
             let is_due = peer.answer.as_ref().is_none_or(|(answered, held)| {
                 let durable = self.durable.borrow();
                 let is_outdated = durable.is_some() && *held != *durable;
-                (is_polled || is_outdated || *answered != instance) && !state.is_down(id)
+                (is_outdated || *answered != instance) && !state.is_down(id)
             });
-            if !is_due || std::mem::replace(&mut peer.is_being_called, true) {
+            // An image that has a quorum by itself counts as down, so the poll includes such nodes.
+            if !(is_due || is_polled) || std::mem::replace(&mut peer.is_being_called, true) {
                 continue;
             }
             let detector = Rc::clone(self);
@@ -236,6 +237,11 @@ impl<E: Environment> RollbackDetector<E> {
         };
         let held = self.call(state, id, operation).await?;
         self.compare(id, held.as_ref()).await?;
+        // An image from before its node had peers, or from before the upgrade, holds no marks and asks for none.
+        let mark = self.record.borrow().peers.get(&id).cloned();
+        if held.is_none() && mark.is_some() {
+            self.call(state, id, Operation::CompareMark { witness: self.node.id(), mark }).await?;
+        }
         self.peers.borrow_mut().entry(id).or_default().answer = Some((instance, held));
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::command::ITEMS_MAX;
-use ashlar_control::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
+use ashlar_control::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::integrity::RestoredSegment;
 use ashlar_control::replicas;
 use ashlar_control::state::State;
@@ -32,44 +32,55 @@ pub(super) fn deleted_replicas(
     deleted.map(|(segment, replica)| (segment.volume, replica.pool, replica.id)).take(REPORTED_MAX).collect()
 }
 
-/// Dates the image by its own records, for each segment that has a replica on its node.
+/// Dates the image by its own records, for each segment in which its age matters.
 pub(super) fn restored_segments(image: &NodeState, state: &State) -> Vec<(SegmentId, RestoredSegment)> {
-    let is_restored = |replica: &Replica| state.node_of(replica.pool) == Some(image.node);
     let mut found = Vec::new();
     for (&id, volume) in &state.volumes {
         // Without a record, the image is older than the volume.
         let record = image.volume_records.get(&id).map(|record| serde_json::from_str::<Volume>(&record.spec));
         let Ok(record) = record.transpose() else { continue };
         for (index, segment) in (0..).zip(&volume.segments) {
-            let own = segment.replicas.iter().filter(|(_, replica)| is_restored(replica));
-            let own = Vec::from_iter(own.map(|(id, _)| *id));
-            let open = own.iter().map(|id| first_open_layer(record.as_ref(), index, segment, *id)).min();
-            let Some(open) = open else { continue };
-            let missed = volume.history.snapshots.range(open..).next().map(|(layer, _)| *layer);
-            let recorded = record.as_ref().and_then(|record| record.segments.get(index as usize));
-            let epoch = recorded.map(|recorded| recorded.membership_epoch);
-            let newer = replicas::newest_stale_replica(state, volume, segment, None, |replica| {
-                replica.left_at >= epoch && !is_restored(replica)
-            });
-            let newer = newer.map(|(_, replica)| replica.pool);
-            let was_in_sync = |id: &ReplicaId| {
-                recorded
-                    .and_then(|recorded| recorded.replicas.get(id))
-                    .is_some_and(|old| old.in_sync.is_some())
-            };
-            let epoch = if own.iter().all(was_in_sync) { epoch } else { None };
-            let has_other =
-                segment.replicas.values().any(|other| other.in_sync.is_some() && !is_restored(other));
-            if !has_other || !volume.history.snapshots.is_empty() {
-                let restored = RestoredSegment { missed, newer, epoch };
+            let mut members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+            let has_other = members.any(|member| state.node_of(member.pool) != Some(image.node));
+            if (!has_other || !volume.history.snapshots.is_empty())
+                && let Some(restored) = date(state, image.node, volume, record.as_ref(), index)
+            {
                 found.push((has_other, SegmentId { volume: id, index }, restored));
             }
         }
     }
-    // The segments that must be recovered from the image have precedence.
-    found.sort_by_key(|(has_other, ..)| *has_other);
+    // If the report is full, it prefers the segments whose recovery would otherwise keep the wrong data.
+    found.sort_by_key(|(has_other, _, restored)| {
+        (*has_other, restored.missed.is_none() && restored.newer.is_none())
+    });
     let reported = found.into_iter().take(REPORTED_MAX).map(|(_, segment, restored)| (segment, restored));
     Vec::from_iter(BTreeMap::from_iter(reported))
+}
+
+/// Compares a segment with the `record` in the image of `node`. Returns `None` if the node has no replica of it.
+fn date(
+    state: &State,
+    node: NodeId,
+    volume: &Volume,
+    record: Option<&Volume>,
+    index: u32,
+) -> Option<RestoredSegment> {
+    let segment = volume.segments.get(index as usize)?;
+    let is_restored = |replica: &Replica| state.node_of(replica.pool) == Some(node);
+    let own = || segment.replicas.iter().filter(|(_, replica)| is_restored(replica)).map(|(id, _)| *id);
+    let open = own().map(|id| first_open_layer(record, index, segment, id)).min()?;
+    let recorded = record.and_then(|record| record.segments.get(index as usize));
+    let epoch = recorded.map(|recorded| recorded.membership_epoch);
+    let newer = replicas::newest_stale_replica(state, volume, segment, None, |replica| {
+        replica.left_at >= epoch && !is_restored(replica)
+    });
+    let was_in_sync =
+        own().all(|id| recorded.is_some_and(|recorded| recorded.in_sync().any(|member| member == id)));
+    Some(RestoredSegment {
+        missed: volume.history.snapshots.range(open..).next().map(|(layer, _)| *layer),
+        newer: newer.map(|(_, replica)| replica.pool),
+        epoch: if was_in_sync { epoch } else { None },
+    })
 }
 
 /// Returns the first layer that a replica of `segment` may not have had in full when `record` was stored.
