@@ -134,8 +134,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self.flush().await?;
         for member in self.members.in_sync().iter().filter(|member| member.replica != leaving) {
             let lock = self.watch_lock();
-            let scrubbed = self.call(member, &lock, member.peer.scrub_metadata()).await;
-            scrubbed.map_err(|cause| ShardError::Failed { shard: self.id, cause })?;
+            if let Err(cause) = self.call(member, &lock, member.peer.scrub_metadata()).await {
+                // In an idle shard, no other request would have the replica reopened, and every retry would fail too.
+                self.member_failed(member, cause.clone());
+                return Err(ShardError::Failed { shard: self.id, cause });
+            }
         }
         self.check_primary()
     }

@@ -217,6 +217,7 @@ scripts! {
     refused_writes::read_only_drive_gets_second_replica: Setup { replicas: 1, ..PAIR },
     refused_writes::read_only_replica_is_reported_once: PAIR,
     refused_writes::read_only_replica_is_rebuilt: Setup { rebuild_after_s: Some(10), ..PAIR },
+    refused_writes::removal_reveals_reopened_drive: Setup { nodes: &[ONE_DRIVE; 4], replicas: 3, ..PAIR },
     refused_writes::thin_drive_resumes: ONE_SHARD,
     refused_writes::move_off_read_only_drive_crashes: ONE_SHARD,
     refused_writes::moved_shard_does_not_return: ONE_SHARD,

@@ -285,6 +285,20 @@ pub(super) async fn read_only_replica_is_reported_once(h: &Harness) {
     drive.device.set_refusal(None);
 }
 
+/// A resync onto a read-only drive attaches an idle shard, whose handle is useless once the drive has been reopened.
+/// Only the verification for a removal uses that shard.
+pub(super) async fn removal_reveals_reopened_drive(h: &Harness) {
+    let [primary, secondary, leaving] = h.roles().await;
+    let drive = h.drive(secondary, 0);
+    h.write(primary, 0).await;
+    drive.device.set_refusal(Some(Refusal::Writes));
+    h.write(primary, 0).await;
+    wait_until_readable(h, secondary, &drive).await;
+    drive.device.set_refusal(None);
+    h.wait("the resync", || h.is_in_sync(secondary)).await;
+    h.ensure(h.operator.drain(&h.cluster.machine(leaving)).await, "the drain is blocked").await;
+}
+
 /// The storage behind the only replica's drive fills up, and gets space again.
 pub(super) async fn thin_drive_resumes(h: &Harness) {
     let drive = h.drive(0, 0);
