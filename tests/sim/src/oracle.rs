@@ -106,6 +106,9 @@ struct Versions {
     accepted: BTreeSet<(u64, Value)>,
     /// When each block was last seen to be unrecoverable.
     last_lost: BTreeMap<u64, u64>,
+    /// The values that each block may have had at that time. If the replicas differed, each can be intact on some
+    /// replica that never had it, so only all of them together show the loss.
+    lost_values: BTreeMap<u64, Vec<Value>>,
 }
 
 fn all_values(block: u64) -> std::ops::RangeInclusive<(u64, Value)> {
@@ -214,15 +217,25 @@ impl Versions {
         for block in self.marked.clone() {
             if !self.is_recoverable(block, &model.possible(block), |_| true) {
                 self.last_lost.insert(block, now);
+                self.lost_values.insert(block, model.possible(block));
             }
             let older = if self.is_plain { Vec::new() } else { self.values(block) };
             let durable = model.possible_after_power_loss(block);
             for &value in older.iter().chain(&durable) {
                 self.spread_to_out_of_sync(block, &[value]);
             }
-            self.spread_to_out_of_sync(block, &model.possible(block));
+            for values in self.lost_in_snapshot(block, model).into_iter().chain([model.possible(block)]) {
+                self.spread_to_out_of_sync(block, &values);
+            }
         }
         self.accept(model);
+    }
+
+    /// Returns the values of a lost block that has been overwritten since, if a snapshot can have kept the loss.
+    fn lost_in_snapshot(&self, block: u64, model: &Model) -> Option<Vec<Value>> {
+        let values = self.lost_values.get(&block)?;
+        let is_overwritten = model.possible(block).iter().all(|value| !values.contains(value));
+        (is_overwritten && !self.is_plain).then(|| values.clone())
     }
 
     /// Lets the pending acceptance change the versions that have no intact copy.
@@ -230,7 +243,7 @@ impl Versions {
         let blocks = self.accepting.iter().flat_map(|blocks| self.marked.range(blocks.clone()));
         for block in Vec::from_iter(blocks.copied()) {
             let each = self.values(block).into_iter().map(|value| vec![value]);
-            for values in each.chain([model.possible(block)]) {
+            for values in each.chain(self.lost_in_snapshot(block, model)).chain([model.possible(block)]) {
                 if !self.is_recoverable(block, &values, |_| true) && !self.may_be_repaired(block, &values) {
                     self.accepted.extend(values.into_iter().map(|value| (block, value)));
                 }
@@ -480,6 +493,7 @@ impl Oracle {
             accepting: Vec::new(),
             accepted: BTreeSet::new(),
             last_lost: BTreeMap::new(),
+            lost_values: BTreeMap::new(),
         });
         versions.is_plain &= volume.is_plain();
         versions.segments.resize_with(volume.segments.len().max(versions.segments.len()), Members::default);

@@ -216,13 +216,13 @@ pub(super) async fn manual_host_outlives_the_nodes(h: &Harness) {
 /// A host boots and writes while there is no quorum to record it, and then the node loses power.
 pub(super) async fn unrecorded_host_loses_nothing(h: &Harness) {
     h.sleep_ms(IDLE_MS).await;
-    let primary = h.primary().await;
-    h.cluster.control_blocked.borrow_mut().insert(primary);
+    h.primary().await;
+    h.delay(|_| true);
     reboot_host(h);
     write_all(h).await;
     cut_all_power(h);
     h.cluster.workload_host.borrow_mut().reconnect();
-    h.cluster.control_blocked.take();
+    h.cluster.delayed.take();
     h.settle().await;
     expect(h, 0, 1).await;
 }
