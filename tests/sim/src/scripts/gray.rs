@@ -334,6 +334,8 @@ pub(super) async fn refusal_needs_no_link_check(h: &Harness) {
     let primary = h.leading_primary().await;
     let killed = (primary + 1) % 3;
     h.write(primary, 0).await;
+    // A read needs the leases. Before a new primary has them, a refusal can also wait for their probe.
+    h.read(primary, 0).await;
     // A check of this link would take over a second.
     let other = (primary + 2) % 3;
     h.cluster.network.set_payload_loss(primary, other, true);
