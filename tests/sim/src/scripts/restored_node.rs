@@ -365,7 +365,7 @@ pub(super) async fn resumed_node_notices_its_rollback(h: &Harness) {
     follow_remedy(h, resumed).await;
 }
 
-/// The image is of a cluster of one node, so it has a quorum by itself, and knows nobody to ask.
+/// The image is of a single-node cluster, so it forms a quorum alone and has no peers.
 pub(super) async fn image_from_before_the_other_nodes_is_recognized(h: &Harness) {
     let images = take_images(h, &[0]).await;
     for _ in 0..2 {
