@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::time::Duration;
 
+use ashlar_text_file::Kind;
 use serde::{Deserialize, Serialize};
 use tokio::time::error::Elapsed;
 use tonic::service::Interceptor;
@@ -73,7 +74,16 @@ impl Credential {
     /// # Errors
     /// Fails if the file cannot be read or is not a credential.
     pub fn read(path: &Path) -> Result<Self, ConnectError> {
-        Ok(serde_json::from_slice(&fs::read(path)?)?)
+        let text = ashlar_text_file::read(path, Kind::CREDENTIAL).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::IsADirectory => {
+                ConnectError::InvalidCredential(error.to_string())
+            }
+            _ => ConnectError::File(error),
+        })?;
+        if text.trim().is_empty() {
+            return Err(ConnectError::InvalidCredential("the file is empty".to_owned()));
+        }
+        serde_json::from_str(&text).map_err(|error| ConnectError::InvalidCredential(error.to_string()))
     }
 }
 
@@ -109,13 +119,23 @@ pub enum ConnectError {
     File(#[from] io::Error),
     /// The file is not a valid credential.
     #[error("invalid credential file: {0}")]
-    InvalidCredential(#[from] serde_json::Error),
+    InvalidCredential(String),
     /// The credential lists no addresses.
     #[error("credential file contains no node addresses")]
     NoAddress,
     /// The connection or TLS handshake failed for every address.
     #[error("{0}")]
     Unreachable(String),
+}
+
+impl From<ConnectError> for io::Error {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::File(error) => error,
+            ConnectError::Unreachable(reason) => Self::other(reason),
+            invalid => Self::new(io::ErrorKind::InvalidData, invalid),
+        }
+    }
 }
 
 /// Returns the message of the innermost source error. Outer transport errors carry no detail.

@@ -4,8 +4,6 @@
 //! CRC-32. Neither `Debug` output nor an error contains any part of a secret.
 
 use std::fmt;
-use std::io::{self, Read};
-use std::path::Path;
 use std::str::FromStr;
 
 use base64::Engine;
@@ -59,19 +57,6 @@ pub enum KeyError {
     /// OpenSSL's random number generator failed.
     #[error("failed to generate a key: {0}")]
     Random(String),
-}
-
-/// Bytes read from a key file. The longest key has 103.
-const FILE_BYTES_MAX: usize = 1024;
-
-/// Reads a file that contains one key.
-///
-/// # Errors
-/// Fails if the file is unreadable, or with [`io::ErrorKind::InvalidData`] if it contains no valid key.
-pub fn read_file<K: FromStr<Err = KeyError>>(path: &Path) -> io::Result<K> {
-    let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX));
-    std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64).read_to_string(&mut text)?;
-    text.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// One of the two text formats.

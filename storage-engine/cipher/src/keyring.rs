@@ -1,12 +1,10 @@
 //! Master keys, and the file that has one on each line.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::{fmt, str};
+use std::{fmt, fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -23,9 +21,6 @@ const KEY_BYTES: usize = 32;
 
 /// Maximum number of keys in a keyring. Every report of a node lists them.
 const KEYS_MAX: usize = 32;
-
-/// Maximum size of a keyring file, with its comments.
-const FILE_BYTES_MAX: usize = 64 << 10;
 
 /// The fingerprint of a master key, written as 16 hexadecimal digits. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -136,9 +131,6 @@ pub enum KeyringError {
     /// It cannot be read.
     #[error(transparent)]
     Read(#[from] io::Error),
-    /// It is not a small text file.
-    #[error("expected a text file of at most {FILE_BYTES_MAX} bytes")]
-    NotText,
     /// The line with this number is invalid.
     #[error("line {0}: {1}")]
     Line(usize, &'static str),
@@ -177,24 +169,6 @@ impl FromStr for Keyring {
 }
 
 impl Keyring {
-    /// Reads a file.
-    ///
-    /// # Errors
-    /// Fails if it is unreadable, or any of its lines is invalid.
-    pub fn read(path: &Path) -> Result<Self, KeyringError> {
-        // Opening a FIFO would block.
-        if !fs::metadata(path)?.is_file() {
-            return Err(KeyringError::NotText);
-        }
-        // A buffer that grows would leave copies behind.
-        let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
-        File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        match str::from_utf8(&bytes) {
-            Ok(text) if text.len() <= FILE_BYTES_MAX => text.parse(),
-            _ => Err(KeyringError::NotText),
-        }
-    }
-
     /// Returns a warning if all users may read a file.
     pub fn permission_warning(path: &Path) -> Option<String> {
         let is_public = fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o004 != 0);

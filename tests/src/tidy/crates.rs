@@ -8,7 +8,7 @@ use super::source::Source;
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-nvme", &[]),
     ("ashlar-auth", &["ashlar-nvme", "ashlar-tls"]),
-    ("ashlar-proto", &[]),
+    ("ashlar-proto", &["ashlar-text-file"]),
     ("ashlar-io", &[]),
     ("ashlar-backup", &[]),
     ("ashlar-transfer", &["ashlar-backup", "ashlar-io"]),
@@ -16,6 +16,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ashlar-cipher", &[]),
     ("ashlar-tls", &[]),
     ("ashlar-http", &[]),
+    ("ashlar-text-file", &[]),
     ("ashlar-reactor", &["ashlar-io", "ashlar-tls"]),
     ("ashlar-store", &["ashlar-io"]),
     ("ashlar-replication", &["ashlar-io", "ashlar-store"]),
@@ -97,7 +98,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-workflows",
         ],
     ),
-    ("ashlar-config", &["ashlar-auth", "ashlar-io", "ashlar-proto", "ashlar-reactor", "ashlar-volume"]),
+    (
+        "ashlar-config",
+        &["ashlar-auth", "ashlar-io", "ashlar-proto", "ashlar-reactor", "ashlar-text-file", "ashlar-volume"],
+    ),
     (
         "ashlar-data-path",
         &[
@@ -122,6 +126,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-data-path",
             "ashlar-config",
             "ashlar-http",
+            "ashlar-text-file",
             "ashlar-api",
             "ashlar-auth",
             "ashlar-nvme",
@@ -141,7 +146,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("ashlar-client", &["ashlar-proto", "ashlar-telemetry"]),
-    ("ashlar-console", &["ashlar-client", "ashlar-http", "ashlar-proto"]),
+    ("ashlar-console", &["ashlar-client", "ashlar-http", "ashlar-proto", "ashlar-text-file"]),
     (
         "ashlar-host-tools",
         &[
@@ -151,6 +156,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-nvme",
             "ashlar-proto",
             "ashlar-reactor",
+            "ashlar-text-file",
         ],
     ),
     ("ashlar-attach", &["ashlar-nvme", "ashlar-proto"]),
@@ -173,6 +179,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-reactor",
             "ashlar-store",
             "ashlar-host-tools",
+            "ashlar-text-file",
             "ashlar-telemetry",
         ],
     ),

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use ashlar_client::contexts::{Contexts, NAME_MAX, is_valid_name};
+use ashlar_client::credentials::encode;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_proto::credential::Credential;
@@ -70,12 +71,8 @@ fn endpoints(path: &Path) -> String {
     if let Ok(socket) = fs::read_link(path) {
         return socket.display().to_string();
     }
-    if let Ok(text) = fs::read(path)
-        && let Ok(credential) = serde_json::from_slice::<Credential>(&text)
-    {
-        return credential.addresses.join(" ");
-    }
-    "(unreadable)".to_owned()
+    Credential::read(path)
+        .map_or_else(|_| "(unreadable)".to_owned(), |credential| credential.addresses.join(" "))
 }
 
 fn list(contexts: &Contexts, format: Format) -> Outcome<String> {
@@ -127,8 +124,7 @@ fn add(contexts: &Contexts, args: &AddArgs) -> Outcome {
         if is_socket {
             return symlink(fs::canonicalize(file)?, &path);
         }
-        let text = fs::read(file)?;
-        serde_json::from_slice::<Credential>(&text)?;
+        let text = encode(&Credential::read(file)?);
         let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         copy.write_all(&text)?;
         copy.sync_all()
@@ -136,8 +132,8 @@ fn add(contexts: &Contexts, args: &AddArgs) -> Outcome {
     add().map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => Failure::new(Exit::Conflict, &action, "context already exists")
             .hint(format!("remove it first with `ashlar context remove {name}`")),
-        ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
-            let reason = format!("{} is not an API socket or a credential file", file.display());
+        ErrorKind::InvalidData => {
+            let reason = format!("{} is not an API socket or a credential file: {error}", file.display());
             Failure::usage(&action, reason).hint("create a credential with `ashlar credential create`")
         }
         _ => Failure::file(&action, &error),

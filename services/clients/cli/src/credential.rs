@@ -14,6 +14,7 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::parse_span;
+use ashlar_proto::credential::Credential as CredentialFile;
 use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -248,12 +249,10 @@ fn refresh(args: &RefreshArgs) -> Outcome {
     let file_error = |error: std::io::Error| Failure::file(&action, &error);
     // Follow a symbolic link instead of replacing it.
     let path = fs::canonicalize(&path).map_err(file_error)?;
-    let unreadable = || {
-        Failure::new(Exit::Precondition, &action, "it is not a readable credential file")
+    let file = CredentialFile::read(&path).map_err(|error| {
+        Failure::new(Exit::Precondition, &action, format!("it is not a readable credential file: {error}"))
             .hint("name the file that `ashlar credential create` wrote")
-    };
-    let bytes = fs::read(&path).map_err(|_| unreadable())?;
-    let file = serde_json::from_slice(&bytes).map_err(|_| unreadable())?;
+    })?;
     let get_cluster =
         async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
     let response = args.node.call(&action, get_cluster).map_err(|failure| match failure.exit() {

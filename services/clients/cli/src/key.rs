@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use ashlar_cipher::{KeyId, Keyring, KeyringError, MasterKey, SystemEntropy, Zeroizing};
@@ -18,6 +18,7 @@ use ashlar_proto::v1::{
     self, ActivateMasterKeyRequest, ListMasterKeysRequest, ListMasterKeysResponse, MasterKeyState,
     SetEncryptionDefaultRequest,
 };
+use ashlar_text_file::Kind;
 use clap::{ArgAction, Args, Subcommand};
 use serde_json::json;
 use tonic::Status;
@@ -111,24 +112,35 @@ pub(crate) fn restored_default_warning(node: &ApiArgs) -> Option<&'static str> {
 /// Converts an error of a keyring file.
 pub(crate) fn keyring_failure(action: String, error: &KeyringError) -> Failure {
     match error {
-        KeyringError::Read(error) => Failure::file(action, error),
+        KeyringError::Read(error) if error.kind() != io::ErrorKind::InvalidData => {
+            Failure::file(action, error)
+        }
         _ => Failure::usage(action, error),
     }
 }
 
+pub(crate) fn read_keyring(path: &Path) -> Result<Keyring, KeyringError> {
+    ashlar_text_file::read(path, Kind::KEYRING)?.parse()
+}
+
 /// Durably appends a key. Existing keys are never rewritten, and a file that is not a keyring is not touched.
 fn append(path: &Path, key: &MasterKey) -> Result<(), KeyringError> {
-    let existing = match Keyring::read(path) {
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a regular file").into());
+    }
+    let existing = match read_keyring(path) {
         Err(KeyringError::Read(error)) if error.kind() == io::ErrorKind::NotFound => None,
         result => Some(result?),
     };
     Keyring::from_iter(existing.iter().flat_map(Keyring::keys).chain([key.clone()])).within_limit()?;
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-    let mut last = *b"\n";
-    if let Some(offset) = file.metadata()?.len().checked_sub(1) {
-        file.read_exact_at(&mut last, offset)?;
-    }
-    let separator = if last == *b"\n" { "" } else { "\n" };
+    let mut text = Zeroizing::new(String::with_capacity(file.metadata()?.len() as usize));
+    // A line in another encoding would make the whole file unreadable.
+    file.read_to_string(&mut text).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => io::Error::new(error.kind(), "the file is in UTF-16; save it as UTF-8"),
+        _ => error,
+    })?;
+    let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     file.write_all(Zeroizing::new([separator, &key.expose_line()].concat()).as_bytes())?;
     file.sync_all()?;
     let path = std::path::absolute(path)?;
@@ -143,7 +155,7 @@ fn warn_if_public(path: &Path) {
 
 fn check(path: &Path, format: Format) -> Outcome {
     let action = format!("checking keyring {}", path.display());
-    let keyring = Keyring::read(path).map_err(|error| keyring_failure(action.clone(), &error))?;
+    let keyring = read_keyring(path).map_err(|error| keyring_failure(action.clone(), &error))?;
     warn_if_public(path);
     let ids = Vec::from_iter(keyring.ids());
     if ids.is_empty() {

@@ -14,7 +14,7 @@ use ashlar_proto::v1::{
 };
 use clap::{ArgGroup, Args, Subcommand};
 
-use crate::option_file::read;
+use crate::option_file::{read_pem, read_value};
 use crate::wait::WaitArgs;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -99,7 +99,7 @@ fn add(args: &AddArgs) -> Outcome {
     let name = &args.name;
     let webhook_url = match &args.webhook {
         Some(url) => url.clone(),
-        None => read(args.webhook_file.as_deref())?,
+        None => read_value(args.webhook_file.as_deref())?,
     };
     let request = SetReceiverRequest {
         display_name: name.clone(),
@@ -109,8 +109,8 @@ fn add(args: &AddArgs) -> Outcome {
             server_url: args.server.clone().unwrap_or_default(),
             user: args.user.clone().unwrap_or_default(),
         }),
-        secrets: Some(ReceiverSecrets { webhook_url, password: read(args.password_file.as_deref())? }),
-        ca_certificates: read(args.ca_file.as_deref())?,
+        secrets: Some(ReceiverSecrets { webhook_url, password: read_value(args.password_file.as_deref())? }),
+        ca_certificates: read_pem(args.ca_file.as_deref())?,
         replace: args.replace,
     };
     let response = args.wait.per_request().call(&format!("adding receiver {name}"), async |channel| {

@@ -31,12 +31,12 @@ pub struct AttachmentIdentity<'a> {
 
 /// Returns the NQN of this machine, or `chosen` if it is valid.
 pub fn host_nqn(chosen: Option<&str>) -> Outcome<String> {
-    let files = IdentityFiles::read();
+    let files = IdentityFiles::system();
     if chosen.is_none() && !files.has_stable_nqn() {
         let failure = Failure::new(Exit::Precondition, "finding the host NQN", "this machine has no ID");
         return Err(failure.hint("run `systemd-machine-id-setup`, or write an NQN to /etc/nvme/hostnqn"));
     }
-    Ok(files.identity(chosen, None)?.nqn.to_string())
+    Ok(files.nqn(chosen)?.to_string())
 }
 
 fn address_of(entry: &DiscoveryEntry) -> Option<SocketAddr> {
@@ -57,7 +57,7 @@ pub fn discover_paths(
     let parse_key = |text: &str| {
         text.parse::<DhchapKey>().map_err(|error| Failure::new(Exit::Failed, "parsing a stored key", error))
     };
-    let host = IdentityFiles::default().identity(Some(identity.nqn), Some(identity.host_id))?;
+    let host = IdentityFiles::system().identity(Some(identity.nqn), Some(identity.host_id))?;
     let mut config = HostConfig::new(host.nqn, host.id);
     config.admin_timeout = PORTAL_TIMEOUT;
     if let Some(key) = identity.host_key {

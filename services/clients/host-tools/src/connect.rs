@@ -3,9 +3,11 @@
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
-use ashlar_auth::{DhchapKey, DhchapKeys};
+use ashlar_auth::DhchapKeys;
+use ashlar_auth::keys::KeyError;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::units::parse_duration;
 use ashlar_initiator::{FlowControl, HostConfig, HostError, TlsMode};
@@ -115,26 +117,27 @@ pub(crate) fn parse_subsystem(text: &str) -> Outcome<Nqn> {
     Nqn::parse(text).map_err(|error| Failure::usage("parsing --subsystem", error))
 }
 
-fn read_key(path: &Path) -> Outcome<DhchapKey> {
+fn read_key<K: FromStr<Err = KeyError>>(path: &Path, action: &str) -> Outcome<K> {
     // The path is not quoted, in case a key was given in its place.
-    ashlar_auth::keys::read_file(path)
-        .map_err(|error| Failure::usage("reading a DH-HMAC-CHAP key file", error))
+    let text = ashlar_text_file::read_value(path).map_err(|error| Failure::usage(action, error))?;
+    text.parse().map_err(|error| Failure::usage(action, error))
 }
 
 impl ConnectionArgs {
     /// Builds the initiator configuration. The caller sets the queue parameters.
     pub(crate) fn config(&self) -> Outcome<HostConfig> {
-        let identity = IdentityFiles::read().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
+        let identity = IdentityFiles::system().identity(self.host_nqn.as_deref(), self.host_id.as_deref())?;
         let digest = |on| if on { DigestUse::On } else { DigestUse::Off };
         let mut config = HostConfig::new(identity.nqn, identity.id);
         if let Some(path) = &self.dhchap_key_file {
-            let controller = self.dhchap_controller_key_file.as_deref().map(read_key).transpose()?;
-            config.dhchap = Some(DhchapKeys { host: read_key(path)?, controller });
+            let controller = self.dhchap_controller_key_file.as_deref();
+            let controller =
+                controller.map(|path| read_key(path, "reading --dhchap-controller-key-file")).transpose()?;
+            config.dhchap =
+                Some(DhchapKeys { host: read_key(path, "reading --dhchap-key-file")?, controller });
         }
         if let Some(path) = &self.tls_key_file {
-            let key = ashlar_auth::keys::read_file(path);
-            config.tls =
-                TlsMode::Key(key.map_err(|error| Failure::usage("reading the TLS key file", error))?);
+            config.tls = TlsMode::Key(read_key(path, "reading the TLS key file")?);
         } else if self.concat {
             config.tls = TlsMode::Concatenation;
         }

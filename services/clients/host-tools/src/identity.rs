@@ -1,7 +1,7 @@
 //! Derives a host NQN and host identifier that are stable for a machine.
 
-use std::fs;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_nvme::ids::{HostId, Nqn};
@@ -20,45 +20,54 @@ pub(crate) struct Identity {
     pub(crate) id: HostId,
 }
 
-/// Contents of the machine's identity files, held as values so that tests can substitute them.
-#[derive(Debug, Clone, Default)]
+/// The paths of the machine's identity files, so that tests can substitute them. Each is read only if it is needed.
+#[derive(Debug, Clone)]
 pub(crate) struct IdentityFiles {
-    /// `/etc/nvme/hostnqn`, which nvme-cli uses too.
-    hostnqn: Option<String>,
-    /// `/etc/nvme/hostid`.
-    hostid: Option<String>,
-    /// `/etc/machine-id`.
-    machine_id: Option<String>,
+    /// nvme-cli uses this one and the next too.
+    hostnqn: PathBuf,
+    hostid: PathBuf,
+    machine_id: PathBuf,
+}
+
+/// Returns the value in a file, or `None` if it is missing. Any other fallback would silently change the identity.
+fn read_optional(path: &Path) -> Outcome<Option<String>> {
+    match ashlar_text_file::read_value(path) {
+        Ok(value) => Ok(Some(value.as_str().to_owned())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Failure::usage(format!("reading {}", path.display()), error)
+            .hint("correct the file, or delete it to derive the value from the machine ID")),
+    }
 }
 
 impl IdentityFiles {
-    /// Reads the files that exist.
-    pub(crate) fn read() -> Self {
-        let first_line = |path: &str| {
-            let text = fs::read_to_string(Path::new(path)).ok()?;
-            let line = text.lines().next()?.trim();
-            (!line.is_empty()).then(|| line.to_owned())
-        };
+    pub(crate) fn system() -> Self {
+        Self::under(Path::new("/etc"))
+    }
+
+    fn under(directory: &Path) -> Self {
         Self {
-            hostnqn: first_line("/etc/nvme/hostnqn"),
-            hostid: first_line("/etc/nvme/hostid"),
-            machine_id: first_line("/etc/machine-id"),
+            hostnqn: directory.join("nvme/hostnqn"),
+            hostid: directory.join("nvme/hostid"),
+            machine_id: directory.join("machine-id"),
         }
     }
 
-    /// Resolves the identity from the arguments, then `/etc/nvme`, then the machine ID. Falls back to a random
-    /// identity.
-    pub(crate) fn identity(&self, nqn: Option<&str>, id: Option<&str>) -> Outcome<Identity> {
-        let machine = self.machine_uuid();
-        let nqn_text = nqn.or(self.hostnqn.as_deref());
-        let nqn = match nqn_text {
-            Some(text) => Nqn::parse(text).map_err(|error| {
-                let source = if nqn.is_some() { "--host-nqn" } else { "/etc/nvme/hostnqn" };
-                Failure::new(Exit::Usage, format!("reading the host NQN from {source}"), error)
-            })?,
-            None => Nqn::from_uuid(*machine.as_bytes()),
+    /// Resolves the NQN from the argument, then `/etc/nvme`, then the machine ID. Falls back to a random one.
+    pub(crate) fn nqn(&self, chosen: Option<&str>) -> Outcome<Nqn> {
+        let stored = if chosen.is_none() { read_optional(&self.hostnqn)? } else { None };
+        let Some(text) = chosen.or(stored.as_deref()) else {
+            return Ok(Nqn::from_uuid(self.machine_uuid().unwrap_or_else(Uuid::new_v4).into_bytes()));
         };
-        let id_text = id.or(self.hostid.as_deref());
+        let source = if chosen.is_some() { "--host-nqn" } else { "/etc/nvme/hostnqn" };
+        Nqn::parse(text).map_err(|error| Failure::usage(format!("reading the host NQN from {source}"), error))
+    }
+
+    /// Resolves the NQN and the host identifier in the same order.
+    pub(crate) fn identity(&self, nqn: Option<&str>, id: Option<&str>) -> Outcome<Identity> {
+        let nqn = self.nqn(nqn)?;
+        let machine = self.machine_uuid().unwrap_or_else(Uuid::new_v4);
+        let stored_id = if id.is_none() { read_optional(&self.hostid)? } else { None };
+        let id_text = id.or(stored_id.as_deref());
         let id = match id_text {
             Some(text) => {
                 let source = if id.is_some() { "--host-id" } else { "/etc/nvme/hostid" };
@@ -86,25 +95,50 @@ impl IdentityFiles {
 
     /// Returns whether the files determine an NQN, which is random otherwise.
     pub(crate) fn has_stable_nqn(&self) -> bool {
-        self.hostnqn.is_some() || self.machine_id.is_some()
+        self.hostnqn.exists() || self.machine_uuid().is_some()
     }
 
-    fn machine_uuid(&self) -> Uuid {
-        match &self.machine_id {
-            Some(text) => Uuid::new_v5(&MACHINE_ID_NAMESPACE, text.as_bytes()),
-            None => Uuid::new_v4(),
-        }
+    /// The file is empty in an image that has never booted (machine-id(5)).
+    fn machine_uuid(&self) -> Option<Uuid> {
+        let text = ashlar_text_file::read_value(&self.machine_id).ok()?;
+        Some(Uuid::new_v5(&MACHINE_ID_NAMESPACE, text.as_bytes()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use tempfile::TempDir;
+
     use super::*;
 
-    fn machine() -> IdentityFiles {
-        IdentityFiles {
-            machine_id: Some("0123456789abcdef0123456789abcdef".into()),
-            ..IdentityFiles::default()
+    struct Machine(TempDir);
+
+    impl Machine {
+        fn with_hostnqn(self, text: &str) -> Self {
+            fs::create_dir(self.0.path().join("nvme")).expect("create directory");
+            fs::write(self.0.path().join("nvme/hostnqn"), text).expect("write file");
+            self
+        }
+
+        fn identity(&self, nqn: Option<&str>, id: Option<&str>) -> Outcome<Identity> {
+            IdentityFiles::under(self.0.path()).identity(nqn, id)
+        }
+    }
+
+    fn machine() -> Machine {
+        let directory = tempfile::tempdir().expect("create directory");
+        fs::write(directory.path().join("machine-id"), "0123456789abcdef0123456789abcdef\n")
+            .expect("write file");
+        Machine(directory)
+    }
+
+    #[test]
+    fn unusable_file_is_never_replaced_by_another_nqn() {
+        for text in ["", "\n", "n\0q\0n\0", "nqn.2024-01.example:a\nnqn.2024-01.example:b"] {
+            let failure = machine().with_hostnqn(text).identity(None, None).expect_err(text);
+            assert!(failure.to_string().contains("nvme/hostnqn"), "{failure}");
         }
     }
 
@@ -121,8 +155,7 @@ mod tests {
     #[test]
     fn nvme_cli_files_override_machine_id() {
         let uuid = "5a3b4c5d-1111-4222-8333-444455556666";
-        let machine =
-            IdentityFiles { hostnqn: Some(format!("{NQN_UUID_PREFIX}{uuid}")), hostid: None, ..machine() };
+        let machine = machine().with_hostnqn(&format!("\u{feff}\r\n{NQN_UUID_PREFIX}{uuid}\r\n"));
         let identity = machine.identity(None, None).expect("resolve identity");
         assert_eq!(identity.nqn.as_str(), format!("{NQN_UUID_PREFIX}{uuid}"));
         assert_eq!(Uuid::from_bytes(identity.id.0).to_string(), uuid);
@@ -130,7 +163,7 @@ mod tests {
 
     #[test]
     fn arguments_override_files() {
-        let machine = IdentityFiles { hostnqn: Some("nqn.2024-01.example:file".into()), ..machine() };
+        let machine = machine().with_hostnqn("");
         let other = "00000000-0000-4000-8000-000000000001";
         let identity =
             machine.identity(Some("nqn.2024-01.example:argument"), Some(other)).expect("resolve identity");

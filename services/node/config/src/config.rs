@@ -1,13 +1,13 @@
 //! The validated configuration, and its construction from the parsed TOML.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_proto::names::Name;
+use ashlar_text_file::Kind;
 use ashlar_volume::ScrubSettings;
 
 use crate::cluster::{self, ClusterSettings};
@@ -74,7 +74,7 @@ impl Config {
     /// Fails if the file is unreadable or invalid. Every validation error is reported with its line number.
     pub fn load(path: &Path) -> Result<Config, ConfigError> {
         let read_error = |source| ConfigError::Read { path: path.to_owned(), source };
-        let text = fs::read_to_string(path).map_err(read_error)?;
+        let text = ashlar_text_file::read(path, Kind::CONFIGURATION).map_err(read_error)?;
         Config::parse(path, &text, &Machine::detect())
     }
 

@@ -169,8 +169,8 @@ fn write_secret(path: &Path, value: &impl Serialize) -> Result<(), Status> {
 }
 
 fn read_credential(path: &Path) -> Result<Credential, Status> {
-    let read = || -> io::Result<Credential> { Ok(serde_json::from_slice(&fs::read(path)?)?) };
-    read().map_err(io_error(format!("read the credential file {}", path.display())))
+    let read = Credential::read(path).map_err(io::Error::from);
+    read.map_err(io_error(format!("read the credential file {}", path.display())))
 }
 
 fn list(directory: &Path) -> Result<Vec<PathBuf>, Status> {

@@ -15,7 +15,7 @@ use ashlar_proto::v1::{
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use crate::option_file::read;
+use crate::option_file::{read_pem, read_value};
 use crate::wait::WaitArgs;
 
 /// Manage the directories and buckets that store backups
@@ -172,11 +172,11 @@ impl AccessArgs {
             endpoint: self.s3_endpoint.clone().unwrap_or_default(),
             region: self.region.clone().unwrap_or_default(),
             addressing: addressing.into(),
-            ca_certificates: read(self.ca_file.as_deref())?,
+            ca_certificates: read_pem(self.ca_file.as_deref())?,
             ..BackupTarget::default()
         };
         let credentials = if url.starts_with("s3://") { credentials() } else { BackupSecrets::default() };
-        let secrets = BackupSecrets { encryption_key: read(self.key_file.as_deref())?, ..credentials };
+        let secrets = BackupSecrets { encryption_key: read_value(self.key_file.as_deref())?, ..credentials };
         Ok((target, secrets))
     }
 }

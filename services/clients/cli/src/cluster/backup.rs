@@ -90,11 +90,17 @@ pub(super) fn restore(args: &RestoreArgs, format: Format) -> Outcome {
     let action = "restoring the control plane";
     let reading = || format!("reading {}", args.file.display());
     let mut data = Vec::new();
-    let read = fs::File::open(&args.file)
-        .and_then(|file| file.take(BACKUP_BYTES_MAX as u64 + 1).read_to_end(&mut data));
-    let bytes = read.map_err(|error| Failure::file(reading(), &error))?;
-    if bytes > BACKUP_BYTES_MAX {
-        return Err(Failure::new(Exit::Precondition, reading(), "file exceeds the maximum backup size"));
+    let limit = BACKUP_BYTES_MAX as u64;
+    let read = fs::File::open(&args.file).and_then(|file| match file.metadata()?.len() {
+        bytes if bytes > limit => Ok(bytes),
+        _ => file.take(limit + 1).read_to_end(&mut data).map(|bytes| bytes as u64),
+    });
+    if read.map_err(|error| Failure::file(reading(), &error))? > limit {
+        let reason =
+            format!("the file is too large for a backup of the control plane (at most {} GiB)", limit >> 30);
+        return Err(
+            Failure::new(Exit::Precondition, reading(), reason).hint("check that it is the right one")
+        );
     }
     let leave_current = args.leave_current;
     let force_new_cluster = args.force_new_cluster;

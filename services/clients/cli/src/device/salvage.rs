@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use ashlar_cipher::{BlockCipher, DataKey, Keyring, Wrapped};
+use ashlar_cipher::{BlockCipher, DataKey, Wrapped};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{format_bytes, parse_size};
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::offline::{BLOCK_BYTES, lock_failure, open_failure};
 use super::state_backup::{Backups, SHARDS, Selection};
-use crate::key::keyring_failure;
+use crate::key::{keyring_failure, read_keyring};
 use crate::qualified;
 
 /// Options of `ashlar device salvage`.
@@ -139,7 +139,7 @@ fn unlock(args: &SalvageArgs, wrapped: &Wrapped, block_size: u32) -> Outcome<Blo
     let action = format!("decrypting volume {} with {}", args.volume, args.keyring.display());
     let hint = format!("pass --keyring with a file that has master key {}", wrapped.master_key);
     let keyring =
-        Keyring::read(&args.keyring).map_err(|error| keyring_failure(action.clone(), &error).hint(&hint))?;
+        read_keyring(&args.keyring).map_err(|error| keyring_failure(action.clone(), &error).hint(&hint))?;
     let cipher = DataKey::unwrap(&keyring, wrapped, block_size).and_then(|key| key.cipher());
     cipher.map_err(|error| Failure::new(Exit::Precondition, action, error).hint(hint))
 }

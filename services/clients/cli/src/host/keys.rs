@@ -1,10 +1,9 @@
 //! `ashlar host create|show|keys|rotate|revoke|delete`: the keys of one host.
 
-use std::fs;
 use std::path::PathBuf;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::fetch_keys;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
@@ -14,6 +13,8 @@ use ashlar_proto::v1::{
 };
 use clap::{Args, ValueEnum};
 use tonic::Status;
+
+use crate::option_file::read_value;
 
 /// Options of the commands that only name a host.
 #[derive(Debug, Clone, Args)]
@@ -77,20 +78,10 @@ enum KeyName {
 impl KeySources {
     /// Returns the keys to import and the types to generate.
     fn read(&self) -> Outcome<(Option<HostKeys>, Vec<i32>)> {
-        let read = |path: &Option<PathBuf>| {
-            let Some(path) = path else { return Ok(String::new()) };
-            let action = format!("reading key file {}", path.display());
-            match fs::read_to_string(path) {
-                // An empty field would silently request the default keys.
-                Ok(text) if text.trim().is_empty() => Err(Failure::usage(action, "the file is empty")),
-                Ok(text) => Ok(text.trim().to_owned()),
-                Err(error) => Err(Failure::new(Exit::Failed, action, error)),
-            }
-        };
         let keys = HostKeys {
-            host_key: read(&self.host_key_file)?,
-            controller_key: read(&self.controller_key_file)?,
-            tls_key: read(&self.tls_key_file)?,
+            host_key: read_value(self.host_key_file.as_deref())?,
+            controller_key: read_value(self.controller_key_file.as_deref())?,
+            tls_key: read_value(self.tls_key_file.as_deref())?,
         };
         let types = self.generate.iter().map(|name| match name {
             KeyName::Host => KeyType::Host,

@@ -18,6 +18,7 @@ use ashlar_proto::v1::{
     CheckMembersRequest, GetClusterRequest, GetHealthRequest, ListDevicesRequest, ListOperationsRequest,
     ListSnapshotsRequest, ListVolumesResponse,
 };
+use ashlar_text_file::Kind;
 use tonic::Status;
 
 use super::SupportArgs;
@@ -174,7 +175,9 @@ fn run(program: &str, args: &[&str]) -> io::Result<String> {
 
 /// Returns the metrics address from the node's configuration, or the default.
 fn metrics_address(config: &Path) -> String {
-    let table = fs::read_to_string(config).ok().and_then(|text| text.parse::<toml::Table>().ok());
+    let table = ashlar_text_file::read(config, Kind::CONFIGURATION)
+        .ok()
+        .and_then(|text| text.parse::<toml::Table>().ok());
     let listen = table.as_ref().and_then(|table| table.get("metrics")?.get("listen")?.as_str());
     listen.unwrap_or(super::DEFAULT_METRICS_ADDRESS).to_owned()
 }

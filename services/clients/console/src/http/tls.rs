@@ -70,8 +70,9 @@ fn read_pem<T>(
     expected: &'static str,
     parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>,
 ) -> Result<T, TlsError> {
-    let text = std::fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
-    parse(&text).map_err(|_| TlsError::Format { path: path.to_owned(), expected })
+    let text = ashlar_text_file::read_pem(path)
+        .map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
+    parse(text.as_bytes()).map_err(|_| TlsError::Format { path: path.to_owned(), expected })
 }
 
 pub(super) struct Certificate {
@@ -153,7 +154,7 @@ mod tests {
         certificate.reload(&files).expect("reload certificate");
         assert_ne!(certificate.fingerprint(), old_fingerprint);
 
-        fs::write(&files.certificate, "").expect("write certificate");
+        fs::write(&files.certificate, "no PEM").expect("write certificate");
         assert!(matches!(certificate.reload(&files), Err(TlsError::Format { .. })));
     }
 }

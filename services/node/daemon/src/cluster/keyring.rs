@@ -82,7 +82,11 @@ fn read(
     {
         return Err(io::Error::other("it must not be in the state directory").into());
     }
-    let keyring = Keyring::read(path)?;
+    // Opening a FIFO would block.
+    if !path.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file").into());
+    }
+    let keyring: Keyring = ashlar_text_file::read(path, ashlar_text_file::Kind::KEYRING)?.parse()?;
     let version = FileVersion::of(path)?;
     if synced != Some(version) {
         sync(path).map_err(|error| io::Error::other(format!("failed to sync it: {error}")))?;

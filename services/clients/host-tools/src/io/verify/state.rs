@@ -110,7 +110,12 @@ impl State {
         let file = OpenOptions::new().read(true).write(true).open(path);
         let mut file = file.map_err(|error| Failure::file(&*action, &error))?;
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(|error| Failure::file(&*action, &error))?;
+        // One byte more than a matching file has, so that a longer one is noticed without being read.
+        let bytes_max = HEADER_BYTES as u64 + blocks(identity) as u64 * 4 + 1;
+        (&mut file)
+            .take(bytes_max)
+            .read_to_end(&mut bytes)
+            .map_err(|error| Failure::file(&*action, &error))?;
         let header = parse_header(&bytes, &action)?;
         if header.identity != *identity {
             return Err(Failure::new(Exit::Conflict, action, describe_mismatch(&header.identity, identity))
