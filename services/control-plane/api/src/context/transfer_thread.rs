@@ -128,6 +128,22 @@ impl Api {
         self.transfers.0.send(task).await.map_err(|_| stopped())?;
         response.await.map_err(|_| stopped())?
     }
+
+    /// Like [`Self::run_transfer`], but `work` ends with the caller, so it must be safe to interrupt. A listing of a
+    /// huge target would otherwise keep its memory and its slot, and each retry would add another.
+    pub(crate) async fn query_target<T: Send + 'static>(
+        &self,
+        work: impl AsyncFnOnce(&TransferClient) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        let (_waiting, canceled) = oneshot::channel::<()>();
+        self.run_transfer(async move |client| {
+            tokio::select! {
+                result = work(client) => result,
+                _ = canceled => Err(Status::cancelled("the caller has left")),
+            }
+        })
+        .await
+    }
 }
 
 /// The access of the workflows on the thread to the cluster.

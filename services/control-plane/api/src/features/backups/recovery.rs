@@ -15,7 +15,7 @@ impl BackupRecoveryService for Api {
     ) -> Result<Response<v1::PlanRecoveryResponse>, Status> {
         let request = request.into_inner();
         let plan = self
-            .run_transfer(async move |client| workflows::backups::plan_recovery(client, &request).await)
+            .query_target(async move |client| workflows::backups::plan_recovery(client, &request).await)
             .await?;
         Ok(Response::new(plan))
     }

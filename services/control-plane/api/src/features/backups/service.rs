@@ -82,7 +82,7 @@ impl BackupService for Api {
 
     async fn list_backups(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsResponse> {
         let request = request.into_inner();
-        self.run_transfer(async move |client| {
+        self.query_target(async move |client| {
             workflows::backups::catalog::list_backups(client, &request).await
         })
         .await
@@ -92,7 +92,7 @@ impl BackupService for Api {
     async fn get_backup(&self, request: Request<v1::GetBackupRequest>) -> Reply<v1::GetBackupResponse> {
         let name = request.into_inner().name;
         let backup = self
-            .run_transfer(async move |client| workflows::backups::catalog::get_backup(client, &name).await)
+            .query_target(async move |client| workflows::backups::catalog::get_backup(client, &name).await)
             .await?;
         Ok(Response::new(v1::GetBackupResponse { backup: Some(backup) }))
     }
@@ -123,7 +123,7 @@ impl BackupService for Api {
         // The token says what has been verified and what digest comes next, so it decides whether a backup is damaged.
         request.page_token = verify_token(&request.page_token)?.to_owned();
         let mut response = self
-            .run_transfer(async move |client| workflows::backups::verify_backup(client, &request).await)
+            .query_target(async move |client| workflows::backups::verify_backup(client, &request).await)
             .await?;
         response.next_page_token = sign_token(&response.next_page_token)?;
         Ok(Response::new(response))
