@@ -43,6 +43,11 @@ pub fn disk(host: &impl Host, volume: Uuid) -> Result<Option<Disk>, Status> {
     host.disk(volume).map_err(io_error("find the volume's block device"))
 }
 
+/// Keeps users other than root from reading the NQNs and keys of controllers, with which they could connect themselves.
+pub fn hide_controllers(host: &impl Host) -> Result<(), Status> {
+    host.hide_controllers().map_err(io_error("restrict NVMe-oF controllers in sysfs to root"))
+}
+
 /// Returns whether the volume refuses connections without TLS.
 pub fn requires_tls(volume: &Volume) -> bool {
     volume.spec().required_security.is_some_and(|required| required.tls)

@@ -199,6 +199,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             ));
         }
         self.load_driver().await?;
+        paths::hide_controllers(&self.host)?;
         if !self.host.has_multipath() {
             return Err(Status::failed_precondition(
                 "this host cannot fail over because native NVMe multipath is disabled; boot with \

@@ -118,6 +118,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             }
             let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
             let missing = paths::missing(&controllers, &record.addresses);
+            paths::hide_controllers(&self.host)?;
             paths::connect(&self.host, &record.connect_params(&self.host), missing).await;
             tokio::time::sleep(TAKEOVER_RETRY_DELAY).await;
         }

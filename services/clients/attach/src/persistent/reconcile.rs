@@ -144,7 +144,9 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         }
 
         let controllers = paths::of_attachment(&self.host, record.volume, &record.nqn)?;
-        let mut problems = Vec::new();
+        // Loading the driver again shows them. A volume that is in use needs its paths even if this fails.
+        let exposure = paths::hide_controllers(&self.host).err();
+        let mut problems = Vec::from_iter(exposure.map(|status| status.message().to_owned()));
         let mut params = record.connect_params(&self.host);
         let mut awaits_takeover = false;
         let desired;

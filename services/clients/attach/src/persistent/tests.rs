@@ -334,6 +334,25 @@ async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_moun
 }
 
 #[tokio::test]
+async fn controllers_are_hidden_from_users_whenever_one_exists() {
+    for effects in 0.. {
+        let fixture = Fixture::new();
+        fixture.fake.state().effects_left = Some(effects);
+        let attached = tokio::time::timeout(Duration::from_millis(200), fixture.attach()).await;
+        assert!(fixture.connected().is_empty() || fixture.fake.state().are_controllers_hidden, "{effects}");
+        if matches!(attached, Ok(Ok(()))) {
+            // As after a reboot.
+            fixture.fake.state().effects_left = None;
+            fixture.fake.state().controllers.clear();
+            fixture.fake.state().are_controllers_hidden = false;
+            fixture.reconcile().await;
+            assert!(!fixture.connected().is_empty() && fixture.fake.state().are_controllers_hidden);
+            break;
+        }
+    }
+}
+
+#[tokio::test]
 async fn disk_of_a_guest_is_hidden_whenever_the_service_could_connect_it() {
     for effects in 0.. {
         let mut fixture = Fixture::new();

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use ashlar_attach::firewall::Firewall;
 use ashlar_attach::host::{Controller, Host};
-use ashlar_attach::{io_error, paths};
+use ashlar_attach::paths;
 use ashlar_proto::v1::{BindHostRequest, HostBinding, Volume};
 use tonic::Status;
 use uuid::Uuid;
@@ -58,7 +58,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         if !self.isolation.uses(Measure::Sysfs) {
             return Ok(());
         }
-        self.host.hide_controllers().map_err(io_error("restrict NVMe-oF controllers in sysfs to root"))
+        paths::hide_controllers(&self.host)
     }
 
     /// Closes the ports of `portals`, and those of earlier calls, to pods.
