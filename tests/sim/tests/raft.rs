@@ -286,7 +286,10 @@ fn repaired_member_does_not_help_to_overwrite_an_entry_that_it_had_acknowledged(
         let entry = Entry { now_ms: 0, request: None, command: Command::Cluster(command) };
         fixture.member(1).propose(&entry).expect("member is the leader");
     };
-    propose(&mut fixture, ClusterCommand::AddToken { hash: "acknowledged".to_owned(), expires_at_ms: 1 });
+    propose(
+        &mut fixture,
+        ClusterCommand::AddToken { hash: "acknowledged".to_owned(), expires_at_ms: 1, creator: None },
+    );
     fixture.exchange(&[1, 3]);
     let lost = identity(3, 3);
     let token = StartToken(Uuid::from_u128(7));

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::credentials::{
-    Lifetime, Permissions, Role, encode, fetch_all, refreshed, register, revoke,
+    Lifetime, Permissions, Role, encode, fetch_all, refreshed, register, renew, revoke,
 };
+use ashlar_client::display::counted;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
@@ -35,9 +36,11 @@ pub(crate) enum CredentialCommand {
     Create(CreateArgs),
     /// Change the volumes that a host's credential may attach
     Set(SetArgs),
+    /// Restart the lifetime of a credential. Its file stays valid
+    Renew(RenewArgs),
     /// Update the CA certificate and the node addresses in a credential file or context
     Refresh(RefreshArgs),
-    /// Delete a credential or a login. The credentials that it has created stay valid, and a host keeps its attachments
+    /// Delete a login, or a credential with the join tokens and the admin and viewer credentials that it has created
     Delete(DeleteArgs),
 }
 
@@ -57,10 +60,10 @@ pub(crate) struct CreateArgs {
     /// Volume that the host may attach. Can be repeated
     #[arg(long = "volume", value_name = "VOLUME", value_delimiter = ',', requires = "host")]
     volumes: Vec<String>,
-    /// Credential lifetime [default: a year, or what remains of your own credential]
+    /// Credential lifetime [default: a year, or what remains of your own credential; a host renews that itself]
     #[arg(long, value_name = "TIME", value_parser = parse_span)]
     ttl: Option<Duration>,
-    /// Let it expire later than your own credential. Only for cluster administrators
+    /// Let it stay valid if your own credential expires or is deleted. Only for cluster administrators
     #[arg(long)]
     outlive_creator: bool,
     #[command(flatten)]
@@ -79,6 +82,19 @@ pub(crate) struct SetArgs {
     /// Volume that the host may no longer attach. Can be repeated
     #[arg(long, value_name = "VOLUME", value_delimiter = ',')]
     remove_volume: Vec<String>,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar credential renew`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RenewArgs {
+    /// Credential name
+    #[arg(value_name = "CREDENTIAL")]
+    name: String,
+    /// Lifetime from now on [default: the last --ttl, or a year]
+    #[arg(long, value_name = "TIME", value_parser = parse_span)]
+    ttl: Option<Duration>,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -108,6 +124,11 @@ pub(crate) fn run(command: &CredentialCommand, format: Format) -> Outcome {
         CredentialCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         CredentialCommand::Create(args) => create(args),
         CredentialCommand::Set(args) => set(args),
+        CredentialCommand::Renew(RenewArgs { name, ttl, node }) => {
+            let credential = renew(node, name, *ttl)?;
+            let expires = credential.expire_time.unwrap_or_default();
+            output::print_updated(&credential, &format!("credential {name} renewed; it expires {expires}"))
+        }
         CredentialCommand::Refresh(args) => refresh(args),
         CredentialCommand::Delete(args) => delete(args),
     }
@@ -161,6 +182,10 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     if has_hosts {
         columns.push(Column::Text("volumes"));
     }
+    let has_creators = credentials.iter().any(|credential| !credential.creator.is_empty());
+    if has_creators {
+        columns.push(Column::Text("created by"));
+    }
     let has_logins = credentials.iter().any(|credential| credential.login.is_some());
     if has_logins {
         columns.push(Column::Text("login"));
@@ -174,6 +199,9 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         }
         if has_hosts {
             cells.push(volume_names(credential));
+        }
+        if has_creators {
+            cells.push(credential.creator.clone());
         }
         if has_logins {
             cells.push(describe_login(credential));
@@ -231,6 +259,7 @@ fn set(args: &SetArgs) -> Outcome {
         name: format!("credentials/{name}"),
         add_volumes: resource_names(&args.add_volume),
         remove_volumes: resource_names(&args.remove_volume),
+        ..UpdateCredentialRequest::default()
     };
     let response = args.node.call(&format!("updating credential {name}"), async |channel| {
         CredentialServiceClient::new(channel).update_credential(request).await
@@ -286,6 +315,24 @@ fn refresh(args: &RefreshArgs) -> Outcome {
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {
-    revoke(&args.node, &args.name)?;
-    output::print_success(&format!("credential {} deleted", args.name))
+    let response = revoke(&args.node, &args.name)?;
+    let mut text = format!("credential {} deleted", args.name);
+    let mut ended = Vec::from_iter(response.ended_credentials.iter().map(name_and_role));
+    if response.ended_token_count > 0 {
+        ended.push(counted(response.ended_token_count as usize, "join token"));
+    }
+    if !ended.is_empty() {
+        text += &format!("\nended with it: {}", ended.join(", "));
+    }
+    if !response.kept_credentials.is_empty() {
+        let kept = Vec::from_iter(response.kept_credentials.iter().map(name_and_role)).join(", ");
+        text += &format!(
+            "\ncreated by it, and still valid: {kept}; replace those whose files its holder may have"
+        );
+    }
+    output::print_updated(&response, &text)
+}
+
+fn name_and_role(credential: &Credential) -> String {
+    format!("{} ({})", credential.display_name, role_name(credential))
 }

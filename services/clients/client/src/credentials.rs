@@ -7,11 +7,11 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::{
     Cluster, CreateCredentialRequest, Credential, CredentialRole, DeleteCredentialRequest,
-    ListCredentialsRequest,
+    DeleteCredentialResponse, ListCredentialsRequest, UpdateCredentialRequest,
 };
 use clap::ValueEnum;
 use rcgen::{CertificateParams, DnType, KeyPair};
-use tonic::Status;
+use tonic::{Response, Status};
 
 use crate::api::ApiArgs;
 use crate::exit::Outcome;
@@ -67,7 +67,7 @@ pub enum Permissions {
 pub struct Lifetime {
     /// `None` selects a year, or what remains of the caller's credential.
     pub ttl: Option<Duration>,
-    /// Whether it may expire later than the caller's credential.
+    /// Whether it may expire later than the caller's credential, and stays if that is deleted.
     pub may_outlive_creator: bool,
 }
 
@@ -103,12 +103,11 @@ pub async fn create(
 ) -> Result<(Credential, CredentialFile), Status> {
     let (key, certificate) =
         generate_key(name).map_err(|error| Status::internal(format!("failed to generate a key: {error}")))?;
-    let seconds = lifetime.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX));
     let mut request = CreateCredentialRequest {
         display_name: name.to_owned(),
         project: project.unwrap_or_default().to_owned(),
         certificate: certificate.der().to_vec(),
-        ttl: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
+        ttl: lifetime.ttl.map(ttl_to_proto),
         outlive_creator: lifetime.may_outlive_creator,
         ..CreateCredentialRequest::default()
     };
@@ -148,10 +147,28 @@ pub fn refreshed(file: CredentialFile, cluster: &Cluster) -> CredentialFile {
     CredentialFile { addresses, ca_certificate: cluster.ca_certificate.clone(), ..file }
 }
 
+/// Restarts the lifetime of a credential. `None` selects the one that was last chosen, or a year.
+pub fn renew(node: &ApiArgs, name: &str, ttl: Option<Duration>) -> Outcome<Credential> {
+    let request = UpdateCredentialRequest {
+        name: format!("credentials/{name}"),
+        renew: true,
+        ttl: ttl.map(ttl_to_proto),
+        ..UpdateCredentialRequest::default()
+    };
+    let response = node.call(&format!("renewing credential {name}"), async |channel| {
+        CredentialServiceClient::new(channel).update_credential(request).await
+    })?;
+    Ok(response.into_inner().credential.unwrap_or_default())
+}
+
+fn ttl_to_proto(ttl: Duration) -> prost_types::Duration {
+    prost_types::Duration { seconds: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX), nanos: 0 }
+}
+
 /// Deletes a credential.
-pub fn revoke(node: &ApiArgs, name: &str) -> Outcome {
+pub fn revoke(node: &ApiArgs, name: &str) -> Outcome<DeleteCredentialResponse> {
     let request = DeleteCredentialRequest { name: format!("credentials/{name}") };
     node.call(&format!("deleting credential {name}"), async |channel| {
-        CredentialServiceClient::new(channel).delete_credential(request).await.map(drop)
+        CredentialServiceClient::new(channel).delete_credential(request).await.map(Response::into_inner)
     })
 }

@@ -72,7 +72,7 @@ impl CredentialService for FakeApi {
         request: tonic::Request<v1::DeleteCredentialRequest>,
     ) -> Reply<v1::DeleteCredentialResponse> {
         self.credentials.send_if_modified(|names| names.remove(&request.get_ref().name));
-        Ok(v1::DeleteCredentialResponse {}.into())
+        Ok(v1::DeleteCredentialResponse::default().into())
     }
 
     async fn create_login(

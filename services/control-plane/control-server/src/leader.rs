@@ -417,8 +417,11 @@ mod tests {
 
     #[test]
     fn oversized_proposal_is_invalid_and_not_retried() {
-        let command =
-            Command::Cluster(ClusterCommand::AddToken { hash: "a".repeat(16 << 20), expires_at_ms: 0 });
+        let command = Command::Cluster(ClusterCommand::AddToken {
+            hash: "a".repeat(16 << 20),
+            expires_at_ms: 0,
+            creator: None,
+        });
         let error = encode_proposal(&Entry { now_ms: 0, request: None, command }).map(drop);
         let status = raft_error_status(error.expect_err("the entry is too large").into());
         assert_eq!(Reason::from_status(&status), Some(Reason::InvalidField));

@@ -96,10 +96,12 @@ impl Command {
                 commands.iter().map(Self::feature_level).max().unwrap_or(FeatureLevel::OLDEST)
             }
             Self::Policy(command) => command.feature_level(),
+            Self::Credential(command) => command.feature_level(),
             Self::Backup(command) if matches!(**command, BackupCommand::RecordSeriesDeletion { .. }) => {
                 FeatureLevel::V0_7
             }
-            Self::Host(HostCommand::PinHolder(_))
+            Self::Cluster(ClusterCommand::AddToken { creator: Some(_), .. })
+            | Self::Host(HostCommand::PinHolder(_))
             | Self::Integrity(IntegrityCommand::ReportRestoredNode { .. })
             | Self::Node(NodeCommand::SetMetadataCapacity { .. })
             | Self::Recovery(RecoveryCommand::ReportLedger { .. })

@@ -203,8 +203,11 @@ impl Cluster {
             let environment = &leader.environment;
             let now_ms = now_ms(&leader.world);
             let identity = environment.identity()?;
-            let add_token =
-                Command::Cluster(ClusterCommand::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS });
+            let add_token = Command::Cluster(ClusterCommand::AddToken {
+                hash,
+                expires_at_ms: now_ms + TOKEN_TTL_MS,
+                creator: None,
+            });
             environment.propose(add_token).await.ok()?.ok()?;
             let current = environment.read().await.ok()?;
             let command = plan_join(&current.state, request, now_ms).ok()?;

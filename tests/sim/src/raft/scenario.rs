@@ -381,6 +381,8 @@ impl Group {
                 ttl_s: 0,
                 host: None,
                 project: None,
+                creator: None,
+                has_chosen_ttl: None,
             };
             match propose(
                 Some(number.to_string()),

@@ -83,6 +83,8 @@ pub(super) async fn deleted_credential_stays_deleted(h: &Harness) {
             ttl_s: 400 * 86_400,
             host: None,
             project: None,
+            creator: None,
+            has_chosen_ttl: None,
         };
         h.operator
             .propose(Command::Credential(CredentialCommand::Add { name: name.to_owned(), credential }))
@@ -91,7 +93,12 @@ pub(super) async fn deleted_credential_stays_deleted(h: &Harness) {
     let is_valid = |name: &str| credentials::authenticate(&h.cluster.state(), name, 0).is_some();
     h.ensure(is_valid("deleted"), "failed to add a credential").await;
     let backup = h.cluster.versioned_state();
-    h.operator.propose(Command::Credential(CredentialCommand::Remove { name: "deleted".to_owned() })).await;
+    h.operator
+        .propose(Command::Credential(CredentialCommand::Remove {
+            name: "deleted".to_owned(),
+            successor: None,
+        }))
+        .await;
     acknowledge(h).await;
     h.cluster.bootstrap(&h.cluster.machine(h.random().index(3)), Some(backup));
     h.wait("the confirmation", || is_valid("kept") || is_valid("deleted")).await;

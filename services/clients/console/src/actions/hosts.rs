@@ -193,6 +193,7 @@ impl Action for Allow {
             name: format!("credentials/{host}"),
             add_volumes: vec![volume.name.clone()],
             remove_volumes: Vec::new(),
+            ..UpdateCredentialRequest::default()
         };
         cx.call(|channel| async { CredentialServiceClient::new(channel).update_credential(request).await })
             .await?;
@@ -350,6 +351,7 @@ impl Action for Revoke {
                 name: credential.name.clone(),
                 add_volumes: Vec::new(),
                 remove_volumes: vec![volume.name.clone()],
+                ..UpdateCredentialRequest::default()
             };
             let updated = cx.call(|channel| async {
                 CredentialServiceClient::new(channel).update_credential(request).await

@@ -156,6 +156,8 @@ async fn create(members: &Members, display_name: String) -> Result<CredentialFil
         role: CredentialRole::Admin.into(),
         certificate: certificate.der().to_vec(),
         ttl: LIFETIME.try_into().ok(),
+        // After a failover, the call is made with the credential that this one replaces.
+        outlive_creator: true,
         ..Default::default()
     };
     let file = CredentialFile {

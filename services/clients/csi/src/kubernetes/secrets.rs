@@ -45,6 +45,8 @@ enum Step {
     KeepProject(String),
     /// Store a new credential.
     Issue,
+    /// Extend the lifetime of this credential, because those of people would end with it.
+    Renew(String),
     /// Store the same credential with other addresses or CA certificates.
     Refresh,
     /// Delete these credentials, which were replaced or never stored.
@@ -94,7 +96,14 @@ impl CredentialSecret<'_> {
         let expiry_s = current.expire_time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or(0);
         let age = LIFETIME.saturating_sub(Duration::from_secs(expiry_s.saturating_sub(now_s)));
         if age >= RENEWAL_AGE {
-            return Step::Issue;
+            let name = &current.display_name;
+            let is_dependent =
+                |item: &Credential| item.creator == *name && item.ends_with_creator && item.login.is_none();
+            return if credentials.iter().any(is_dependent) {
+                Step::Renew(name.clone())
+            } else {
+                Step::Issue
+            };
         }
         if file != credentials::refreshed(file.clone(), cluster) {
             return Step::Refresh;
@@ -159,11 +168,12 @@ impl CredentialSecret<'_> {
                 tracing::info!("stored credential {name} in Secret {}", self.name);
                 Ok(())
             }
+            Step::Renew(name) => credentials::renew(api, &name, Some(LIFETIME)).map(drop),
             Step::Refresh => match self.file(&secret) {
                 Some(file) => save(secret, file),
                 None => Ok(()),
             },
-            Step::Revoke(names) => names.iter().try_for_each(|name| credentials::revoke(api, name)),
+            Step::Revoke(names) => names.iter().try_for_each(|name| credentials::revoke(api, name).map(drop)),
         }
     }
 }
@@ -219,6 +229,23 @@ mod tests {
         assert_eq!(plan(Some(&damaged), &cluster, &[CURRENT], Duration::ZERO), Step::Issue);
         assert_eq!(plan(Some(&stored()), &cluster, &[], Duration::ZERO), Step::Issue);
         assert_eq!(plan(Some(&stored()), &cluster, &[CURRENT], RENEWAL_AGE), Step::Issue);
+    }
+
+    #[test]
+    fn old_credential_is_renewed_if_others_would_end_with_it() {
+        let current = Credential {
+            display_name: CURRENT.to_owned(),
+            project: "kubernetes".to_owned(),
+            ..Credential::default()
+        };
+        for (ends_with_creator, step) in [(true, Step::Renew(CURRENT.to_owned())), (false, Step::Issue)] {
+            let child =
+                Credential { creator: CURRENT.to_owned(), ends_with_creator, ..Credential::default() };
+            assert_eq!(
+                SECRET.plan(Some(&stored()), &cluster("uid", "a:1"), &[current.clone(), child], 1),
+                step
+            );
+        }
     }
 
     #[test]

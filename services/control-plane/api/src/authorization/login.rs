@@ -181,6 +181,8 @@ mod tests {
                 ttl_s: 0,
                 host: None,
                 project: project.map(str::to_owned),
+                creator: None,
+                has_chosen_ttl: None,
             };
             restrict(user, served).ok().map(|both| both.project)
         };

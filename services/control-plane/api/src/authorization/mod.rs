@@ -105,9 +105,17 @@ pub(crate) fn credential_name<T>(request: &tonic::Request<T>) -> Option<&str> {
     request.extensions().get::<RemoteCaller>().map(|caller| caller.name.as_str())
 }
 
-/// Returns when a remote client's credential expires, in milliseconds since the Unix epoch.
-pub(crate) fn credential_expiry_ms<T>(request: &tonic::Request<T>) -> Option<u64> {
-    request.extensions().get::<RemoteCaller>().map(|caller| caller.expires_at_ms)
+/// The credential with which a remote client creates another one, or a join token.
+pub(crate) struct Issuer {
+    pub(crate) name: String,
+    /// In milliseconds since the Unix epoch.
+    pub(crate) expires_at_ms: u64,
+}
+
+/// Returns `None` for a caller on a node's socket.
+pub(crate) fn issuer<T>(request: &tonic::Request<T>) -> Option<Issuer> {
+    let caller = request.extensions().get::<RemoteCaller>()?;
+    Some(Issuer { name: caller.name.clone(), expires_at_ms: caller.expires_at_ms })
 }
 
 /// Reserves a slot for a watch.

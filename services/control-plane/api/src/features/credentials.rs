@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::credentials::{self, CredentialCommand, CredentialRole, HostScope};
+use ashlar_control::credentials::{self, Creator, CredentialCommand, CredentialRole, HostScope, Revocation};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::projects::is_project_name;
 use ashlar_control::state::State;
-use ashlar_control::{Command, pki};
+use ashlar_control::{Command, FeatureLevel, pki};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
@@ -29,16 +29,12 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
-use crate::authorization::{client_certificate, credential_expiry_ms, credential_name, login, roles};
+use crate::authorization::{Issuer, client_certificate, credential_name, issuer, login, roles};
 use crate::context::Api;
 use crate::convert::timestamp;
 use crate::features::hosts::attachments::check_own_nqn;
 use crate::features::hosts::service::redact;
-use crate::features::logins;
-
-/// Default and maximum lifetime of a credential.
-const TTL_S: i64 = 365 * 24 * 3600;
-const TTL_S_MAX: i64 = 10 * TTL_S;
+use crate::features::{credential_lifetime as lifetime, logins};
 
 /// Maximum name length, the same as for volumes.
 const NAME_MAX: usize = 63;
@@ -77,7 +73,11 @@ fn role_to_proto(role: CredentialRole) -> ProtoRole {
     }
 }
 
-fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> Credential {
+fn to_proto(state: &State, caller: &Scope, name: &str, credential: &credentials::Credential) -> Credential {
+    let creator = credential
+        .creator
+        .as_ref()
+        .filter(|creator| find(state, caller, &creator.name).is_ok_and(|(found, _)| found == creator.name));
     let scope = volume_scope(&Scope::Cluster, credential.project.as_ref());
     let mut volumes = Vec::from_iter(
         credential
@@ -96,6 +96,8 @@ fn to_proto(state: &State, name: &str, credential: &credentials::Credential) -> 
         volumes,
         project: credential.project.clone().unwrap_or_default(),
         login: None,
+        creator: creator.map(|creator| creator.name.clone()).unwrap_or_default(),
+        ends_with_creator: credential.ends_with_creator(),
     }
 }
 
@@ -110,7 +112,9 @@ fn login_to_proto(state: &State, login: &credentials::Login) -> Option<Credentia
     Some(Credential {
         expire_time: Some(timestamp(login.expires_at_ms / 1000)),
         login: Some(details),
-        ..to_proto(state, &login.name, state.credentials.get(&login.user)?)
+        creator: login.user.clone(),
+        ends_with_creator: true,
+        ..to_proto(state, &Scope::Cluster, &login.name, state.credentials.get(&login.user)?)
     })
 }
 
@@ -183,43 +187,12 @@ fn parse_project(scope: &Scope, role: CredentialRole, requested: &str) -> Result
     Ok(Some(project.to_owned()))
 }
 
-/// Returns when a new credential expires. `creator_ms` is the expiry of the caller's, unless the caller is on a node.
-/// Without that bound, the holder of a credential could extend its access for ever.
-fn parse_expiry(
-    scope: &Scope,
-    request: &CreateCredentialRequest,
-    now_ms: u64,
-    creator_ms: Option<u64>,
-) -> Result<u64, Status> {
-    let seconds = request.ttl.map_or(TTL_S, |ttl| ttl.seconds);
-    if !(1..=TTL_S_MAX).contains(&seconds) {
-        let text = format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s");
-        return Err(Reason::InvalidField.status(text));
-    }
-    let wanted_ms = now_ms.saturating_add(seconds.unsigned_abs() * 1000);
-    let Some(creator_ms) = creator_ms.filter(|creator_ms| *creator_ms < wanted_ms) else {
-        return Ok(wanted_ms);
-    };
-    if request.ttl.is_none() && !request.outlive_creator {
-        return Ok(creator_ms);
-    }
-    let action = format!(
-        "create a credential that outlives its creator, which expires {}",
-        timestamp(creator_ms / 1000)
-    );
-    scope.check_unlimited(&action)?;
-    if request.outlive_creator {
-        return Ok(wanted_ms);
-    }
-    Err(Reason::NotAllowed.status(format!("cannot {action}; omit --ttl, or pass --outlive-creator")))
-}
-
 /// Validates a request and builds the credential to store.
 fn parse_request(
     state: &State,
     scope: &Scope,
     request: &CreateCredentialRequest,
-    creator_expiry_ms: Option<u64>,
+    creator: Option<&Issuer>,
 ) -> Result<credentials::Credential, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
@@ -246,7 +219,9 @@ fn parse_request(
     ParsedCertificate::try_from(&CertificateDer::from(&*request.certificate))
         .map_err(|error| invalid(format!("certificate: invalid DER encoding: {error}")))?;
     let now_ms = now_ms();
-    let expires_at_ms = parse_expiry(scope, request, now_ms, creator_expiry_ms)?;
+    let expires_at_ms = lifetime::parse_expiry(scope, request, now_ms, creator)?;
+    let is_upgraded = state.feature_level >= FeatureLevel::V0_7;
+    let creator = if is_upgraded { creator } else { None };
     let project = parse_project(scope, role, &request.project)?;
     let host = parse_host(state, &volume_scope(scope, project.as_ref()), request)?;
     Ok(credentials::Credential {
@@ -256,6 +231,9 @@ fn parse_request(
         ttl_s: expires_at_ms.saturating_sub(now_ms) / 1000,
         host,
         project,
+        creator: creator
+            .map(|creator| Creator { name: creator.name.clone(), is_outlived: request.outlive_creator }),
+        has_chosen_ttl: is_upgraded.then_some(request.ttl.is_some()),
     })
 }
 
@@ -266,6 +244,29 @@ fn stored_name(state: &State, scope: &Scope, name: &str) -> Result<String, Statu
         return Err(Reason::NameTaken.status(format!("credential {name} already exists")));
     }
     Ok(format!("{project}/{name}"))
+}
+
+/// Describes what else ends with a credential, and what stays.
+fn describe_revocation(
+    state: &State,
+    scope: &Scope,
+    name: &str,
+    successor: Option<&str>,
+) -> DeleteCredentialResponse {
+    let Revocation { ended, kept, tokens } = Revocation::of(state, name, successor);
+    let now_ms = now_ms();
+    let describe = |names: BTreeSet<String>| {
+        let others = state.credentials.iter().filter(|(other, _)| *other != name && names.contains(*other));
+        let valid = others.filter(|(_, credential)| credential.expires_at_ms > now_ms);
+        valid.map(|(name, credential)| to_proto(state, scope, name, credential)).collect()
+    };
+    let tokens = tokens.iter().filter_map(|hash| state.tokens.get(hash));
+    let unused = tokens.filter(|token| token.disk.is_none() && token.expires_at_ms > now_ms);
+    DeleteCredentialResponse {
+        ended_credentials: describe(ended),
+        kept_credentials: describe(kept),
+        ended_token_count: unused.count() as u32,
+    }
 }
 
 /// Describes the login that has this code or secret. After the read, this node accepts it from its local state.
@@ -286,7 +287,7 @@ impl CredentialService for Api {
             self.scope.project().is_none_or(|project| credential.project.as_deref() == Some(project))
         });
         let mut credentials =
-            Vec::from_iter(listed.map(|(name, credential)| to_proto(&state, name, credential)));
+            Vec::from_iter(listed.map(|(name, credential)| to_proto(&state, &self.scope, name, credential)));
         credentials.extend(list_logins(&state, self.scope.project()));
         redact(&request, credentials.iter_mut().map(|credential| &mut credential.host_nqn));
         Ok(Response::new(ListCredentialsResponse { credentials }))
@@ -297,7 +298,7 @@ impl CredentialService for Api {
         request: Request<CreateCredentialRequest>,
     ) -> Result<Response<CreateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let creator_expiry_ms = credential_expiry_ms(&request);
+        let creator = issuer(&request);
         let is_shared_console = login::is_from_shared_console(&request);
         let request = request.into_inner();
         if is_shared_console && request.role() != ProtoRole::Host {
@@ -307,7 +308,7 @@ impl CredentialService for Api {
             return Err(login::refusal("create a credential that outlives that of its user"));
         }
         let state = self.plane.read(State::clone).await?;
-        let credential = parse_request(&state, &self.scope, &request, creator_expiry_ms)?;
+        let credential = parse_request(&state, &self.scope, &request, creator.as_ref())?;
         self.plane.wait_for_certificate().await?;
         let name = stored_name(&state, &self.scope, &request.display_name)?;
         // The holder of that certificate would otherwise act with the role and the project of the new credential.
@@ -318,7 +319,7 @@ impl CredentialService for Api {
                 Reason::InvalidField.status("certificate: another credential has it; generate a new key")
             );
         }
-        let created = to_proto(&state, &name, &credential);
+        let created = to_proto(&state, &self.scope, &name, &credential);
         workflows::submit(self, Command::Credential(CredentialCommand::Add { name, credential })).await?;
         let read = self.plane.read(|state| {
             (
@@ -335,7 +336,13 @@ impl CredentialService for Api {
         request: Request<UpdateCredentialRequest>,
     ) -> Result<Response<UpdateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let UpdateCredentialRequest { name, add_volumes, remove_volumes } = request.get_ref();
+        let UpdateCredentialRequest { name, add_volumes, remove_volumes, renew, ttl } = request.get_ref();
+        if *renew && login::is_from_shared_console(&request) {
+            return Err(login::refusal("renew a credential"));
+        }
+        if ttl.is_some() && !renew {
+            return Err(Reason::InvalidField.status("ttl: applies only with renew"));
+        }
         if !add_volumes.is_empty() {
             login::require_recent(&request, roles::GIVE_ACCESS)?;
         }
@@ -345,13 +352,17 @@ impl CredentialService for Api {
         let scope = volume_scope(&self.scope, credential.project.as_ref());
         let add = resolve_volumes(&state, &scope, add_volumes)?;
         let remove = resolve_removals(&state, &scope, remove_volumes)?;
-        workflows::submit(
-            self,
-            Command::Credential(CredentialCommand::Update { name: name.clone(), add, remove }),
-        )
-        .await?;
+        let caller = issuer(&request);
+        let renewal = renew.then(|| lifetime::renewal(&self.scope, &name, credential, *ttl, caller.as_ref()));
+        let renewal = renewal.transpose()?;
+        let is_update = !renew || !add_volumes.is_empty() || !remove_volumes.is_empty();
+        let update = is_update.then(|| CredentialCommand::Update { name: name.clone(), add, remove });
+        for command in update.into_iter().chain(renewal) {
+            workflows::submit(self, Command::Credential(command)).await?;
+        }
         let state = self.plane.read(State::clone).await?;
-        let credential = state.credentials.get(&name).map(|credential| to_proto(&state, &name, credential));
+        let credential =
+            state.credentials.get(&name).map(|credential| to_proto(&state, &self.scope, &name, credential));
         Ok(Response::new(UpdateCredentialResponse { credential }))
     }
 
@@ -373,9 +384,14 @@ impl CredentialService for Api {
             }
             name
         };
-        self.commit(Command::Credential(CredentialCommand::Remove { name })).await?;
+        // The holder of a credential replaces it by deleting it with one that it has created.
+        let successor = issuer(&request)
+            .map(|caller| caller.name)
+            .filter(|caller| *caller != name && Revocation::of(&state, &name, None).ended.contains(caller));
+        let response = describe_revocation(&state, &self.scope, &name, successor.as_deref());
+        self.commit(Command::Credential(CredentialCommand::Remove { name, successor })).await?;
         self.secure_against_recovery().await;
-        Ok(Response::new(DeleteCredentialResponse {}))
+        Ok(Response::new(response))
     }
 
     async fn get_caller(
@@ -501,8 +517,10 @@ mod tests {
             expires_at_ms: 0,
             ttl_s: 0,
             host: Some(HostScope { nqn: String::new(), volumes: [DELETED].into(), allowance_full_ms: 0 }),
+            creator: None,
+            has_chosen_ttl: None,
         };
-        let listed = to_proto(&state, "web1", &credential).volumes;
+        let listed = to_proto(&state, &Scope::Cluster, "web1", &credential).volumes;
         assert_eq!(Vec::from_iter(listed.iter().map(|volume| volume.display_name.as_str())), ["db~00000000"]);
 
         let removed =

@@ -120,5 +120,9 @@ pub(super) async fn end(api: &Api, request: &Request<EndLoginRequest>) -> Result
         return Err(Reason::InvalidField.status("the call has no login; use `ashlar credential delete`"));
     };
     current_state(api).await?;
-    workflows::submit(api, Command::Credential(CredentialCommand::Remove { name: own.name.clone() })).await
+    workflows::submit(
+        api,
+        Command::Credential(CredentialCommand::Remove { name: own.name.clone(), successor: None }),
+    )
+    .await
 }

@@ -3,8 +3,9 @@
 //! A feature implements its gRPC service for [`Api`](crate::Api), in `service.rs` if it has several files. Everything
 //! else in it is a function that takes `&Api`.
 
-mod backups;
+pub(crate) mod backups;
 mod cluster;
+mod credential_lifetime;
 mod credentials;
 pub(crate) mod devices;
 mod encryption;

@@ -93,6 +93,7 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
             let command = Command::Cluster(ClusterCommand::AddToken {
                 hash: format!("{restart}-{number:0100}"),
                 expires_at_ms: u64::MAX,
+                creator: None,
             });
             member.propose(&Entry { now_ms: 0, request: None, command }).expect("member is the leader");
             member.process().expect("process pending work");

@@ -439,6 +439,8 @@ fn member_node_and_credential_problems_are_reported() {
             ttl_s,
             host: None,
             project: None,
+            creator: None,
+            has_chosen_ttl: None,
         };
         seen.state.credentials.insert(name.to_owned(), credential);
     }

@@ -145,8 +145,11 @@ fn policies_and_tokens_recover_from_a_clock_that_was_ahead() {
     let year_ms = 365 * 86_400_000;
     let command = set_own_policy(volume, minutely_policy("often", None));
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("set policy");
-    let command =
-        Command::Cluster(ClusterCommand::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 });
+    let command = Command::Cluster(ClusterCommand::AddToken {
+        hash: "old".to_owned(),
+        expires_at_ms: year_ms + 1,
+        creator: None,
+    });
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
     let mut member = leader(state);
     run_from(0, &mut member, &mut Reconcilers::new(None, 1), 2);

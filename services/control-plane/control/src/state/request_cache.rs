@@ -159,8 +159,11 @@ mod tests {
         assert_eq!(state.requests.find("use"), Some(Err(Rejection::Modified)));
         assert_eq!(apply(&mut state, &entry), Err(Rejection::InvalidToken), "the retry learns the cause");
 
-        let command =
-            Command::Cluster(ClusterCommand::AddToken { hash: "aa".to_owned(), expires_at_ms: 9000 });
+        let command = Command::Cluster(ClusterCommand::AddToken {
+            hash: "aa".to_owned(),
+            expires_at_ms: 9000,
+            creator: None,
+        });
         apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("add token");
         let before = state.clone();
         assert_eq!(apply(&mut state, &entry), Err(Rejection::Modified));

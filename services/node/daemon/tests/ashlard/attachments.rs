@@ -7,18 +7,19 @@ use ashlar_nvme::HostId;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::attachment_service_client::AttachmentServiceClient;
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     AttachVolumeRequest, Attachment, AttachmentHolder, BootRole, CreateCredentialRequest, CredentialRole,
-    DetachVolumeRequest, GetAttachmentRequest, RecordFormatRequest, RevokeHostRequest, UpdateVolumeRequest,
-    Volume,
+    DetachVolumeRequest, GetAttachmentRequest, ListCredentialsRequest, RecordFormatRequest,
+    RevokeHostRequest, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tonic::Status;
 use uuid::Uuid;
 
 use crate::cluster::Member;
-use crate::credentials::{call, create_db, register, single_node, with_credential};
+use crate::credentials::{call, create_db, register, register_by, single_node, with_credential};
 use crate::devices::api;
 use crate::replication::eventually;
 use crate::volumes::{can_connect, can_connect_as, temp_dir};
@@ -64,7 +65,7 @@ async fn start_format(channel: Channel, nqn: &str) -> Result<(), Status> {
         name: DB.to_owned(),
         host_nqn: nqn.to_owned(),
         filesystem: "ext4".to_owned(),
-        done: false,
+        ..RecordFormatRequest::default()
     };
     VolumeServiceClient::new(channel).record_format(request).await.map(drop)
 }
@@ -188,4 +189,36 @@ fn host_credential_is_bound_to_its_nqn_and_to_the_ids_of_its_volumes() {
             assert_eq!(reason(result), Some(Reason::NotAllowed), "{method}");
         }
     });
+}
+
+#[test]
+fn host_renews_its_credential_unless_its_lifetime_was_chosen() {
+    let dir = temp_dir();
+    let member = single_node(dir.path());
+    let hour = Some(prost_types::Duration { seconds: 3600, nanos: 0 });
+    let request = |name: &str, role: CredentialRole, ttl| CreateCredentialRequest {
+        display_name: name.to_owned(),
+        role: role.into(),
+        host_nqn: if role == CredentialRole::Host { own_nqn(name) } else { String::new() },
+        ttl,
+        ..Default::default()
+    };
+    // What this creates with the default lifetime is due at once.
+    let creator = register(&member, request("admin", CredentialRole::Admin, hour));
+    let hosts = [
+        ("chosen", register(&member, request("chosen", CredentialRole::Host, hour))),
+        ("default", register_by(&member, &creator, request("default", CredentialRole::Host, None))),
+    ];
+    for (name, file) in hosts {
+        with_credential(&file, async |channel| get(channel, name).await).expect_err("nothing is attached");
+    }
+    let listed = api(&member.dir, async |channel| {
+        Ok(CredentialServiceClient::new(channel)
+            .list_credentials(ListCredentialsRequest {})
+            .await?
+            .into_inner())
+    });
+    let credentials = listed.expect("list credentials").credentials;
+    let expiry_s = |index: usize| credentials[index].expire_time.expect("it expires").seconds;
+    assert_eq!([1, 2].map(|index| (expiry_s(index) - expiry_s(0)) / 86_400), [0, 364]);
 }

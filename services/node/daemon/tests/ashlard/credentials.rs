@@ -43,14 +43,23 @@ fn create(member: &Member, name: &str, role: CredentialRole) -> std::path::PathB
 
 /// Like [`create`], for a request that lacks only the certificate.
 pub(crate) fn register(member: &Member, request: CreateCredentialRequest) -> std::path::PathBuf {
+    register_by(member, &member.dir.join("state").join(ashlar_proto::SOCKET), request)
+}
+
+/// Like [`register`], through the socket or with the credential file `creator`.
+pub(crate) fn register_by(
+    member: &Member,
+    creator: &Path,
+    request: CreateCredentialRequest,
+) -> std::path::PathBuf {
     let file = member.dir.join(&request.display_name);
     let key = rcgen::KeyPair::generate().expect("generate key");
     let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate");
     let request = CreateCredentialRequest { certificate: certificate.der().to_vec(), ..request };
-    let response = api(&member.dir, async |channel| {
-        Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
+    let response = with_credential(creator, async |channel| {
+        CredentialServiceClient::new(channel).create_credential(request).await
     });
-    let response = response.expect("create credential");
+    let response = response.expect("create credential").into_inner();
     let credential = Credential {
         addresses: response.addresses,
         ca_certificate: response.ca_certificate,

@@ -45,7 +45,7 @@ use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use super::stored_clusters::{check_no_stored_replicas, load_roster};
-use crate::authorization::credential_expiry_ms;
+use crate::authorization::issuer;
 use crate::context::Api;
 use crate::features::health::evaluate_health;
 use crate::features::nodes::addresses::{
@@ -175,10 +175,13 @@ impl ClusterService for Api {
         let secret = self.plane.generate_join_secret().await?;
         let wanted_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
         // A token gives full access, so it must end with the access of its creator.
-        let expires_at_ms = wanted_ms.min(credential_expiry_ms(&request).unwrap_or(u64::MAX));
+        let creator = issuer(&request);
+        let expires_at_ms = wanted_ms.min(creator.as_ref().map_or(u64::MAX, |creator| creator.expires_at_ms));
+        let is_upgraded = self.plane.read(|state| state.feature_level >= FeatureLevel::V0_7).await?;
         self.commit(Command::Cluster(ClusterCommand::AddToken {
             hash: fingerprint(secret.as_bytes()),
             expires_at_ms,
+            creator: if is_upgraded { creator.map(|creator| creator.name) } else { None },
         }))
         .await?;
         Ok(Response::new(CreateJoinTokenResponse {

@@ -27,6 +27,7 @@ use super::service::{DEFAULT_KEY_TYPES, generate_keys, host_in, keys_to_proto};
 use crate::authorization::host_scope::HostCredential;
 use crate::context::Api;
 use crate::context::stale_reads::Patience;
+use crate::features::credential_lifetime::renew_if_due;
 use crate::features::volumes::requests::find;
 use crate::features::volumes::status::add_live_status;
 use crate::features::volumes::usage::add_usage_within;
@@ -302,6 +303,11 @@ impl AttachmentService for Api {
             self.plane.read_local(State::clone)
         });
         let state = read.await?;
+        if quorum_error.is_none()
+            && let Some(HostCredential(name)) = subject.credential
+        {
+            renew_if_due(self, &state, name).await;
+        }
         let Some(listed) = subject.find_attachment(&state)?.filter(|listed| !listed.is_revoked) else {
             if let Some(error) = quorum_error {
                 return Err(error);

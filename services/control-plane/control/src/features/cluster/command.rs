@@ -17,6 +17,9 @@ pub enum ClusterCommand {
         hash: String,
         /// Expiry time, in milliseconds since the Unix epoch.
         expires_at_ms: u64,
+        /// The name of the credential with which it ends, if any.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        creator: Option<String>,
     },
     /// Redeems a join token.
     UseToken {

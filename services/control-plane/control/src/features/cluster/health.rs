@@ -45,7 +45,7 @@ pub(crate) fn check_health(observation: &Observation, found: &mut Vec<Condition>
     }
     for (name, credential) in &view.state.credentials {
         let Some(cause) = describe_expiry(credential, view.now_ms) else { continue };
-        let remedy = format!("give its clients a new credential, then run `ashlar credential delete {name}`");
+        let remedy = format!("run `ashlar credential renew {name}`, or delete it if it is no longer used");
         found.push(Kind::CredentialExpiring.on(Object::Credential(name.clone()), cause, remedy));
     }
     for (key, error) in view.state.failures_of(None).filter(|(key, _)| key.node.is_none()) {

@@ -208,7 +208,11 @@ mod tests {
         }
         apply_ok(
             &mut state,
-            Command::Cluster(ClusterCommand::AddToken { hash: String::new(), expires_at_ms: 1 }),
+            Command::Cluster(ClusterCommand::AddToken {
+                hash: String::new(),
+                expires_at_ms: 1,
+                creator: None,
+            }),
         );
         let join = |state: &State, address: &str| {
             let name = "other".to_owned();

@@ -5,13 +5,16 @@ use serde::{Deserialize, Serialize};
 use crate::ids::DiskId;
 
 /// A single-use join token, keyed by the hash of its secret (CONTROL C13).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinToken {
     /// Expiry time, in milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
     /// The disk that redeemed the token. No other disk can use it.
     pub disk: Option<DiskId>,
+    /// The name of the credential with which it ends, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 /// A member of the control plane.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::Credential;
+use crate::FeatureLevel;
 use crate::ids::VolumeId;
 
 /// A change to the credentials of the management API.
@@ -20,10 +21,21 @@ pub enum CredentialCommand {
     },
     /// Changes the volumes that a host's credential may attach (CONTROL C60).
     Update { name: String, add: BTreeSet<VolumeId>, remove: BTreeSet<VolumeId> },
-    /// Revokes a login, or a credential together with the logins that depend on it.
+    /// Gives a credential a new expiry. It keeps its key, and what it has created.
+    Renew {
+        name: String,
+        /// Fingerprint of its certificate. The name could have passed to another credential.
+        certificate: String,
+        expires_at_ms: u64,
+        has_chosen_ttl: bool,
+    },
+    /// Revokes a login, or a credential together with its logins and its [`Revocation`](super::Revocation).
     Remove {
         /// The credential name.
         name: String,
+        /// The caller, if it would end too. It takes the place of the revoked credential instead.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        successor: Option<String>,
     },
     /// Adds a login to a web console, whose code has yet to be used.
     AddLogin(NewLogin),
@@ -34,6 +46,21 @@ pub enum CredentialCommand {
         /// Fingerprint of the certificate of the console's credential.
         certificate: String,
     },
+}
+
+impl CredentialCommand {
+    /// See [`Command::feature_level`](crate::Command::feature_level).
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Add { credential, .. }
+                if credential.creator.is_some() || credential.has_chosen_ttl.is_some() =>
+            {
+                FeatureLevel::V0_7
+            }
+            Self::Renew { .. } | Self::Remove { successor: Some(_), .. } => FeatureLevel::V0_7,
+            _ => FeatureLevel::OLDEST,
+        }
+    }
 }
 
 /// The arguments of [`CredentialCommand::AddLogin`].

@@ -110,6 +110,11 @@ pub fn awaits_ledger(state: &State) -> bool {
     state.ledger.get(&()).is_some_and(|known| known.is_awaited)
 }
 
+/// Returns whether a state from below the feature level that has a ledger was recovered, and may still get one.
+pub fn lacks_ledger(state: &State) -> bool {
+    state.ledger.is_empty() && !super::unreported_nodes(state).is_empty()
+}
+
 /// Returns whether a credential may have been deleted after the recovered state was taken.
 pub(crate) fn is_suspended(state: &State, credential: &Credential) -> bool {
     let known = state.ledger.get(&());

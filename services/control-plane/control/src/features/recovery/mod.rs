@@ -13,7 +13,7 @@ pub(crate) use apply::apply;
 pub use backup_file::{Backup, BackupError};
 pub use command::{RecoveryCommand, VolumeReport};
 pub(crate) use ledger::is_suspended;
-pub use ledger::{KnownLedger, Ledger, awaits_ledger};
+pub use ledger::{KnownLedger, Ledger, awaits_ledger, lacks_ledger};
 pub use outdated::distrust_history;
 pub(crate) use queries::awaited_nodes;
 pub use queries::{

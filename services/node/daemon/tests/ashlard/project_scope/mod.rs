@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use self::requests::{CLIENT_NQN, Caller, REQUESTS};
 use self::tenant::{Names, Naming, Tenant};
 use crate::cluster::{Member, TIMEOUT};
-use crate::credentials::{create_db, methods, register, single_node};
+use crate::credentials::{create_db, methods, register, register_by, single_node};
 use crate::replication::eventually;
 use crate::volumes::temp_dir;
 
@@ -293,6 +293,24 @@ fn limited_administrator_can_lock_out_neither_other_projects_nor_itself() {
 }
 
 #[test]
+fn credential_survives_deleting_its_creator() {
+    let fixture = Fixture::start(&["red"]);
+    let request = |name: &str| CreateCredentialRequest {
+        display_name: name.to_owned(),
+        project: "red".to_owned(),
+        role: CredentialRole::Admin.into(),
+        ..Default::default()
+    };
+    let old = register(&fixture.member, request("old"));
+    let new = caller(&fixture.runtime, register_by(&fixture.member, &old, request("new")));
+    let deleted =
+        fixture.call(&new, "CredentialService/DeleteCredential", json!({ "name": "credentials/old" }));
+    assert_eq!(deleted.expect("delete credential")["keptCredentials"].as_array().map(Vec::len), Some(1));
+    let left = fixture.call(&new, "CredentialService/ListCredentials", json!({})).expect("list credentials");
+    assert_eq!(left["credentials"].as_array().map(Vec::len), Some(1), "{left}");
+}
+
+#[test]
 fn only_a_cluster_administrator_creates_what_outlives_its_credential() {
     const CREATE: &str = "CredentialService/CreateCredential";
     let fixture = Fixture::start(&["red"]);
@@ -325,6 +343,27 @@ fn only_a_cluster_administrator_creates_what_outlives_its_credential() {
             assert_eq!(token.expect("create token")["expireTime"], expiry);
         } else {
             assert!(is_refused(&create("successor", None, true)));
+            assert!(is_refused(&create("successor", Some("60s"), true)));
+        }
+        let renew = |name: &str, ttl: Option<&str>| {
+            let request = json!({ "name": format!("credentials/{name}"), "renew": true, "ttl": ttl });
+            fixture.call(&creator, "CredentialService/UpdateCredential", request)
+        };
+        renew("shorter", Some("120s")).expect("renew credential");
+        for result in [renew("shorter", Some("3600s")), renew("default", None), renew(name, None)] {
+            assert_eq!(is_refused(&result), !project.is_empty(), "{result:?}");
+        }
+
+        let request = json!({ "name": format!("credentials/{name}") });
+        let deleted = fixture.run("CredentialService/DeleteCredential", request);
+        assert_eq!(deleted["endedCredentials"].as_array().map(Vec::len), Some(2), "{deleted}");
+        let left = fixture.run("CredentialService/ListCredentials", json!({})).to_string();
+        assert!(!left.contains("shorter"), "{left}");
+        if project.is_empty() {
+            assert!(
+                left.contains("successor") && deleted["keptCredentials"][0]["displayName"] == "successor"
+            );
+            assert_eq!(deleted["endedTokenCount"], 1);
         }
     }
 }

@@ -1,13 +1,20 @@
 //! Commands for join tokens and member addresses (CONTROL C13).
 
 use crate::cluster::JoinToken;
+use crate::credentials;
 use crate::ids::{DiskId, MemberId, StartToken};
 use crate::state::{Rejection, State};
 
 /// Maximum number of unexpired join tokens.
 const TOKENS_MAX: usize = 1000;
 
-pub(super) fn add(state: &mut State, hash: &str, expires_at_ms: u64) -> Result<(), Rejection> {
+pub(super) fn add(
+    state: &mut State,
+    hash: &str,
+    expires_at_ms: u64,
+    creator: Option<&String>,
+) -> Result<(), Rejection> {
+    credentials::check_creator(state, creator)?;
     let now_ms = state.now_ms;
     state.tokens.retain(|_, token| token.expires_at_ms > now_ms);
     if state.tokens.len() >= TOKENS_MAX {
@@ -18,7 +25,7 @@ pub(super) fn add(state: &mut State, hash: &str, expires_at_ms: u64) -> Result<(
     if state.tokens.contains_key(hash) {
         return Err(Rejection::AlreadyExists("join token".to_owned()));
     }
-    state.tokens.insert(hash.to_owned(), JoinToken { expires_at_ms, disk: None });
+    state.tokens.insert(hash.to_owned(), JoinToken { expires_at_ms, disk: None, creator: creator.cloned() });
     Ok(())
 }
 
@@ -74,7 +81,14 @@ mod tests {
         let redeem = |disk| Command::Cluster(ClusterCommand::UseToken { hash: "h".to_owned(), disk });
         assert_eq!(submit(5, redeem(first)), Some(Rejection::InvalidToken));
         assert_eq!(
-            submit(5, Command::Cluster(ClusterCommand::AddToken { hash: "h".to_owned(), expires_at_ms: 10 })),
+            submit(
+                5,
+                Command::Cluster(ClusterCommand::AddToken {
+                    hash: "h".to_owned(),
+                    expires_at_ms: 10,
+                    creator: None
+                })
+            ),
             None
         );
         assert_eq!(submit(6, redeem(first)), None);

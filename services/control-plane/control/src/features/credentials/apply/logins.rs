@@ -100,6 +100,8 @@ mod tests {
             ttl_s: 0,
             host: None,
             project: None,
+            creator: None,
+            has_chosen_ttl: None,
         }
     }
 
@@ -157,7 +159,7 @@ mod tests {
         assert!(find_login(&state, "secret a", 30 * DAY_MS).is_none());
         for (deleted, left) in [("a", ["b", "c"]), ("bob", ["a", "c"]), ("brief", ["a", "b"])] {
             let mut state = state.clone();
-            records::remove(&mut state, deleted).expect("remove credential");
+            records::remove(&mut state, deleted, None).expect("remove credential");
             assert_eq!(names(&state), left);
         }
         state.now_ms = 5 * DAY_MS;

@@ -3,6 +3,7 @@
 mod logins;
 mod records;
 
+pub(crate) use self::records::check_creator;
 use super::CredentialCommand;
 use crate::state::{Rejection, State};
 
@@ -11,7 +12,10 @@ pub(crate) fn apply(state: &mut State, command: &CredentialCommand) -> Result<()
     match command {
         CredentialCommand::Add { name, credential } => records::add(state, name, credential),
         CredentialCommand::Update { name, add, remove } => records::update(state, name, add, remove),
-        CredentialCommand::Remove { name } => records::remove(state, name),
+        CredentialCommand::Renew { name, certificate, expires_at_ms, has_chosen_ttl } => {
+            records::renew(state, name, certificate, *expires_at_ms, *has_chosen_ttl)
+        }
+        CredentialCommand::Remove { name, successor } => records::remove(state, name, successor.as_deref()),
         CredentialCommand::AddLogin(new) => logins::add(state, new),
         CredentialCommand::RedeemLogin { code_hash, secret_hash, certificate } => {
             logins::redeem(state, code_hash, secret_hash, certificate)

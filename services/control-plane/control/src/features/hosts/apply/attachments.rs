@@ -150,6 +150,8 @@ mod tests {
                     volumes: [volume(1)].into(),
                     allowance_full_ms: 0,
                 }),
+                creator: None,
+                has_chosen_ttl: None,
             };
             apply_ok(
                 &mut state,

@@ -100,8 +100,16 @@ fn change_host(project: &str, change: HostChange) -> Command {
 
 fn add_credential(name: &str, role: CredentialRole, project: Option<&str>) -> Command {
     let project = project.map(str::to_owned);
-    let credential =
-        Credential { certificate: name.to_owned(), role, expires_at_ms: 1, ttl_s: 0, host: None, project };
+    let credential = Credential {
+        certificate: name.to_owned(),
+        role,
+        expires_at_ms: 1,
+        ttl_s: 0,
+        host: None,
+        project,
+        creator: None,
+        has_chosen_ttl: None,
+    };
     Command::Credential(CredentialCommand::Add { name: name.to_owned(), credential })
 }
 

@@ -29,7 +29,10 @@ pub(super) fn report_ledger(state: &mut State, node: NodeId, ledger: &Ledger) ->
     let deleted = &known.restored_credentials - &ledger.credentials;
     let deleted = state.credentials.iter().filter(|(_, credential)| deleted.contains(&hash_of(credential)));
     for name in Vec::from_iter(deleted.map(|(name, _)| name.clone())) {
-        credentials::apply(state, &CredentialCommand::Remove { name })?;
+        // It may just have ended with its creator.
+        if state.credentials.contains_key(&name) {
+            credentials::apply(state, &CredentialCommand::Remove { name, successor: None })?;
+        }
     }
     if let Some(settings) = ledger.encryption {
         encryption::adopt_default(state, settings);
@@ -123,6 +126,8 @@ mod tests {
             ttl_s: 3_600,
             host: None,
             project: None,
+            creator: None,
+            has_chosen_ttl: None,
         };
         let mut state = State { feature_level: FeatureLevel::OLDEST, now_ms: 5_500, ..cluster(3) };
         for name in ["deleted", "kept"] {
