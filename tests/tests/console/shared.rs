@@ -246,7 +246,11 @@ fn login_outlasts_the_quorum_and_a_restart_of_the_console() {
     assert!(reply.status == 503 && reply.body.contains("no quorum"), "{}", reply.body);
     let reply = leaving.post("/logout", &form, &[]);
     assert!(reply.body.contains("not revoked yet"), "{}", reply.body);
-    assert_eq!(leaving.get("/").status, 401);
+    assert!(reply.header("set-cookie").contains("Max-Age=0"));
+    // A browser that has left the slow logout for another page still has the cookie.
+    let reply = leaving.get("/");
+    assert!(reply.status == 401 && reply.body.contains("not revoked yet"), "{}", reply.body);
+    assert!(reply.header("set-cookie").contains("Max-Age=0"));
 
     for node in &mut cluster.nodes[1..] {
         node.resume().expect("resume node");

@@ -65,6 +65,9 @@ pub(crate) enum CallerError {
     /// The cluster cannot be asked, and has not identified this login before.
     #[error("{0}")]
     Unavailable(String),
+    /// The user has logged out, and the cluster has yet to revoke the login with this name.
+    #[error("the user has logged out")]
+    NotRevoked { name: String },
 }
 
 impl From<Status> for CallerError {
@@ -240,6 +243,7 @@ impl Client {
         let validity = self.shared.verified.lock().validity(&login, SystemTime::now());
         match validity {
             Validity::Verified(credential) => Ok(credential),
+            Validity::LoggedOut { name } => Err(CallerError::NotRevoked { name }),
             Validity::Ended => Err(CallerError::Rejected("the login has expired or was ended".to_owned())),
             // A socket does not check who is calling.
             Validity::Unverified if self.shared.has_socket() => Err(CallerError::Rejected(
@@ -265,8 +269,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the cluster has not revoked it yet.
-    pub(crate) async fn log_out(&self) -> Result<(), Status> {
-        self.shared.verified.lock().note_logout(&self.identity);
+    pub(crate) async fn log_out(&self, name: String) -> Result<(), Status> {
+        self.shared.verified.lock().note_logout(&self.identity, name);
         self.shared.revoke(&self.identity).await
     }
 
@@ -311,8 +315,8 @@ impl Client {
     async fn read_within<Q: Query>(&self, query: Q, patience: Duration) -> Reading<Q::Output> {
         match self.admit().await {
             Ok(credential) => self.read_cached(credential, query, patience).await,
-            Err(CallerError::Rejected(reason)) => Reading::Forbidden { reason },
             Err(CallerError::Unavailable(reason)) => Reading::Unknown { reason },
+            Err(error) => Reading::Forbidden { reason: error.to_string() },
         }
     }
 
@@ -349,8 +353,8 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let credential = self.admit().await.map_err(|error| match error {
-            CallerError::Rejected(reason) => Status::unauthenticated(reason),
             CallerError::Unavailable(reason) => Status::unavailable(reason),
+            refusal => Status::unauthenticated(refusal.to_string()),
         })?;
         let _guard = ChangeGuard { cache: &self.shared.cache, credential };
         self.shared.members.change(&self.identity, rpc).await.map(Response::into_inner)

@@ -15,13 +15,20 @@ const LOGINS_MAX: usize = 4096;
 pub(super) enum Validity {
     Verified(CredentialKey),
     Unverified,
+    /// The cluster has yet to revoke the login with this name.
+    LoggedOut {
+        name: String,
+    },
     Ended,
 }
 
 enum Stage {
     Active(CredentialKey),
     /// The cluster has yet to revoke it.
-    LoggedOut(Identity),
+    LoggedOut {
+        identity: Identity,
+        name: String,
+    },
     /// A member that lags could still accept it.
     Revoked,
 }
@@ -41,6 +48,9 @@ impl VerifiedLogins {
             Some(Known { stage: Stage::Active(credential), expires_at }) if now < *expires_at => {
                 Validity::Verified(credential.clone())
             }
+            Some(Known { stage: Stage::LoggedOut { name, .. }, .. }) => {
+                Validity::LoggedOut { name: name.clone() }
+            }
             Some(_) => Validity::Ended,
         }
     }
@@ -51,7 +61,7 @@ impl VerifiedLogins {
             let first = self
                 .0
                 .iter()
-                .min_by_key(|(_, known)| (matches!(known.stage, Stage::LoggedOut(_)), known.expires_at));
+                .min_by_key(|(_, known)| (matches!(known.stage, Stage::LoggedOut { .. }), known.expires_at));
             if let Some(key) = first.map(|(key, _)| key.clone()) {
                 self.0.remove(&key);
             }
@@ -66,8 +76,8 @@ impl VerifiedLogins {
         }
     }
 
-    pub(super) fn note_logout(&mut self, identity: &Identity) {
-        self.set_stage(identity, Stage::LoggedOut(identity.clone()));
+    pub(super) fn note_logout(&mut self, identity: &Identity, name: String) {
+        self.set_stage(identity, Stage::LoggedOut { identity: identity.clone(), name });
     }
 
     pub(super) fn note_revocation(&mut self, identity: &Identity) {
@@ -83,7 +93,7 @@ impl VerifiedLogins {
     /// Returns the logins that have ended here, but that the cluster may still accept.
     pub(super) fn unrevoked(&self) -> Vec<Identity> {
         let identities = self.0.values().filter_map(|known| match &known.stage {
-            Stage::LoggedOut(identity) => Some(identity.clone()),
+            Stage::LoggedOut { identity, .. } => Some(identity.clone()),
             Stage::Active(_) | Stage::Revoked => None,
         });
         identities.collect()
@@ -115,10 +125,10 @@ mod tests {
         let (identity, key) = log_in(&mut verified, 60);
         assert_eq!(verified.validity(&key, at(59)), Validity::Verified(CredentialKey::Local));
         assert_eq!(verified.validity(&key, at(60)), Validity::Ended);
-        verified.note_logout(&identity);
+        verified.note_logout(&identity, "login.1".to_owned());
         verified.forget(&key);
         verified.insert(key.clone(), CredentialKey::Local, at(60));
-        assert_eq!(verified.validity(&key, at(0)), Validity::Ended);
+        assert_eq!(verified.validity(&key, at(0)), Validity::LoggedOut { name: "login.1".to_owned() });
         assert_eq!(verified.unrevoked(), std::slice::from_ref(&identity));
         verified.note_revocation(&identity);
         assert_eq!(verified.unrevoked(), []);
@@ -129,10 +139,10 @@ mod tests {
     fn full_table_forgets_the_login_that_expires_first_but_no_pending_logout() {
         let mut verified = VerifiedLogins::default();
         let logins = Vec::from_iter((1..=LOGINS_MAX).map(|expires_at_s| log_in(&mut verified, expires_at_s)));
-        verified.note_logout(&logins[0].0);
+        verified.note_logout(&logins[0].0, String::new());
         log_in(&mut verified, LOGINS_MAX);
         assert_eq!(verified.0.len(), LOGINS_MAX);
-        assert_eq!(verified.validity(&logins[0].1, at(0)), Validity::Ended);
+        assert_eq!(verified.validity(&logins[0].1, at(0)), Validity::LoggedOut { name: String::new() });
         assert_eq!(verified.validity(&logins[1].1, at(0)), Validity::Unverified);
     }
 }

@@ -81,10 +81,23 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
     if parts.uri.path() == "/login" {
         return next.run(Request::from_parts(parts, body)).await;
     }
+    // A logout must remove the cookie even if the cluster cannot check it.
+    if parts.uri.path() == "/logout"
+        && let Some(token) = logins.csrf_token(&parts.headers)
+    {
+        return match to_bytes(body, BODY_BYTES_MAX).await {
+            Ok(form) if has_csrf_token(&form, &token) => {
+                next.run(Request::from_parts(parts, Body::empty())).await
+            }
+            Ok(_) => (StatusCode::FORBIDDEN, "The form does not belong to this session. Reload the page.\n")
+                .into_response(),
+            Err(_) => too_large(),
+        };
+    }
     let now = SystemTime::now();
     let login = match logins.authenticate(&parts.headers, now).await {
         Ok(login) => login,
-        Err(refusal) => return refusal.into_response(),
+        Err(refusal) => return logins.turn_away(&parts.headers, refusal),
     };
     // The page's own queries start only after these.
     let (health, volumes, trash) = tokio::join!(
@@ -110,9 +123,7 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
         return forbidden(&cx, "Not allowed", text).await;
     }
     if !is_read_only(&parts.method) {
-        let Ok(form) = to_bytes(body, BODY_BYTES_MAX).await else {
-            return (StatusCode::PAYLOAD_TOO_LARGE, "The form is too large or incomplete.\n").into_response();
-        };
+        let Ok(form) = to_bytes(body, BODY_BYTES_MAX).await else { return too_large() };
         if !has_csrf_token(&form, &cx.csrf_token) {
             let text = "The form does not belong to this session, so nothing was changed. Open it again.";
             return forbidden(&cx, "Form expired", text).await;
@@ -121,6 +132,10 @@ pub(super) async fn check_session(State(logins): State<Logins>, request: Request
     }
     parts.extensions.insert(cx);
     next.run(Request::from_parts(parts, body)).await
+}
+
+fn too_large() -> Response {
+    (StatusCode::PAYLOAD_TOO_LARGE, "The form is too large or incomplete.\n").into_response()
 }
 
 fn has_csrf_token(form: &[u8], expected: &str) -> bool {

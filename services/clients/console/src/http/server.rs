@@ -122,7 +122,9 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
 async fn check_credential(cluster: &Cluster, mode: Mode) -> Result<(), StartError> {
     let role = cluster.client(Identity::Local).caller().await.map(|caller| caller.role());
     match (mode, role) {
-        (_, Err(CallerError::Rejected(reason))) => Err(StartError::Rejected(reason)),
+        (_, Err(error @ (CallerError::Rejected(_) | CallerError::NotRevoked { .. }))) => {
+            Err(StartError::Rejected(error.to_string()))
+        }
         (Mode::Local, Err(CallerError::Unavailable(reason))) => Err(StartError::Unavailable(reason)),
         (Mode::Local, Ok(CredentialRole::Console)) => Err(StartError::UserRoleRequired),
         (Mode::Local, Ok(_)) | (Mode::Network, Ok(CredentialRole::Console)) => Ok(()),

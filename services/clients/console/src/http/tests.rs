@@ -136,7 +136,7 @@ async fn change_needs_the_token_of_its_own_session() {
     let oversized = format!("{form}&name={}", "a".repeat(BODY_BYTES_MAX));
     assert_eq!(log_out(&oversized).await, StatusCode::PAYLOAD_TOO_LARGE);
     assert!(!log_out(&form).await.is_client_error());
-    assert_eq!(log_out(&form).await, StatusCode::UNAUTHORIZED);
+    assert_eq!(fixture.status(get("/").header(COOKIE, &session.cookie), "").await, StatusCode::UNAUTHORIZED);
 }
 
 #[tokio::test]

@@ -12,10 +12,15 @@ pub(super) enum Denial {
     #[error("Your session has ended.")]
     LoggedOut,
     #[error(
-        "This console no longer accepts your login, but the cluster has not revoked it yet: {reason}. The console \
+        "This console no longer accepts your login, but the cluster has not revoked it yet. The console \
          keeps trying. If it restarts before it succeeds, run `ashlar credential delete {name}`."
     )]
-    NotRevoked { name: String, reason: String },
+    NotRevoked { name: String },
+    #[error(
+        "This browser no longer has your login, but the cluster could not be asked to revoke it: {0}. Find it with \
+         `ashlar credential list`, and delete it."
+    )]
+    NotChecked(String),
     #[error("The cluster refused the login: {0}.")]
     Rejected(String),
     #[error("The cluster cannot check your login: {0}.")]

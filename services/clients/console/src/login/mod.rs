@@ -17,8 +17,8 @@ use std::time::{Duration, SystemTime};
 use ashlar_proto::login::{self, generate_secret, is_well_formed, link};
 use ashlar_proto::v1::GetCallerResponse;
 use axum::extract::Query;
-use axum::http::HeaderMap;
 use axum::http::header::SET_COOKIE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
@@ -32,6 +32,9 @@ use self::pages::Remedy;
 use self::session_cookie::SessionCookie;
 use self::sessions::LocalSessions;
 use crate::cluster::{self, CallerError, Cluster, Identity, Mode, expiry_of};
+
+/// How long a logout waits to learn whose login it ends. Only its response can remove the cookie.
+const LOGOUT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Config {
     pub(crate) cluster: Cluster,
@@ -65,6 +68,7 @@ impl From<CallerError> for Denial {
         match error {
             CallerError::Rejected(reason) => Self::Rejected(reason),
             CallerError::Unavailable(reason) => Self::Unavailable(reason),
+            CallerError::NotRevoked { name } => Self::NotRevoked { name },
         }
     }
 }
@@ -132,22 +136,46 @@ impl Logins {
         Refusal { denial, remedy }
     }
 
+    /// Returns the CSRF token of a request's cookie, whether or not its session is valid.
+    pub(crate) fn csrf_token(&self, headers: &HeaderMap) -> Option<String> {
+        self.0.cookie.read(headers).map(|cookie| secret::csrf_token(&cookie))
+    }
+
+    /// Answers a request that is not logged in. While a logout waits for the cluster, this response to a poll makes
+    /// the browser load another page. That abandons the logout, so the cookie is removed here too.
+    pub(crate) fn turn_away(&self, headers: &HeaderMap, refusal: Refusal) -> Response {
+        match refusal.denial {
+            Denial::NotRevoked { .. } => {
+                let cookie = self.0.cookie.clear(headers);
+                (StatusCode::UNAUTHORIZED, [(SET_COOKIE, cookie)], refusal).into_response()
+            }
+            _ => refusal.into_response(),
+        }
+    }
+
     /// Ends the session of a request, if it has one. Fails if the cluster has not revoked its login yet.
     async fn end_session(&self, headers: &HeaderMap, now: SystemTime) -> Result<(), Denial> {
-        let Login { caller, client, .. } = match self.authenticate(headers, now).await {
+        let Some(cookie) = self.0.cookie.read(headers) else { return Ok(()) };
+        if self.0.mode == Mode::Local {
+            self.0.local_sessions.lock().remove(&cookie);
+            tracing::info!("logged out");
+            return Ok(());
+        }
+        let login = tokio::time::timeout(LOGOUT_CHECK_TIMEOUT, self.authenticate(headers, now)).await;
+        let login = login.map_err(|_| Denial::NotChecked("the cluster did not respond".to_owned()))?;
+        let Login { caller, client, .. } = match login {
             Ok(login) => login,
-            Err(Refusal { denial: denial @ Denial::Unavailable(_), .. }) => return Err(denial),
+            Err(Refusal { denial: Denial::Unavailable(reason), .. }) => {
+                return Err(Denial::NotChecked(reason));
+            }
+            Err(Refusal { denial: denial @ Denial::NotRevoked { .. }, .. }) => return Err(denial),
             Err(_) => return Ok(()),
         };
         tracing::info!(user = caller.display_name, "logged out");
-        let Some(credential) = &caller.login else {
-            self.0.local_sessions.lock().remove(&self.0.cookie.read(headers).unwrap_or_default());
-            return Ok(());
-        };
-        client.log_out().await.map_err(|status| {
-            let name = credential.display_name.clone();
+        let name = caller.login.as_ref().map(|login| login.display_name.clone()).unwrap_or_default();
+        client.log_out(name.clone()).await.map_err(|status| {
             tracing::warn!(login = name, error = status.message(), "failed to revoke a login; retrying");
-            Denial::NotRevoked { name, reason: status.message().to_owned() }
+            Denial::NotRevoked { name }
         })
     }
 

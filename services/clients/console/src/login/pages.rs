@@ -57,7 +57,9 @@ impl IntoResponse for Refusal {
         let (status, title) = match self.denial {
             Denial::NoSession => (StatusCode::UNAUTHORIZED, "Log in to the console"),
             Denial::LoggedOut => (StatusCode::OK, "Logged out"),
-            Denial::NotRevoked { .. } => (StatusCode::OK, "Logged out, but not revoked yet"),
+            Denial::NotRevoked { .. } | Denial::NotChecked(_) => {
+                (StatusCode::OK, "Logged out, but not revoked yet")
+            }
             Denial::SessionEnded => (StatusCode::UNAUTHORIZED, "Log in again"),
             Denial::Rejected(_) => (StatusCode::UNAUTHORIZED, "Login refused"),
             Denial::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "Cluster unavailable"),
