@@ -176,7 +176,8 @@ fn test_passes_through_tls_and_secrets_stay_hidden() {
     let add_relay =
         format!("notification add relay --mail a@b.test --server smtp://0.0.0.0:{}", mail.address.port());
     expect_error(&mut command(&format!("{add_relay} {login}")), 5, "failed to start TLS");
-    succeed(&mut command(&add_relay));
+    expect_error(&mut command(&add_relay), 5, "smtp+insecure://");
+    succeed(&mut command(&add_relay.replace("smtp:", "smtp+insecure:")));
     mail.wait_for(&["encrypted\n", "RCPT TO:<a@b.test>"]);
 
     let add_webhook =

@@ -43,7 +43,8 @@ pub(crate) struct AddArgs {
     /// Like --webhook, but keeps the URL out of the process list and the shell's history
     #[arg(long, value_name = "FILE", group = "channel")]
     webhook_file: Option<PathBuf>,
-    /// Mail server: smtp://HOST[:PORT], or smtps://HOST[:PORT] for implicit TLS [default: smtp://localhost]
+    /// Mail server: smtp://HOST[:PORT] for STARTTLS, smtps:// for implicit TLS, or smtp+insecure:// for one without a
+    /// valid certificate [default: smtp://localhost]
     #[arg(long, value_name = "URL", group = "smtp")]
     server: Option<String>,
     /// Sender address [default: the user if that is an address, or ashlar@HOSTNAME]

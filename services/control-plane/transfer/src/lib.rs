@@ -27,7 +27,7 @@ mod tests;
 mod worker;
 
 pub use bucket::ProcessBucket;
-pub use notification::{MailRoute, Notification, Route};
+pub use notification::{INSECURE_SCHEME, Letter, MailRoute, Notification, Route};
 pub use process::Settings;
 pub use supervisor::{Supervisor, TransferCounts, TransferStatus};
 pub use worker::run_worker;

@@ -52,7 +52,8 @@ impl Action for Add {
             Kind::Mail => fields.extend([
                 Field::required("to", "Recipient").with_help("One address, or a user of the nodes such as `root`."),
                 Field::optional("server", "Mail server").with_help(
-                    "`smtp://HOST:PORT`, or `smtps://HOST:PORT` for implicit TLS. Without one, each node uses its own.",
+                    "`smtp://HOST:PORT` for STARTTLS, `smtps://` for implicit TLS, or `smtp+insecure://` if it has no \
+                     valid certificate. Without one, each node uses its own.",
                 ),
                 Field::optional("user", "User"),
                 Field::secret(PASSWORD, "Password").with_help("Only if the server needs a user."),

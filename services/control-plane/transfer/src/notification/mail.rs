@@ -17,7 +17,7 @@ use openssl::x509::X509;
 use url::Url;
 use uuid::Uuid;
 
-use super::message::MailRoute;
+use super::message::{INSECURE_SCHEME, Letter, MailRoute};
 
 /// Time for each connection attempt and each reply. Servers delay their greeting by up to 10 s, to deter spam.
 const TIMEOUT: Duration = Duration::from_secs(12);
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(12);
 enum Security {
     /// The server is on this host. It usually offers STARTTLS with a self-signed certificate, to no purpose.
     Plain,
-    /// STARTTLS if it is offered, with any certificate. An attacker could also remove the offer (RFC 7435).
+    /// STARTTLS if it is offered, with any certificate (RFC 7435). Only if the URL asks for it.
     Opportunistic,
     /// STARTTLS with a valid certificate, or nothing is sent.
     StartTls,
@@ -52,12 +52,12 @@ impl Server {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         let security = if url.scheme() == "smtps" {
             Security::Implicit
-        } else if ca_certificates.is_some() || (route.credentials.is_some() && !is_local) {
-            Security::StartTls
-        } else if is_local {
+        } else if url.scheme() == INSECURE_SCHEME && route.credentials.is_none() {
+            Security::Opportunistic
+        } else if is_local && ca_certificates.is_none() {
             Security::Plain
         } else {
-            Security::Opportunistic
+            Security::StartTls
         };
         let default_port = if security == Security::Implicit { SUBMISSIONS_PORT } else { SMTP_PORT };
         Ok(Self { host, port: url.port().unwrap_or(default_port), security })
@@ -77,11 +77,26 @@ impl Server {
 
 pub(crate) struct Mail {
     server: Server,
-    tls: TlsParameters,
     client_name: ClientId,
     credentials: Option<Credentials>,
-    message: Message,
+    submission: Submission,
+    /// Replaces the submission if the server cannot be verified.
+    substitute: Option<Submission>,
     lookups: Arc<dyn Lookups>,
+}
+
+/// A message, and how the connection for it is protected.
+struct Submission {
+    security: Security,
+    tls: TlsParameters,
+    message: Message,
+}
+
+enum Failure {
+    NoTls,
+    /// The server has no valid certificate. It has got nothing.
+    Unverified(String),
+    Other(String),
 }
 
 fn parse_address(text: &str) -> Result<Address, String> {
@@ -94,71 +109,116 @@ fn host_name() -> String {
     if Address::new("ashlar", &name).is_ok() { name } else { "localhost".to_owned() }
 }
 
+fn compose(route: &MailRoute, letter: Letter) -> Result<Message, Box<dyn Error>> {
+    let from = parse_address(&route.from.clone().unwrap_or_else(|| format!("ashlar@{}", host_name())))?;
+    // Prevents out-of-office replies (RFC 3834).
+    let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
+    let message = Message::builder()
+        .message_id(Some(format!("<{}@{}>", Uuid::new_v4(), from.domain())))
+        .from(Mailbox::new(Some("Ashlar".to_owned()), from))
+        .to(parse_address(&route.to)?.into())
+        .subject(letter.subject)
+        .raw_header(HeaderValue::new(automatic, "auto-generated".to_owned()))
+        .header(ContentType::TEXT_PLAIN);
+    Ok(message.body(letter.body)?)
+}
+
+fn tls_parameters(
+    host: &str,
+    security: Security,
+    ca_certificates: Option<&str>,
+) -> Result<TlsParameters, Box<dyn Error>> {
+    let mut tls = TlsParameters::builder(host.to_owned())
+        .dangerous_accept_invalid_certs(security == Security::Opportunistic);
+    for certificate in X509::stack_from_pem(ca_certificates.unwrap_or("").as_bytes())? {
+        tls = tls.add_root_certificate(Certificate::from_der(certificate.to_der()?)?);
+    }
+    Ok(tls.build()?)
+}
+
 impl Mail {
     pub(super) fn new(
         route: MailRoute,
-        subject: String,
-        body: String,
+        letter: Letter,
+        substitute: Option<Letter>,
         ca_certificates: Option<&str>,
         lookups: Arc<dyn Lookups>,
     ) -> Result<Self, Box<dyn Error>> {
         let server = Server::new(&route, ca_certificates)?;
-        let mut tls = TlsParameters::builder(server.host.clone())
-            .dangerous_accept_invalid_certs(server.security == Security::Opportunistic);
-        for certificate in X509::stack_from_pem(ca_certificates.unwrap_or("").as_bytes())? {
-            tls = tls.add_root_certificate(Certificate::from_der(certificate.to_der()?)?);
-        }
-        let host_name = host_name();
-        let from = parse_address(&route.from.unwrap_or_else(|| format!("ashlar@{host_name}")))?;
-        // Prevents out-of-office replies (RFC 3834).
-        let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
-        let message = Message::builder()
-            .message_id(Some(format!("<{}@{}>", Uuid::new_v4(), from.domain())))
-            .from(Mailbox::new(Some("Ashlar".to_owned()), from))
-            .to(parse_address(&route.to)?.into())
-            .subject(subject)
-            .raw_header(HeaderValue::new(automatic, "auto-generated".to_owned()))
-            .header(ContentType::TEXT_PLAIN)
-            .body(body)?;
+        let prepare = |security, letter| -> Result<Submission, Box<dyn Error>> {
+            let tls = tls_parameters(&server.host, security, ca_certificates)?;
+            Ok(Submission { security, tls, message: compose(&route, letter)? })
+        };
+        let submission = prepare(server.security, letter)?;
+        // A password or a CA has always required a verified server.
+        let is_anonymous = route.credentials.is_none() && ca_certificates.is_none();
+        let substitute =
+            if server.security == Security::StartTls && is_anonymous { substitute } else { None };
+        let substitute = substitute.map(|letter| prepare(Security::Opportunistic, letter)).transpose()?;
         // Servers refuse a greeting with a name that is not fully qualified more often than one with an address.
+        let host_name = host_name();
         let client_name =
             if host_name.contains('.') { ClientId::Domain(host_name) } else { ClientId::default() };
         let credentials = route.credentials.map(|(user, password)| Credentials::new(user, password));
-        Ok(Self { server, tls: tls.build()?, client_name, credentials, message, lookups })
+        Ok(Self { server, client_name, credentials, submission, substitute, lookups })
     }
 
     pub(super) async fn send(self) -> Result<(), String> {
         let server = format!("mail server {} port {}", self.server.host, self.server.port);
         let submit = async {
             let addresses = self.server.resolve(&*self.lookups).await?;
-            tokio::task::spawn_blocking(move || self.submit(&addresses))
+            tokio::task::spawn_blocking(move || self.deliver(&addresses))
                 .await
                 .map_err(|error| error.to_string())?
         };
         submit.await.map_err(|cause| format!("{server}: {cause}"))
     }
 
-    fn submit(&self, addresses: &[SocketAddr]) -> Result<(), String> {
-        let Self { server, tls, client_name, credentials, message, .. } = self;
-        let implicit_tls = (server.security == Security::Implicit).then_some(tls);
+    fn deliver(&self, addresses: &[SocketAddr]) -> Result<(), String> {
+        let result = match (self.submit(addresses, &self.submission), &self.substitute) {
+            (Err(Failure::NoTls | Failure::Unverified(_)), Some(substitute)) => {
+                self.submit(addresses, substitute)
+            }
+            (result, _) => result,
+        };
+        let (cause, remedy) = match result {
+            Ok(()) => return Ok(()),
+            Err(Failure::Other(cause)) => return Err(cause),
+            Err(Failure::NoTls) => ("the server does not offer it".to_owned(), "enable STARTTLS there"),
+            Err(Failure::Unverified(cause)) => (cause, "give the certificate of its CA with --ca-file"),
+        };
+        let alternative = match self.credentials {
+            None => format!(", or accept that others can read the mail with {INSECURE_SCHEME}://"),
+            Some(_) => String::new(),
+        };
+        Err(format!("failed to start TLS: {cause}; {remedy}{alternative}"))
+    }
+
+    fn submit(&self, addresses: &[SocketAddr], submission: &Submission) -> Result<(), Failure> {
+        let Submission { security, tls, message } = submission;
+        let failed = |step: &str, error| Failure::Other(format!("failed to {step}: {}", describe(&error)));
+        let implicit_tls = (*security == Security::Implicit).then_some(tls);
         let mut connection =
-            SmtpConnection::connect(addresses, Some(TIMEOUT), client_name, implicit_tls, None)
-                .map_err(|error| format!("failed to connect: {}", describe(&error)))?;
-        if server.security == Security::StartTls
-            || (server.security == Security::Opportunistic && connection.can_starttls())
-        {
-            connection
-                .starttls(tls, client_name)
-                .map_err(|error| format!("failed to start TLS: {}", describe(&error)))?;
+            SmtpConnection::connect(addresses, Some(TIMEOUT), &self.client_name, implicit_tls, None)
+                .map_err(|error| failed("connect", error))?;
+        match security {
+            Security::StartTls if !connection.can_starttls() => return Err(Failure::NoTls),
+            Security::StartTls => {
+                connection
+                    .starttls(tls, &self.client_name)
+                    .map_err(|error| Failure::Unverified(describe(&error)))?;
+            }
+            Security::Opportunistic if connection.can_starttls() => {
+                connection.starttls(tls, &self.client_name).map_err(|error| failed("start TLS", error))?;
+            }
+            Security::Opportunistic | Security::Plain | Security::Implicit => {}
         }
-        if let Some(credentials) = credentials {
-            connection
-                .auth(DEFAULT_MECHANISMS, credentials)
-                .map_err(|error| format!("failed to log in: {}", describe(&error)))?;
+        if let Some(credentials) = &self.credentials {
+            connection.auth(DEFAULT_MECHANISMS, credentials).map_err(|error| failed("log in", error))?;
         }
         connection
             .send(message.envelope(), &message.formatted())
-            .map_err(|error| format!("failed to submit the message: {}", describe(&error)))?;
+            .map_err(|error| failed("submit the message", error))?;
         // The server has taken the message, whatever happens now.
         connection.abort();
         Ok(())
@@ -181,7 +241,50 @@ fn describe(error: &lettre::transport::smtp::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use ashlar_backup::LocalLookups;
+
     use super::*;
+
+    /// Serves sessions without TLS until one has submitted a message, and returns that.
+    fn receive(listener: &TcpListener) -> String {
+        loop {
+            let (mut stream, _) = listener.accept().expect("accept connection");
+            let mut lines =
+                BufReader::new(stream.try_clone().expect("clone stream")).lines().map_while(Result::ok);
+            let mut reply = |text: &str| drop(write!(stream, "{text}\r\n"));
+            reply("220 test");
+            while let Some(line) = lines.next() {
+                if line == "DATA" {
+                    reply("354 go on");
+                    let message = lines.take_while(|line| line != ".").collect();
+                    reply("250 ok");
+                    return message;
+                }
+                reply("250 ok");
+            }
+        }
+    }
+
+    #[test]
+    fn unverified_server_gets_at_most_the_substitute() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+        let address = listener.local_addr().expect("get address");
+        let server = std::thread::spawn(move || receive(&listener));
+        let letter = |text: &str| Letter { subject: text.to_owned(), body: text.to_owned() };
+        let deliver = |substitute| {
+            let server = "smtp://relay.invalid".to_owned();
+            let route = MailRoute { to: "a@b.invalid".to_owned(), from: None, server, credentials: None };
+            let mail = Mail::new(route, letter("volume db"), substitute, None, Arc::new(LocalLookups));
+            mail.expect("prepare mail").deliver(&[address])
+        };
+        assert!(deliver(None).is_err_and(|error| error.contains("smtp+insecure://")));
+        assert_eq!(deliver(Some(letter("what to do"))), Ok(()));
+        let message = server.join().expect("serve mail");
+        assert!(message.contains("what to do") && !message.contains("volume db"), "{message}");
+    }
 
     #[test]
     fn password_leaves_the_host_only_over_verified_tls() {
@@ -190,7 +293,9 @@ mod tests {
             ("smtp://localhost", None, None, 25, Security::Plain),
             ("smtp://[::1]:2525", login.clone(), None, 2525, Security::Plain),
             ("smtp://localhost", None, Some("PEM"), 25, Security::StartTls),
-            ("smtp://relay", None, None, 25, Security::Opportunistic),
+            ("smtp://relay", None, None, 25, Security::StartTls),
+            ("smtp+insecure://relay", None, None, 25, Security::Opportunistic),
+            ("smtp+insecure://relay", login.clone(), None, 25, Security::StartTls),
             ("smtp://localhost.example.com:587", login.clone(), None, 587, Security::StartTls),
             ("smtp://10.0.0.1", login, None, 25, Security::StartTls),
             ("smtps://relay", None, None, 465, Security::Implicit),

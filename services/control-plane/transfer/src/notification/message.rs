@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The scheme of a mail server that need not have TLS, or a valid certificate.
+pub const INSECURE_SCHEME: &str = "smtp+insecure";
+
 /// A message with the address of its receiver. It has secrets, and therefore no `Debug`.
 #[derive(Serialize, Deserialize)]
 pub struct Notification {
@@ -12,8 +15,22 @@ pub struct Notification {
 
 #[derive(Serialize, Deserialize)]
 pub enum Route {
-    Mail { route: MailRoute, subject: String, body: String },
-    Webhook { url: String, json: String },
+    Mail {
+        route: MailRoute,
+        letter: Letter,
+        /// Is sent instead, to a server that cannot be verified.
+        substitute: Option<Letter>,
+    },
+    Webhook {
+        url: String,
+        json: String,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Letter {
+    pub subject: String,
+    pub body: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -21,7 +38,7 @@ pub struct MailRoute {
     pub to: String,
     /// Defaults to `ashlar` at the host name.
     pub from: Option<String>,
-    /// `smtp://HOST[:PORT]` or `smtps://HOST[:PORT]`.
+    /// `SCHEME://HOST[:PORT]`, where the scheme is `smtp`, `smtps` or `smtp+insecure`.
     pub server: String,
     /// The user and the password.
     pub credentials: Option<(String, String)>,

@@ -8,5 +8,5 @@ mod message;
 mod sender;
 mod webhook;
 
-pub use message::{MailRoute, Notification, Route};
+pub use message::{INSECURE_SCHEME, Letter, MailRoute, Notification, Route};
 pub(crate) use sender::Sender;

@@ -20,8 +20,8 @@ impl Sender {
     pub(crate) fn new(notification: Notification, lookups: Arc<dyn Lookups>) -> Result<Self, String> {
         let ca_certificates = notification.ca_certificates.as_deref();
         let sender = match notification.route {
-            Route::Mail { route, subject, body } => {
-                Mail::new(route, subject, body, ca_certificates, lookups).map(Box::new).map(Self::Mail)
+            Route::Mail { route, letter, substitute } => {
+                Mail::new(route, letter, substitute, ca_certificates, lookups).map(Box::new).map(Self::Mail)
             }
             Route::Webhook { url, json } => {
                 Webhook::new(&url, json, ca_certificates, lookups).map(Box::new).map(Self::Webhook)

@@ -8,13 +8,13 @@ use ashlar_control::Command;
 use ashlar_control::health::{IncidentNotice, Observation};
 use ashlar_control::notifications::{Channel, Outbox, ReceiverSecret, ReceiverSettings, Situation, Step};
 use ashlar_control::state::State;
-use ashlar_transfer::{MailRoute, Notification, Route, Supervisor};
+use ashlar_transfer::{Letter, MailRoute, Notification, Route, Supervisor};
 use ashlar_workflows::Client;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::wording::Message;
+use super::wording::{Message, unverified_server_letter};
 use crate::context::Api;
 
 /// Time between two looks at the cluster. The loss of a leader changes no revision that could be awaited.
@@ -59,7 +59,9 @@ async fn serve(client: &impl Client, api: &Api, supervisor: &Supervisor, name: S
             Situation { state, live_nodes, outage: outage.as_ref(), now_ms, elapsed: started.elapsed() };
         match outbox.next_step(situation) {
             Some(Step::Send(batch)) => {
-                let result = send(api, supervisor, state, &receiver.settings, &batch.notices).await;
+                let substitute = (!receiver.requires_verification).then(unverified_server_letter);
+                let result =
+                    send(api, supervisor, state, &receiver.settings, &batch.notices, substitute).await;
                 let incidents = Vec::from_iter(batch.notices.iter().map(|notice| notice.id.0));
                 match &result {
                     Ok(()) => tracing::info!(receiver = name, ?incidents, "sent notification"),
@@ -123,13 +125,15 @@ fn reveal(api: &Api, secret: &ReceiverSecret) -> Result<String, String> {
     }
 }
 
-/// Sends one message, which is a test if there are no `notices`. The error has no secret.
+/// Sends one message, which is a test if there are no `notices`. A mail server that cannot be verified gets
+/// `substitute` instead. The error has no secret.
 pub(super) async fn send(
     api: &Api,
     supervisor: &Supervisor,
     state: &State,
     settings: &ReceiverSettings,
     notices: &[IncidentNotice],
+    substitute: Option<Letter>,
 ) -> Result<(), String> {
     let secret = settings.secret.as_ref().map(|secret| reveal(api, secret)).transpose()?;
     let node = state.node_name(api.agent.local().node);
@@ -137,8 +141,8 @@ pub(super) async fn send(
     let route = match settings.channel.clone() {
         Channel::Mail { to, from, server, user } => Route::Mail {
             route: MailRoute { to, from, server, credentials: user.zip(secret) },
-            subject: message.subject(),
-            body: message.text(),
+            letter: Letter { subject: message.subject(), body: message.text() },
+            substitute,
         },
         Channel::Webhook { .. } => {
             Route::Webhook { url: secret.unwrap_or_default(), json: message.json().to_string() }

@@ -14,6 +14,7 @@ use ashlar_proto::v1::{
     self, DeleteReceiverRequest, DeleteReceiverResponse, ListReceiversRequest, ListReceiversResponse,
     MailSettings, ReceiverSecrets, SetReceiverRequest, SetReceiverResponse,
 };
+use ashlar_transfer::INSECURE_SCHEME;
 use ashlar_workflows::backups::parse_ca_certificates;
 use ashlar_workflows::encryption::cipher_status;
 use ashlar_workflows::lookup::resource_id;
@@ -118,9 +119,15 @@ fn parse_mail(mail: MailSettings) -> Result<Channel, Status> {
         return Err(invalid("to_address: expected one address; add a receiver for each"));
     }
     let server = optional(server_url).unwrap_or_else(|| LOCAL_SERVER.to_owned());
-    if !Url::parse(&server).is_ok_and(|url| is_mail_server(&url)) {
+    let Some(url) = Url::parse(&server).ok().filter(is_mail_server) else {
         return Err(invalid(
-            "server_url: expected smtp://HOST[:PORT] or smtps://HOST[:PORT]; specify a user and password separately",
+            "server_url: expected smtp://HOST[:PORT], or that with smtps or smtp+insecure; specify a user and password \
+             separately",
+        ));
+    };
+    if url.scheme() == INSECURE_SCHEME && !user.is_empty() {
+        return Err(invalid(
+            "server_url: a password is sent only to a verified server; use smtp:// or smtps://",
         ));
     }
     let to = if to_address.contains('@') { to_address } else { format!("{to_address}@localhost") };
@@ -136,7 +143,7 @@ fn is_mail_server(url: &Url) -> bool {
         && ["", "/"].contains(&url.path())
         && url.query().is_none()
         && url.fragment().is_none();
-    ["smtp", "smtps"].contains(&url.scheme()) && url.has_host() && is_bare
+    ["smtp", "smtps", INSECURE_SCHEME].contains(&url.scheme()) && url.has_host() && is_bare
 }
 
 /// Wraps the secret, if the cluster has a master key (ENCRYPTION E14).
@@ -161,7 +168,7 @@ async fn send_test(api: &Api, state: State, settings: ReceiverSettings) -> Resul
     };
     let sender = api.clone();
     let result = api.run_transfer(async move |client| {
-        Ok(delivery::send(&sender, client.supervisor(), &state, &settings, &[]).await)
+        Ok(delivery::send(&sender, client.supervisor(), &state, &settings, &[], None).await)
     });
     result.await?.map_err(|error| {
         Reason::DeliveryFailed.status(format!(
@@ -242,6 +249,7 @@ mod tests {
             parse(mail("a@example.com,b@example.com", "", ""), "", ""),
             parse(mail("root", "smtp://user:hush@mail.example.com", ""), "", ""),
             parse(mail("root", "mail.example.com:25", ""), "", ""),
+            parse(mail("root", "smtp+insecure://mail.example.com", "user"), "", "hush"),
         ] {
             let status = result.expect_err("settings are invalid");
             assert!(!status.message().contains("hush"), "{status}");

@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_control::health::{IncidentNotice, IncidentPhase};
+use ashlar_transfer::Letter;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -27,6 +28,19 @@ pub(super) struct Message<'a> {
     /// The name of the node that sends it.
     pub(super) node: &'a str,
     pub(super) notices: &'a [IncidentNotice],
+}
+
+/// Returns what a receiver of 0.6 gets if its mail server cannot be verified. It names nothing in the cluster.
+pub(super) fn unverified_server_letter() -> Letter {
+    let body = "An incident has begun, worsened or ended. Run `ashlar status` on a node to see it.\n\n\
+        The details were withheld, because the mail server has no TLS or no valid certificate. To get them again, \
+        find the receiver with `ashlar notification list`, and repeat `ashlar notification add` with --replace. \
+        Give it the CA of the server with --ca-file, or accept that others can read the mail with \
+        --server smtp+insecure://HOST.\n";
+    Letter {
+        subject: "[Ashlar] Incident; the mail server cannot be verified".to_owned(),
+        body: body.to_owned(),
+    }
 }
 
 /// Returns a single line of limited length. Tenants and hosts choose some of the names in a text.

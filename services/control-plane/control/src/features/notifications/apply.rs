@@ -1,9 +1,9 @@
 //! Adds and removes receivers, and records deliveries to them.
 
 use super::{DeliveryFailure, NotificationCommand, Receiver, ReceiverSecret, ReceiverSettings};
-use crate::encryption;
 use crate::ids::NodeId;
 use crate::state::{Rejection, State, invalid};
+use crate::{FeatureLevel, encryption};
 
 /// Maximum number of receivers. A node may run a process for each at the same time.
 const RECEIVERS_MAX: usize = 16;
@@ -48,6 +48,7 @@ fn set(state: &mut State, name: &str, settings: &ReceiverSettings, sender: NodeI
         sender,
         delivered_ms: state.now_ms,
         failure: None,
+        requires_verification: state.feature_level >= FeatureLevel::V0_7,
     };
     state.receivers.insert(name.to_owned(), receiver);
     Ok(())

@@ -22,6 +22,10 @@ pub struct Receiver {
     pub delivered_ms: u64,
     /// Set if a delivery has failed since.
     pub failure: Option<DeliveryFailure>,
+    /// Unset if it was last set below feature level 16, when its mail server did not have to be verified. It would
+    /// otherwise fall silent, so such a server gets a message that says what to do.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_verification: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +46,7 @@ pub enum Channel {
         to: String,
         /// `None` stands for `ashlar` at the host name of the node that sends.
         from: Option<String>,
-        /// `smtp://HOST[:PORT]` or `smtps://HOST[:PORT]`.
+        /// `SCHEME://HOST[:PORT]`, where the scheme is `smtp`, `smtps` or `smtp+insecure`.
         server: String,
         user: Option<String>,
     },
